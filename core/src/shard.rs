@@ -252,6 +252,7 @@ impl Shard {
             broker.advance(now, effects);
         }
         broker.finish(now, effects);
+        self.sessions.limit_per_address(broker.config.connections_per_address.get() as usize);
         if !broker.takes_requests() {
             self.turn_away(now, effects);
         }

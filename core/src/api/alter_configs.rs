@@ -1,8 +1,7 @@
-//! AlterConfigs and IncrementalAlterConfigs: what is set for topics changes.
+//! AlterConfigs and IncrementalAlterConfigs: change the configurations of topics and brokers.
 //!
 //! The answer is given when this node's image shows the change; partitions follow when their leaders hear of it. As in
-//! [`super::delete_topics`], the metadata group is asked first which topic has the name now. The settings of a node come from its
-//! file, and nobody changes them by a request.
+//! [`super::delete_topics`], the metadata group is asked first which topic has the name now.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,13 +18,19 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, Waiter, describe_configs::TOPIC, done};
+use super::{
+    CONFIRM_WAIT, Event, Exchange, Progress, Waiter,
+    describe_configs::{BROKER, TOPIC},
+    done,
+};
 use crate::{
     broker::{Broker, controller::ControllerError},
+    ids::NodeId,
     metadata::{
-        commands::AlterTopicConfigs,
+        MetadataCommand,
+        commands::{AlterBrokerConfigs, AlterTopicConfigs},
         config_change::{ConfigChange, ConfigOperation},
-        topic_config,
+        dynamic_config, topic_config,
     },
     time::Now,
 };
@@ -145,7 +150,7 @@ fn change(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, 
                 if validate_only {
                     return Ok(());
                 }
-                broker.alter_topic_configs(now, command, Waiter { request: exchange.id, part })?;
+                broker.call(now, command, Waiter { request: exchange.id, part })?;
                 open.insert(part);
                 Ok(())
             })
@@ -160,12 +165,8 @@ fn change(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, 
 }
 
 /// What is to be proposed, if it is possible as far as this node knows.
-fn command(broker: &Broker, asked: &Asked) -> Result<AlterTopicConfigs, ControllerError> {
+fn command(broker: &Broker, asked: &Asked) -> Result<MetadataCommand, ControllerError> {
     let invalid = |message: &str| ControllerError::new(ErrorCode::InvalidRequest, message);
-    if asked.kind != TOPIC {
-        return Err(invalid("only the configurations of topics can be changed; those of a node are in its file"));
-    }
-    let topic = broker.image().topic_by_name(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let mut names = BTreeSet::new();
     let mut changes = Vec::new();
     for (name, operation, value) in &asked.configs {
@@ -181,14 +182,29 @@ fn command(broker: &Broker, asked: &Asked) -> Result<AlterTopicConfigs, Controll
             (0 | 2 | 3, None) => return Err(invalid("a value is missing")),
             _ => return Err(invalid("there is no such operation")),
         };
-        // What does not exist has its default already.
-        if operation != ConfigOperation::Delete || topic_config::find(name).is_some() {
-            changes.push(ConfigChange { name: name.to_string(), operation });
-        }
+        changes.push(ConfigChange { name: name.to_string(), operation });
     }
-    let command = AlterTopicConfigs { topic: topic.id, replaces: asked.replaces, changes };
-    command.outcome(&topic.configs)?;
-    Ok(command)
+    let replaces = asked.replaces;
+    // A configuration that cannot be set has its default already.
+    let is_deletion = |change: &ConfigChange| change.operation == ConfigOperation::Delete;
+    match asked.kind {
+        TOPIC => {
+            let topic = broker.image().topic_by_name(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+            changes.retain(|change| !is_deletion(change) || topic_config::find(&change.name).is_some());
+            let command = AlterTopicConfigs { topic: topic.id, replaces, changes };
+            command.outcome(&topic.configs)?;
+            Ok(MetadataCommand::AlterTopicConfigs(command))
+        }
+        BROKER => {
+            let node = (!asked.name.is_empty()).then(|| asked.name.parse().map(NodeId)).transpose();
+            let node = node.map_err(|_| invalid("the name of a broker is its id, or empty for the cluster"))?;
+            changes.retain(|change| !is_deletion(change) || dynamic_config::find(&change.name).is_some());
+            let command = AlterBrokerConfigs { node, replaces, changes };
+            command.outcome(broker.image())?;
+            Ok(MetadataCommand::AlterBrokerConfigs(command))
+        }
+        _ => Err(invalid("only the configurations of topics and brokers can be changed")),
+    }
 }
 
 fn response(asked: &Asked, error: Option<&ControllerError>) -> AlterConfigsResourceResponse {

@@ -144,7 +144,7 @@ fn create(
                     (config.name.to_string(), config.value.as_ref().map(Str::to_string).unwrap_or_default())
                 });
                 let configs: Vec<_> = configs.collect();
-                result.configs = Some(describe_configs(&configs)?);
+                result.configs = Some(describe_configs(broker, &configs)?);
                 let command = broker.plan_topic(&mut placer, &topic.name, &demand, configs)?;
                 if request.validate_only {
                     broker.check_topic(&command)
@@ -265,12 +265,16 @@ fn replication_factor(broker: &Broker, topic: &CreatableTopic) -> i16 {
 }
 
 /// The configuration of the new topic, defaults included (KIP-525).
-fn describe_configs(configs: &[(String, String)]) -> Result<Vec<CreatableTopicConfigs>, ControllerError> {
-    let configs = TopicConfigs::new(configs.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+fn describe_configs(
+    broker: &Broker,
+    configs: &[(String, String)],
+) -> Result<Vec<CreatableTopicConfigs>, ControllerError> {
+    let mut configs = TopicConfigs::new(configs.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+    configs.inherit(&broker.image().dynamic_configs().topic_defaults());
     let described = configs.describe().map(|config| CreatableTopicConfigs {
         name: Str::from(config.name),
         value: Some(Str::from(config.value)),
-        config_source: config.source,
+        config_source: config.source as i8,
         ..Default::default()
     });
     Ok(described.collect())

@@ -81,6 +81,7 @@ fn describe(
     request: &DescribeConfigsRequest,
     resource: &DescribeConfigsResource,
 ) -> Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)> {
+    let dynamic = broker.image().dynamic_configs();
     let configs: Vec<DescribedConfig> = match resource.resource_type {
         TOPIC => {
             let topic = broker
@@ -89,13 +90,11 @@ fn describe(
                 .ok_or((ErrorCode::UnknownTopicOrPartition, "there is no topic of this name"))?;
             topic.configs.describe().collect()
         }
-        BROKER => {
-            let name: &str = &resource.resource_name;
-            if !name.is_empty() && name != broker.config.node.to_string() {
-                return Err((ErrorCode::InvalidRequest, "ask the broker whose configuration is meant"));
-            }
-            broker_config::describe(&broker.config)
+        BROKER if resource.resource_name.is_empty() => broker_config::describe_cluster(&broker.config, dynamic),
+        BROKER if *resource.resource_name == broker.config.node.to_string() => {
+            broker_config::describe(&broker.config, dynamic)
         }
+        BROKER => return Err((ErrorCode::InvalidRequest, "ask the broker whose configuration is meant")),
         BROKER_LOGGER | CLIENT_METRICS | GROUP if resource.resource_name.is_empty() => {
             return Err((ErrorCode::InvalidRequest, "the name of the resource is missing"));
         }
@@ -115,14 +114,14 @@ fn describe(
                 vec![DescribeConfigsSynonym {
                     name: Str::from(config.name),
                     value: Some(value.clone()),
-                    source: config.source,
+                    source: config.source as i8,
                 }]
             } else {
                 Vec::new()
             },
             value: Some(value),
             read_only: config.read_only,
-            config_source: config.source,
+            config_source: config.source as i8,
             is_sensitive: false,
             config_type: if exchange.version >= 3 { config.kind as i8 } else { 0 },
             documentation: request.include_documentation.then(|| Str::from(config.documentation)),

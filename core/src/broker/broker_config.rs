@@ -1,16 +1,19 @@
 //! The configuration of a broker in Kafka's names, for DescribeConfigs: what this node really does.
 //!
-//! Invariant: a value is what the node does, whoever chose it. Nothing can be set here: values come from the node's own
-//! configuration, whose keys the table names, or are built in.
+//! Invariant: a value is what the node does, whoever chose it. Values are set at run time (see
+//! [`dynamic_config`]), come from the node's own configuration, whose keys the table names, or are built in.
+
+use std::collections::BTreeMap;
 
 use crate::{
     config::NodeConfig,
+    ids::NodeId,
     limits,
-    metadata::topic_config::{DescribedConfig, DescribedType},
+    metadata::{
+        dynamic_config::{self, DynamicConfigs},
+        topic_config::{ConfigSource, DescribedConfig, DescribedType},
+    },
 };
-
-const STATIC_BROKER: i8 = 4;
-const DEFAULT: i8 = 5;
 
 /// One configuration that Kafka's brokers have.
 #[derive(Debug)]
@@ -47,7 +50,7 @@ const fn fixed(
     BrokerKey { name, kind, value, set_by: None, documentation }
 }
 
-/// Every configuration that DescribeConfigs tells of a broker, sorted by name.
+/// The configurations of a broker, sorted by name. [`describe`] adds the defaults of topics.
 #[rustfmt::skip]
 pub static TABLE: &[BrokerKey] = &[
     set("advertised.listeners", List, "advertised", |node| format!("PLAINTEXT://{}", node.advertised), "Where clients connect to."),
@@ -55,7 +58,6 @@ pub static TABLE: &[BrokerKey] = &[
     fixed("auto.leader.rebalance.enable", Boolean, |_| "true".into(), "Preferred replicas lead again some seconds after they are back."),
     set("broker.id", Int, "node", |node| node.node.to_string(), "This node."),
     set("broker.rack", Text, "rack", |node| node.rack.clone().unwrap_or_default(), "Replicas are spread over racks."),
-    fixed("compression.type", Text, |_| "producer".into(), "Batches are stored as producers compressed them."),
     set("default.replication.factor", Int, "default_replication_factor", |node| node.default_replication_factor.to_string(), "Replicas of a topic whose creator names no number."),
     fixed("delete.topic.enable", Boolean, |_| "true".into(), "Topics can be deleted."),
     fixed("fetch.max.bytes", Int, |_| limits::FETCH_BYTES_MAX.to_string(), "Largest answer to a fetch."),
@@ -69,16 +71,13 @@ pub static TABLE: &[BrokerKey] = &[
     fixed("log.cleaner.io.max.bytes.per.second", Text, |_| limits::COMPACTION_RATE.to_string(), "What is read to compact."),
     fixed("log.cleaner.threads", Int, |_| "1".into(), "One partition is compacted at a time."),
     set("log.dir", Text, "data_dir", |node| node.directory.clone(), "Where the data of this node lie."),
-    fixed("log.retention.bytes", Long, |_| "-1".into(), "Bytes of a partition that are kept; each topic may say something else."),
     set("log.retention.check.interval.ms", Long, "retention_check_interval_ms", |node| node.retention_check.as_millis().to_string(), "How often partitions are looked at for records that their topics no longer keep."),
-    fixed("log.retention.hours", Int, |_| "168".into(), "How long records are kept; each topic may say something else."),
-    fixed("log.roll.hours", Int, |_| "168".into(), "When a segment is closed though it is not full; each topic may say something else."),
+    fixed("log.retention.hours", Int, |_| "168".into(), "How long records are kept unless log.retention.ms or the topic says otherwise."),
+    fixed("log.roll.hours", Int, |_| "168".into(), "When a segment is closed though it is not full, unless log.roll.ms or the topic says otherwise."),
     set("log.segment.bytes", Int, "segment_bytes", |node| node.segment_bytes.to_string(), "Size of a segment file of a topic that sets none."),
     fixed("max.connections", Int, |_| limits::CLIENTS_MAX.to_string(), "Connections of clients."),
     set("max.connections.per.ip", Int, "max_connections_per_address", |node| node.connections_per_address.to_string(), "Connections that clients of one address may have."),
     fixed("max.incremental.fetch.session.cache.slots", Int, |_| limits::FETCH_SESSIONS_MAX.to_string(), "Fetch sessions kept at once."),
-    fixed("message.max.bytes", Int, |_| limits::BATCH_BYTES_DEFAULT.to_string(), "Largest record batch of a topic that sets none."),
-    fixed("min.insync.replicas", Int, |_| "1".into(), "Every write is on a majority before it is acknowledged."),
     set("node.id", Int, "node", |node| node.node.to_string(), "This node."),
     set("num.partitions", Int, "default_partitions", |node| node.default_partitions.to_string(), "Partitions of a topic whose creator names no number."),
     fixed("offset.metadata.max.bytes", Int, |_| limits::OFFSET_METADATA_BYTES_MAX.to_string(), "What a client may remember with an offset."),
@@ -86,22 +85,50 @@ pub static TABLE: &[BrokerKey] = &[
     fixed("offsets.topic.num.partitions", Int, |node| node.groups_partitions.to_string(), "Partitions that groups of consumers are spread over."),
     fixed("offsets.topic.replication.factor", Int, |node| node.default_replication_factor.to_string(), "Replicas of what groups committed."),
     set("producer.id.expiration.ms", Int, "producer_id_expiration_ms", |node| node.producer_id_expiration.as_millis().to_string(), "How long partitions remember idempotent producers that write nothing."),
-    fixed("sasl.enabled.mechanisms", List, |_| String::new(), "Nobody is asked who he is: keep listeners on networks that you trust."),
+    fixed("sasl.enabled.mechanisms", List, |_| String::new(), "Clients are not authenticated: keep listeners on networks that you trust."),
     fixed("socket.request.max.bytes", Int, |_| limits::PRODUCE_FRAME_BYTES_MAX.to_string(), "Largest request; smaller for everything but Produce."),
-    fixed("unclean.leader.election.enable", Boolean, |_| "false".into(), "No election loses acknowledged records."),
 ];
 
-/// What this node does. Everything is read-only.
-pub fn describe(config: &NodeConfig) -> Vec<DescribedConfig> {
-    let lines = TABLE.iter().map(|key| DescribedConfig {
+/// Every configuration of the node, sorted by name.
+pub fn describe(config: &NodeConfig, dynamic: &DynamicConfigs) -> Vec<DescribedConfig> {
+    let of_node = |line| {
+        overridden(&line, dynamic, Some(config.node)).or_else(|| overridden(&line, dynamic, None)).unwrap_or(line)
+    };
+    static_lines(config).map(of_node).collect()
+}
+
+/// The configurations that are set for the whole cluster, and no others, as in Kafka.
+pub fn describe_cluster(config: &NodeConfig, dynamic: &DynamicConfigs) -> Vec<DescribedConfig> {
+    static_lines(config).filter_map(|line| overridden(&line, dynamic, None)).collect()
+}
+
+fn overridden(line: &DescribedConfig, dynamic: &DynamicConfigs, node: Option<NodeId>) -> Option<DescribedConfig> {
+    let source = if node.is_some() { ConfigSource::DynamicNode } else { ConfigSource::DynamicCluster };
+    Some(DescribedConfig { value: dynamic.get(node, line.name)?.to_owned(), source, ..*line })
+}
+
+fn static_lines(config: &NodeConfig) -> impl Iterator<Item = DescribedConfig> {
+    let of_topics = dynamic_config::TABLE.iter().filter_map(|key| {
+        let topic = key.of_topics()?;
+        Some(DescribedConfig {
+            name: key.name,
+            value: topic.default.to_owned(),
+            source: ConfigSource::Default,
+            read_only: false,
+            kind: topic.kind.described(),
+            documentation: topic.documentation,
+        })
+    });
+    let of_node = TABLE.iter().map(|key| DescribedConfig {
         name: key.name,
         value: (key.value)(config),
-        source: if key.set_by.is_some() { STATIC_BROKER } else { DEFAULT },
-        read_only: true,
+        source: if key.set_by.is_some() { ConfigSource::Static } else { ConfigSource::Default },
+        read_only: dynamic_config::find(key.name).is_none(),
         kind: key.kind,
         documentation: key.documentation,
     });
-    lines.collect()
+    // The node's own default for a topic configuration replaces Kafka's.
+    of_topics.chain(of_node).map(|line| (line.name, line)).collect::<BTreeMap<_, _>>().into_values()
 }
 
 #[cfg(test)]

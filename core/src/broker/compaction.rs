@@ -61,6 +61,11 @@ impl Compactions {
         Self { interval, look_at: now + interval, due, pass, begin_at, pause, done }
     }
 
+    pub(super) fn set_interval(&mut self, now: Monotonic, interval: Duration) {
+        self.interval = interval;
+        self.look_at = self.look_at.min(now + interval);
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let works = match &self.pass {
             Some(pass) => !pass.reading && !pass.waits,

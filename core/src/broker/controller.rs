@@ -313,7 +313,10 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
         )
         | (MetadataCommand::AllocateProducerIds(_), MetadataOutcome::ProducerIds { .. })
         | (MetadataCommand::SetNodeLiveness(_), MetadataOutcome::LivenessSet)
-        | (MetadataCommand::AlterTopicConfigs(_), MetadataOutcome::ConfigsAltered) => true,
+        | (
+            MetadataCommand::AlterTopicConfigs(_) | MetadataCommand::AlterBrokerConfigs(_),
+            MetadataOutcome::ConfigsAltered,
+        ) => true,
         (
             _,
             MetadataOutcome::ClusterFormed

@@ -29,6 +29,11 @@ impl Broker {
         let first = self.image.version() == ImageVersion(0);
         let delta = image.changes_since(&self.image);
         let has_deletions = image.has_deletions_since(&self.image);
+        if image.dynamic_configs() != self.image.dynamic_configs() {
+            self.config = image.dynamic_configs().applied_to(&self.static_config);
+            self.retention.check_within(now.monotonic, self.config.retention_check);
+            self.compactions.set_interval(now.monotonic, self.config.compaction_check);
+        }
         self.image = image;
         self.new_partitions.follow(now, &delta, first);
         if first || !delta.nodes.is_empty() {

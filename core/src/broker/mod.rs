@@ -66,22 +66,20 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use slog::{Logger, error, info, warn};
-
 pub(crate) use answers::Room;
 pub use append::Refusal;
 pub(crate) use apply::{ApplyFailure, apply_entry, entry_of};
+use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use confirmations::Quorum;
 pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
 pub(crate) use quarantine::{Hold, Met, Transferred};
 pub use rebuild::{NotRebuilt, Rebuilt};
 pub(crate) use rebuild::{Rebuild, RebuildOrder, RebuildStep};
-pub(crate) use replica::Replica;
-pub(crate) use replica::{Machine, Partition};
+pub(crate) use replica::{Machine, Partition, Replica};
 pub use scrub::ScrubCounts;
 pub use segment_repair::RepairCounts;
+use slog::{Logger, error, info, warn};
 pub use views::{Leader, View};
 
 use self::{
@@ -160,7 +158,9 @@ pub(crate) struct Start {
 
 /// See the module head.
 pub struct Broker {
+    /// In force: `static_config` with the values that clients have set.
     pub config: NodeConfig,
+    static_config: NodeConfig,
     pub(crate) fetch_sessions: FetchSessions,
     logger: Logger,
     identity: Identity,
@@ -377,6 +377,7 @@ impl Broker {
             exit: None,
             replicas,
             identity,
+            static_config: config.clone(),
             config,
         };
         broker.start_repairs();

@@ -38,6 +38,11 @@ impl RetentionClock {
         Self { at: now + interval }
     }
 
+    /// A shorter interval takes effect without waiting for the end of the longer one.
+    pub(super) fn check_within(&mut self, now: Monotonic, interval: Duration) {
+        self.at = self.at.min(now + interval);
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         Some(self.at)
     }

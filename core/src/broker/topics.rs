@@ -18,9 +18,7 @@ use crate::{
     io::Effects,
     metadata::{
         MetadataCommand, MetadataOutcome, MetadataResponse, Topic, TopicName,
-        commands::{
-            AddPartitions, AllocateProducerIds, AlterTopicConfigs, CreateTopic, DeleteTopic, RegisterNode, ReplaceNode,
-        },
+        commands::{AddPartitions, AllocateProducerIds, CreateTopic, DeleteTopic, RegisterNode, ReplaceNode},
         node::Registration,
         placement::{Demand, Placer},
         refusal::Refusal,
@@ -136,7 +134,8 @@ impl Broker {
         self.create_topic(now, command, waiter)
     }
 
-    fn call(&mut self, now: Now, command: MetadataCommand, waiter: Waiter) -> Result<(), ControllerError> {
+    /// Sends a command to the metadata group. The waiter gets its outcome.
+    pub(crate) fn call(&mut self, now: Now, command: MetadataCommand, waiter: Waiter) -> Result<(), ControllerError> {
         if self.calls.is_full() {
             return Err(ControllerError::new(
                 ErrorCode::RequestTimedOut,
@@ -153,15 +152,6 @@ impl Broker {
             groups.filter_map(|partition| self.leaders.record(partition.group)).map(|known| known.term).max();
         let command = DeleteTopic { topic, last_term: last_term.unwrap_or_default() };
         self.call(now, MetadataCommand::DeleteTopic(command), waiter)
-    }
-
-    pub(crate) fn alter_topic_configs(
-        &mut self,
-        now: Now,
-        command: AlterTopicConfigs,
-        waiter: Waiter,
-    ) -> Result<(), ControllerError> {
-        self.call(now, MetadataCommand::AlterTopicConfigs(command), waiter)
     }
 
     pub(crate) fn take_producer_id(&mut self) -> Option<ProducerId> {

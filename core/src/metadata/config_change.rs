@@ -1,4 +1,4 @@
-//! Changes of what is set for a topic (KIP-339).
+//! Changes of what is set for a topic or a broker (KIP-339).
 //!
 //! They are decided at apply, beside what is set then: of two clients that append to one list at a time, neither undoes the
 //! other's work.
@@ -7,7 +7,10 @@ use super::{
     refusal::Refusal,
     topic_config::{ConfigKind, TopicConfigs, find},
 };
-use crate::codec::{CodecError, Decoder, Encode};
+use crate::{
+    codec::{CodecError, Decoder, Encode},
+    limits::CONFIG_VALUE_BYTES_MAX,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigChange {
@@ -27,6 +30,33 @@ pub enum ConfigOperation {
 }
 
 impl ConfigChange {
+    /// The new value of a configuration whose value in force is `current`, not yet validated. `None`: the default.
+    pub(super) fn value_after(&self, kind: ConfigKind, current: &str) -> Result<Option<String>, Refusal> {
+        let mut list: Vec<&str> = words_of(current).collect();
+        match &self.operation {
+            ConfigOperation::Delete => return Ok(None),
+            // The command carries the text as it came, however short the resulting value is.
+            ConfigOperation::Set(text) | ConfigOperation::Append(text) | ConfigOperation::Subtract(text)
+                if text.len() > CONFIG_VALUE_BYTES_MAX =>
+            {
+                return Err(Refusal::InvalidConfigValue(shown(&self.name)));
+            }
+            ConfigOperation::Set(value) => return Ok(Some(value.clone())),
+            _ if !matches!(kind, ConfigKind::Words(_) | ConfigKind::List) => {
+                return Err(Refusal::NotAList(shown(&self.name)));
+            }
+            ConfigOperation::Append(words) => {
+                for word in words_of(words) {
+                    if !list.contains(&word) {
+                        list.push(word);
+                    }
+                }
+            }
+            ConfigOperation::Subtract(words) => list.retain(|word| !words_of(words).any(|other| other == *word)),
+        }
+        Ok(Some(list.join(",")))
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_text(&self.name);
         let (tag, value) = match &self.operation {
@@ -57,39 +87,21 @@ impl ConfigChange {
 impl TopicConfigs {
     /// What is set after these changes.
     pub fn changed(&self, changes: &[ConfigChange]) -> Result<Self, Refusal> {
-        let mut set: Vec<(&str, String)> = self.explicit().map(|(name, value)| (name, value.to_owned())).collect();
-        for ConfigChange { name, operation } in changes {
-            let value = match operation {
-                ConfigOperation::Set(value) => Some(value.clone()),
-                ConfigOperation::Delete => None,
-                ConfigOperation::Append(words) => Some(self.list(name, |list| {
-                    for word in words_of(words) {
-                        if !list.contains(&word) {
-                            list.push(word);
-                        }
-                    }
-                })?),
-                ConfigOperation::Subtract(words) => {
-                    Some(self.list(name, |list| list.retain(|word| !words_of(words).any(|other| other == *word)))?)
-                }
-            };
-            set.retain(|(known, _)| known != name);
-            set.extend(value.map(|value| (name.as_str(), value)));
+        let mut configs = self.clone();
+        for change in changes {
+            match find(&change.name) {
+                Some(key) => configs.set(key, change.value_after(key.kind, self.value(key))?.as_deref())?,
+                None if change.operation == ConfigOperation::Delete => {}
+                None => return Err(Refusal::UnknownConfig(shown(&change.name))),
+            }
         }
-        Self::new(set.iter().map(|(name, value)| (*name, value.as_str())))
+        Ok(configs)
     }
+}
 
-    /// A list that is in force, changed.
-    fn list<'a>(&'a self, name: &str, change: impl FnOnce(&mut Vec<&'a str>)) -> Result<String, Refusal> {
-        let shown = || name.chars().take(100).collect::<String>();
-        let key = find(name).ok_or_else(|| Refusal::UnknownConfig(shown()))?;
-        if !matches!(key.kind, ConfigKind::Words(_) | ConfigKind::List) {
-            return Err(Refusal::NotAList(shown()));
-        }
-        let mut list = words_of(self.value(key)).collect();
-        change(&mut list);
-        Ok(list.join(","))
-    }
+/// A refused name as it goes back to its sender: no longer than a real name.
+pub(super) fn shown(name: &str) -> String {
+    name.chars().take(100).collect()
 }
 
 fn words_of(list: &str) -> impl Iterator<Item = &str> {

@@ -10,6 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     creation::{GroupCreation, GroupMember},
+    dynamic_config::DynamicConfigs,
     node::Node,
     topic::{Partition, Topic, TopicName},
 };
@@ -22,6 +23,7 @@ pub struct MetadataImage {
     pub(super) nodes: Arc<BTreeMap<NodeId, Arc<Node>>>,
     pub(super) topics: Arc<Topics>,
     pub(super) deleted: Arc<DeletedGroups>,
+    pub(super) dynamic_configs: Arc<DynamicConfigs>,
 }
 
 /// All topics, by what they are looked up with.
@@ -64,6 +66,11 @@ impl MetadataImage {
     /// `None` until the cluster is formed.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster
+    }
+
+    /// The broker configurations that clients have set.
+    pub fn dynamic_configs(&self) -> &DynamicConfigs {
+        &self.dynamic_configs
     }
 
     pub fn node(&self, node: NodeId) -> Option<&Node> {
@@ -216,7 +223,7 @@ impl Topic {
             holds_groups: self.holds_groups(),
             first_term: partition.first_term,
             members: partition.created_with().iter().map(member).collect(),
-            configs: self.configs.clone(),
+            configs: self.configs.flattened(),
         })
     }
 }

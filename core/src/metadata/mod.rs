@@ -9,6 +9,7 @@
 pub mod commands;
 pub mod config_change;
 pub mod creation;
+pub mod dynamic_config;
 pub mod formation;
 pub mod image;
 pub mod leaders;

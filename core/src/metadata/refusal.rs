@@ -6,7 +6,7 @@
 
 use kauri_protocol::ErrorCode;
 
-use super::topic_config;
+use super::{dynamic_config, topic_config};
 use crate::{
     codec::{CodecError, Decoder, Encode},
     ids::{BootNumber, ClusterId, DirectoryId, NodeId, TopicId},
@@ -76,6 +76,10 @@ pub enum Refusal {
     InvalidConfigValue(String),
     #[error("'{0}' is not a list: set its value")]
     NotAList(String),
+    #[error("'{0}' cannot be changed at run time: docs/broker-configuration.md lists the configurations that can")]
+    NotDynamic(String),
+    #[error("'{0}' is a default of topics and must be equal on all nodes: set it for the cluster (--entity-default)")]
+    ClusterWideConfig(String),
     #[error("a block of producer ids has 1 to {} ids", crate::limits::PRODUCER_ID_BLOCK_MAX)]
     InvalidProducerIdBlock,
     #[error("all producer ids are used up")]
@@ -84,7 +88,8 @@ pub enum Refusal {
 
 /// What a configuration may be instead.
 fn allowed(name: &str) -> String {
-    topic_config::find(name).map_or_else(String::new, |key| format!(": it must be {}", key.kind.expected()))
+    let kind = topic_config::find(name).map(|key| key.kind).or_else(|| Some(dynamic_config::find(name)?.kind()));
+    kind.map_or_else(String::new, |kind| format!(": it must be {}", kind.expected()))
 }
 
 impl Refusal {
@@ -108,7 +113,9 @@ impl Refusal {
             Self::InvalidReplicationFactor { .. } => ErrorCode::InvalidReplicationFactor,
             Self::InvalidReplicaAssignment => ErrorCode::InvalidReplicaAssignment,
             Self::UnknownConfig(_) | Self::InvalidConfigValue(_) | Self::NotAList(_) => ErrorCode::InvalidConfig,
-            Self::InvalidProducerIdBlock | Self::FixedPartitions => ErrorCode::InvalidRequest,
+            Self::InvalidProducerIdBlock | Self::FixedPartitions | Self::NotDynamic(_) | Self::ClusterWideConfig(_) => {
+                ErrorCode::InvalidRequest
+            }
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -195,6 +202,14 @@ impl Refusal {
                 out.put_i32(*count);
             }
             Self::FixedPartitions => out.put_u8(26),
+            Self::NotDynamic(name) => {
+                out.put_u8(27);
+                out.put_text(name);
+            }
+            Self::ClusterWideConfig(name) => {
+                out.put_u8(28);
+                out.put_text(name);
+            }
         }
     }
 
@@ -242,6 +257,8 @@ impl Refusal {
             24 => Self::NotAList(from.text()?.to_owned()),
             25 => Self::HasPartitions(from.i32()?),
             26 => Self::FixedPartitions,
+            27 => Self::NotDynamic(from.text()?.to_owned()),
+            28 => Self::ClusterWideConfig(from.text()?.to_owned()),
             _ => return Err(CodecError::Value("a refusal")),
         })
     }

@@ -11,6 +11,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     commands::{FormCluster, MetadataCommand, MetadataOutcome, MetadataResponse},
     creation::GroupCreation,
+    dynamic_config::DynamicConfigs,
     image::{MetadataImage, Topics},
     node::Node,
     refusal::Refusal,
@@ -183,9 +184,12 @@ impl MetadataState {
         let version = ImageVersion(from.u64()?);
         let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
         let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
+        let dynamic_configs = DynamicConfigs::decode(from)?;
+        let defaults = dynamic_configs.topic_defaults();
         let mut topics = Topics::default();
         for _ in 0..from.count(34)? {
-            let topic = Topic::decode(from)?;
+            let mut topic = Topic::decode(from)?;
+            topic.configs.inherit(&defaults);
             let ascends = topic.partitions.is_sorted_by(|one, next| one.group < next.group);
             let taken = topics.by_id.contains_key(&topic.id)
                 || topics.by_collision_key.contains_key(&topic.name.collision_key())
@@ -202,6 +206,7 @@ impl MetadataState {
                 cluster,
                 nodes: Arc::new(nodes.into_iter().collect()),
                 topics: Arc::new(topics),
+                dynamic_configs: Arc::new(dynamic_configs),
                 deleted: Arc::new(super::image::DeletedGroups(deleted.into_iter().collect())),
             },
             next_group: from.u64()?,
@@ -239,6 +244,7 @@ impl StateMachine for MetadataState {
         for node in self.image.nodes.values() {
             node.encode(out);
         }
+        self.image.dynamic_configs.encode(out);
         out.put_count(self.image.topics.by_id.len());
         for topic in self.image.topics.by_id.values() {
             topic.encode(out);

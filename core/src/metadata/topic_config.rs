@@ -1,13 +1,13 @@
 //! The configurations of a topic: one table of names, types, defaults and what Kauri does with them.
 //!
 //! Invariant: a [`TopicConfigs`] holds names of [`TABLE`] only, each with a legal value in its canonical spelling, so
-//! that the typed getters below cannot fail. What is not set explicitly has Kafka's default; defaults are not stored.
+//! that the typed getters below cannot fail.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_protocol::records::TimestampType;
 
-use super::refusal::Refusal;
+use super::{config_change::shown, refusal::Refusal};
 use crate::{
     codec::{CodecError, Decoder, Encode},
     limits::{BATCH_BYTES_MAX, CONFIG_VALUE_BYTES_MAX},
@@ -65,13 +65,24 @@ pub enum DescribedType {
     List = 7,
 }
 
+/// Where a value comes from, in the numbers of DescribeConfigs (KIP-226).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(i8)]
+pub enum ConfigSource {
+    Topic = 1,
+    DynamicNode = 2,
+    DynamicCluster = 3,
+    /// The node's file, environment or flags.
+    Static = 4,
+    Default = 5,
+}
+
 /// One configuration as DescribeConfigs shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DescribedConfig {
     pub name: &'static str,
     pub value: String,
-    /// Where the value comes from, in Kafka's numbers: 1 the topic, 4 the broker's own configuration, 5 the default.
-    pub source: i8,
+    pub source: ConfigSource,
     pub read_only: bool,
     pub kind: DescribedType,
     pub documentation: &'static str,
@@ -181,7 +192,7 @@ impl ConfigKind {
     }
 
     /// The one spelling in which a legal value is stored; `None` if the value is not legal.
-    fn canonical(self, value: &str) -> Option<String> {
+    pub(super) fn canonical(self, value: &str) -> Option<String> {
         let value = value.trim();
         if value.len() > CONFIG_VALUE_BYTES_MAX {
             return None;
@@ -213,36 +224,70 @@ impl ConfigKind {
     }
 }
 
-/// What was set explicitly for one topic, by name.
+/// Defaults of topic configurations that are set for the cluster, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TopicConfigs(BTreeMap<&'static str, String>);
+pub struct TopicDefaults(pub(super) Arc<BTreeMap<&'static str, String>>);
+
+/// The configuration of one topic: what is set for it, then the cluster's defaults, then Kafka's.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopicConfigs {
+    explicit: BTreeMap<&'static str, String>,
+    /// Not encoded: the metadata image holds them once.
+    defaults: TopicDefaults,
+}
 
 impl TopicConfigs {
     /// Checks names and values. A name given twice has its last value.
     pub fn new<'a>(configs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, Refusal> {
-        let mut checked = BTreeMap::new();
+        let mut checked = Self::default();
         for (name, value) in configs {
-            // A refused name goes back to its sender; no more of it than a name can have.
-            let shown = || name.chars().take(100).collect::<String>();
-            let key = find(name).ok_or_else(|| Refusal::UnknownConfig(shown()))?;
-            let value = key.kind.canonical(value).ok_or_else(|| Refusal::InvalidConfigValue(shown()))?;
-            checked.insert(key.name, value);
+            checked.set(find(name).ok_or_else(|| Refusal::UnknownConfig(shown(name)))?, Some(value))?;
         }
-        Ok(Self(checked))
+        Ok(checked)
+    }
+
+    /// `None` restores the default.
+    pub(super) fn set(&mut self, key: &ConfigKey, value: Option<&str>) -> Result<(), Refusal> {
+        match value.map(|value| key.kind.canonical(value)) {
+            Some(Some(value)) => self.explicit.insert(key.name, value),
+            Some(None) => return Err(Refusal::InvalidConfigValue(key.name.to_owned())),
+            None => self.explicit.remove(key.name),
+        };
+        Ok(())
+    }
+
+    /// Uses these defaults from now on.
+    pub fn inherit(&mut self, defaults: &TopicDefaults) {
+        self.defaults = defaults.clone();
+    }
+
+    /// The same defaults, and nothing set for the topic.
+    pub(super) fn cleared(&self) -> Self {
+        Self { explicit: BTreeMap::new(), defaults: self.defaults.clone() }
+    }
+
+    /// The same values in force, all of them set explicitly: for records that are read without an image.
+    pub(super) fn flattened(&self) -> Self {
+        let values = self.defaults.0.iter().chain(&self.explicit).map(|(name, value)| (*name, value.clone()));
+        Self { explicit: values.collect(), defaults: TopicDefaults::default() }
+    }
+
+    fn configured(&self, name: &str) -> Option<&str> {
+        self.explicit.get(name).or_else(|| self.defaults.0.get(name)).map(String::as_str)
     }
 
     /// What was set, sorted by name.
     pub fn explicit(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        self.0.iter().map(|(name, value)| (*name, value.as_str()))
+        self.explicit.iter().map(|(name, value)| (*name, value.as_str()))
     }
 
     pub fn is_explicit(&self, key: &ConfigKey) -> bool {
-        self.0.contains_key(key.name)
+        self.explicit.contains_key(key.name)
     }
 
     /// The value in force: what was set, or the default.
     pub fn value(&self, key: &ConfigKey) -> &str {
-        self.0.get(key.name).map_or(key.default, String::as_str)
+        self.configured(key.name).unwrap_or(key.default)
     }
 
     /// Every configuration of the topic in the order of the names, defaults included. What Kafka has removed is shown
@@ -251,7 +296,11 @@ impl TopicConfigs {
         TABLE.iter().filter(|key| key.effect != Removed || self.is_explicit(key)).map(|key| DescribedConfig {
             name: key.name,
             value: self.value(key).to_owned(),
-            source: if self.is_explicit(key) { 1 } else { 5 },
+            source: match self.configured(key.name) {
+                Some(_) if self.is_explicit(key) => ConfigSource::Topic,
+                Some(_) => ConfigSource::DynamicCluster,
+                None => ConfigSource::Default,
+            },
             read_only: false,
             kind: key.kind.described(),
             documentation: key.documentation,
@@ -279,10 +328,9 @@ impl TopicConfigs {
         self.number(TIMESTAMP_AFTER_MAX_MS)
     }
 
-    /// Size of a segment file, if it was set for this topic; the node's default otherwise.
+    /// Size of a segment file, if it was set for this topic or the cluster; the node's default otherwise.
     pub fn segment_bytes(&self) -> Option<u64> {
-        self.0
-            .get(SEGMENT_BYTES)
+        self.configured(SEGMENT_BYTES)
             .map(|value| value.parse().expect("only numbers in the range of the table were let in"))
     }
 
@@ -342,8 +390,8 @@ impl TopicConfigs {
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.0.len());
-        for (name, value) in &self.0 {
+        out.put_count(self.explicit.len());
+        for (name, value) in &self.explicit {
             out.put_text(name);
             out.put_text(value);
         }
@@ -360,7 +408,7 @@ mod tests {
     use super::*;
 
     fn single(name: &str, value: &str) -> Result<String, Refusal> {
-        Ok(TopicConfigs::new([(name, value)])?.0.into_values().next().unwrap())
+        Ok(TopicConfigs::new([(name, value)])?.explicit.into_values().next().unwrap())
     }
 
     #[test]
@@ -430,10 +478,16 @@ mod tests {
         let described: Vec<_> = configs.describe().collect();
         let find = |name| described.iter().find(|config| config.name == name);
         let retention = find("retention.ms").unwrap();
-        assert_eq!((retention.value.as_str(), retention.source, retention.kind), ("5", 1, DescribedType::Long));
+        assert_eq!(
+            (retention.value.as_str(), retention.source, retention.kind),
+            ("5", ConfigSource::Topic, DescribedType::Long)
+        );
         let policy = find("cleanup.policy").unwrap();
-        assert_eq!((policy.value.as_str(), policy.source, policy.kind), ("delete", 5, DescribedType::List));
-        assert_eq!(find("message.downconversion.enable").map(|config| config.source), Some(1));
+        assert_eq!(
+            (policy.value.as_str(), policy.source, policy.kind),
+            ("delete", ConfigSource::Default, DescribedType::List)
+        );
+        assert_eq!(find("message.downconversion.enable").map(|config| config.source), Some(ConfigSource::Topic));
         assert_eq!(find("message.format.version"), None, "removed by Kafka, and not set here");
     }
 }

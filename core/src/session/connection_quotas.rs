@@ -12,7 +12,7 @@ const REPORT_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct ConnectionQuotas {
-    per_address: usize,
+    pub(super) per_address: usize,
     total: usize,
     by_address: BTreeMap<IpAddr, usize>,
     closed: u64,

@@ -19,12 +19,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_protocol::api::ApiKey;
-
 pub use connection::{CloseReason, Reply};
 use connection::{Connection, Needs};
 use connection_quotas::ConnectionQuotas;
 pub use connection_quotas::Crowd;
+use kauri_protocol::api::ApiKey;
 use stalls::Stalls;
 
 use crate::{
@@ -103,6 +102,11 @@ impl Sessions {
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
         }
+    }
+
+    /// Applies to connections that are opened from now on.
+    pub fn limit_per_address(&mut self, per_address: usize) {
+        self.quotas.per_address = per_address;
     }
 
     /// Whether it is one too many, so that [`Sessions::close_surplus`] has something to do.

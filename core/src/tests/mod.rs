@@ -11,6 +11,7 @@ mod crowd;
 mod damage;
 mod disk;
 mod distrust;
+mod dynamic_configs;
 mod early;
 mod first_records;
 mod groups;

@@ -32,7 +32,7 @@ impl AlterTopicConfigs {
 
     /// What will be set if `configs` are now. Also what answers a request that only asks whether this is possible.
     pub fn outcome(&self, configs: &TopicConfigs) -> Result<TopicConfigs, Refusal> {
-        if self.replaces { TopicConfigs::default().changed(&self.changes) } else { configs.changed(&self.changes) }
+        if self.replaces { configs.cleared().changed(&self.changes) } else { configs.changed(&self.changes) }
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {

@@ -75,7 +75,8 @@ impl CreateTopic {
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
-        let (name, configs) = self.check(state)?;
+        let (name, mut configs) = self.check(state)?;
+        configs.inherit(&state.image.dynamic_configs.topic_defaults());
         let partitions = state.new_partitions(&self.partitions);
         let topic = Topic { id: self.topic, name, configs_version: version, configs, partitions };
         state.insert_topic(Arc::new(topic));

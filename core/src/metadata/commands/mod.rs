@@ -5,6 +5,7 @@
 
 mod add_partitions;
 mod allocate_producer_ids;
+mod alter_broker_configs;
 mod alter_topic_configs;
 mod create_topic;
 mod delete_topic;
@@ -13,11 +14,11 @@ mod register_node;
 mod replace_node;
 mod set_node_liveness;
 
-use bytes::Bytes;
-
 pub use add_partitions::AddPartitions;
 pub use allocate_producer_ids::AllocateProducerIds;
+pub use alter_broker_configs::AlterBrokerConfigs;
 pub use alter_topic_configs::AlterTopicConfigs;
+use bytes::Bytes;
 pub use create_topic::CreateTopic;
 pub use delete_topic::DeleteTopic;
 pub use form_cluster::FormCluster;
@@ -41,6 +42,7 @@ pub enum MetadataCommand {
     AllocateProducerIds(AllocateProducerIds),
     SetNodeLiveness(SetNodeLiveness),
     ReplaceNode(ReplaceNode),
+    AlterBrokerConfigs(AlterBrokerConfigs),
     AlterTopicConfigs(AlterTopicConfigs),
     AddPartitions(AddPartitions),
 }
@@ -90,6 +92,7 @@ mod kind {
     pub(super) const REPLACE_NODE: u8 = 7;
     pub(super) const ALTER_TOPIC_CONFIGS: u8 = 8;
     pub(super) const ADD_PARTITIONS: u8 = 9;
+    pub(super) const ALTER_BROKER_CONFIGS: u8 = 10;
 }
 
 impl MetadataCommand {
@@ -103,6 +106,7 @@ impl MetadataCommand {
             Self::AllocateProducerIds(_) => kind::ALLOCATE_PRODUCER_IDS,
             Self::SetNodeLiveness(_) => kind::SET_NODE_LIVENESS,
             Self::ReplaceNode(_) => kind::REPLACE_NODE,
+            Self::AlterBrokerConfigs(_) => kind::ALTER_BROKER_CONFIGS,
             Self::AlterTopicConfigs(_) => kind::ALTER_TOPIC_CONFIGS,
             Self::AddPartitions(_) => kind::ADD_PARTITIONS,
         }
@@ -124,6 +128,7 @@ impl MetadataCommand {
             Self::AllocateProducerIds(command) => command.encode(&mut out),
             Self::SetNodeLiveness(command) => command.encode(&mut out),
             Self::ReplaceNode(command) => command.encode(&mut out),
+            Self::AlterBrokerConfigs(command) => command.encode(&mut out),
             Self::AlterTopicConfigs(command) => command.encode(&mut out),
             Self::AddPartitions(command) => command.encode(&mut out),
         }
@@ -142,6 +147,7 @@ impl MetadataCommand {
             kind::ALLOCATE_PRODUCER_IDS => Self::AllocateProducerIds(AllocateProducerIds::decode(&mut from)?),
             kind::SET_NODE_LIVENESS => Self::SetNodeLiveness(SetNodeLiveness::decode(&mut from)?),
             kind::REPLACE_NODE => Self::ReplaceNode(ReplaceNode::decode(&mut from)?),
+            kind::ALTER_BROKER_CONFIGS => Self::AlterBrokerConfigs(AlterBrokerConfigs::decode(&mut from)?),
             kind::ALTER_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from)?),
             kind::ADD_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from)?),
             _ => return Err(CodecError::Value("the kind of a metadata command")),
@@ -159,6 +165,7 @@ impl MetadataCommand {
             Self::AllocateProducerIds(command) => command.apply(state),
             Self::SetNodeLiveness(command) => command.apply(state, version),
             Self::ReplaceNode(command) => command.apply(state, version),
+            Self::AlterBrokerConfigs(command) => command.apply(state, version),
             Self::AlterTopicConfigs(command) => command.apply(state, version),
             Self::AddPartitions(command) => command.apply(state, version),
         }

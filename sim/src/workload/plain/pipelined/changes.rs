@@ -284,13 +284,14 @@ impl Changes {
             Step::Alter { name } => {
                 changes.push(Change::Altering { name: name.clone() });
                 self.alterations += 1;
-                let bytes = 1_000_000 + self.alterations % 2;
-                let config = ChangedConfig {
-                    name: Str::from_static("max.message.bytes"),
-                    config_operation: 0,
-                    value: Some(Str::from(bytes.to_string())),
+                // Every third change sets the cluster's default, which reaches the topics of all other clients, too.
+                let (resource_type, resource_name, key, bytes) = match self.alterations % 3 {
+                    0 => (4, Str::default(), "message.max.bytes", 1_048_588),
+                    _ => (2, name, "max.message.bytes", 1_000_000),
                 };
-                let resource = ChangedResource { resource_type: 2, resource_name: name, configs: vec![config] };
+                let value = Some(Str::from((bytes + self.alterations % 2).to_string()));
+                let configs = vec![ChangedConfig { name: Str::from_static(key), config_operation: 0, value }];
+                let resource = ChangedResource { resource_type, resource_name, configs };
                 let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
                 self.wire.request(now, node, &request, self.alter_version, what);
             }
