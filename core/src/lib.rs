@@ -8,7 +8,7 @@
 /// A state that some simulation must reach: see `marks.rs`. Nothing in other builds.
 macro_rules! sometimes {
     ($mark:ident) => {
-        #[cfg(feature = "marks")]
+        #[cfg(feature = "simulation")]
         $crate::marks::reach($crate::marks::Mark::$mark);
     };
 }
@@ -16,11 +16,22 @@ macro_rules! sometimes {
 /// True now and then in simulations that ask for it: see `marks.rs`. Never in other builds.
 macro_rules! rare {
     ($site:ident) => {{
-        #[cfg(feature = "marks")]
+        #[cfg(feature = "simulation")]
         let is_taken = $crate::marks::is_taken($crate::marks::Rare::$site);
-        #[cfg(not(feature = "marks"))]
+        #[cfg(not(feature = "simulation"))]
         let is_taken = false;
         is_taken
+    }};
+}
+
+/// True if a simulation planted this bug: see `mutants.rs`. The constant `false` in other builds.
+macro_rules! planted {
+    ($bug:ident) => {{
+        #[cfg(feature = "simulation")]
+        let is_planted = $crate::mutants::Mutant::$bug.is_planted();
+        #[cfg(not(feature = "simulation"))]
+        let is_planted = false;
+        is_planted
     }};
 }
 
@@ -34,11 +45,11 @@ pub mod ids;
 pub mod io;
 pub mod limits;
 pub mod log;
-#[cfg(feature = "marks")]
+#[cfg(feature = "simulation")]
 pub mod marks;
 pub mod metadata;
 pub mod metrics;
-#[cfg(feature = "mutants")]
+#[cfg(feature = "simulation")]
 pub mod mutants;
 pub mod partition;
 pub mod recover;

@@ -1,4 +1,4 @@
-//! Places in the core that a simulation counts, and branches that it makes likely. Compiled only with the feature `marks`.
+//! Places in the core that a simulation counts, and branches that it makes likely. Compiled only with the feature `simulation`.
 //!
 //! `sometimes!` marks a state that some run must reach, or nothing is proven about what happens there. `rare!` is true now
 //! and then in runs that ask for it, where the core is free to do something that it hardly ever does. Invariant: neither

@@ -1,7 +1,7 @@
-//! Planted bugs, to see whether the simulator finds them. Compiled only with the feature `mutants`, which no release has.
+//! Planted bugs, to see whether the simulator finds them. Compiled only with the feature `simulation`.
 //!
-//! Invariant: at most one bug is planted in a process, and none unless someone asked for it by name. A bug is one guarded
-//! branch at the place that it breaks.
+//! Invariant: at most one bug is planted in a process, and none unless someone asked for it by name. A bug is one branch
+//! behind `planted!` at the place that it breaks.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 

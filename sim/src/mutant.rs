@@ -1,65 +1,32 @@
-//! Planted bugs: does the simulator find them?
-//!
-//! Invariant: without the feature `mutants` there is nothing to plant, and the core is what is shipped.
+//! Selects planted bugs by name, to see whether the simulator finds them.
 
-/// Why a bug was not planted.
+use kauri_core::mutants::Mutant;
+
+/// No planted bug has this name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MutantError {
-    #[error("this build has no planted bugs: build it with --features mutants")]
-    NotBuilt,
-    #[error("there is no planted bug \"{name}\"; there are: {known}")]
-    Unknown { name: String, known: String },
+#[error("there is no planted bug \"{0}\"; there are: {known}", known = names().join(", "))]
+pub struct UnknownMutant(pub String);
+
+fn find(name: &str) -> Option<Mutant> {
+    Mutant::ALL.iter().copied().find(|mutant| mutant.name() == name)
 }
 
 /// Plants a bug into every core of this process, from now on.
-#[cfg(feature = "mutants")]
-pub fn plant(name: &str) -> Result<(), MutantError> {
-    use kauri_core::mutants::Mutant;
-
-    match Mutant::ALL.iter().find(|mutant| mutant.name() == name) {
-        Some(mutant) => {
-            mutant.plant();
-            Ok(())
-        }
-        None => {
-            let known: Vec<&str> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
-            Err(MutantError::Unknown { name: name.to_owned(), known: known.join(", ") })
-        }
-    }
+pub fn plant(name: &str) -> Result<(), UnknownMutant> {
+    find(name).map(Mutant::plant).ok_or_else(|| UnknownMutant(name.to_owned()))
 }
 
 /// Whether a bug shows only if runs are repeated.
 pub fn is_about_determinism(name: &str) -> bool {
-    #[cfg(feature = "mutants")]
-    return kauri_core::mutants::Mutant::ALL
-        .iter()
-        .any(|mutant| mutant.name() == name && mutant.is_about_determinism());
-    #[cfg(not(feature = "mutants"))]
-    {
-        let _ = name;
-        false
-    }
+    find(name).is_some_and(Mutant::is_about_determinism)
 }
 
 /// What is wrong with a core that has this bug.
 pub fn says(name: &str) -> &'static str {
-    #[cfg(feature = "mutants")]
-    if let Some(mutant) = kauri_core::mutants::Mutant::ALL.iter().find(|mutant| mutant.name() == name) {
-        return mutant.says();
-    }
-    let _ = name;
-    ""
+    find(name).map_or("", Mutant::says)
 }
 
-/// All that can be planted; none without the feature.
+/// All bugs that can be planted.
 pub fn names() -> Vec<&'static str> {
-    #[cfg(feature = "mutants")]
-    return kauri_core::mutants::Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
-    #[cfg(not(feature = "mutants"))]
-    Vec::new()
-}
-
-#[cfg(not(feature = "mutants"))]
-pub fn plant(_name: &str) -> Result<(), MutantError> {
-    Err(MutantError::NotBuilt)
+    Mutant::ALL.iter().map(|mutant| mutant.name()).collect()
 }

@@ -143,8 +143,7 @@ fn confirm(broker: &mut Broker, now: Now, exchange: Exchange, request: MetadataR
         None => asked.topic_id != Uuid::ZERO && image.topic(TopicId(asked.topic_id)).is_none(),
     };
     let is_confirmed = !request.topics.iter().flatten().any(is_unknown);
-    #[cfg(feature = "mutants")]
-    let is_confirmed = is_confirmed || crate::mutants::Mutant::TopicsDeniedTooEarly.is_planted();
+    let is_confirmed = is_confirmed || planted!(TopicsDeniedTooEarly);
     if is_confirmed {
         return done(exchange, &answer(broker, exchange, request, true));
     }

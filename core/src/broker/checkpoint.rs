@@ -18,8 +18,6 @@ use bytes::Bytes;
 use slog::{debug, info, warn};
 
 use super::{Broker, Hold, Machine, Replica};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     command::StateMachine,
     ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, OperationId, ReplicaId, WriteNumber},
@@ -178,8 +176,7 @@ impl Checkpoints {
     /// Files with entries that the next one names and does not hold.
     fn needs_under_way(&self) -> impl Iterator<Item = &EntryFile> {
         let capture = match &self.stage {
-            #[cfg(feature = "mutants")]
-            _ if Mutant::CheckpointLosesOlderOne.is_planted() => None,
+            _ if planted!(CheckpointLosesOlderOne) => None,
             Stage::Capturing(capture) | Stage::Writing(capture) | Stage::Recording { capture, .. } => Some(capture),
             Stage::Idle | Stage::Flushing { .. } => None,
         };
@@ -512,8 +509,7 @@ impl Broker {
         // Files that are let go are used again, for which a full disk has room.
         let is_full = self.wal_full || self.wal.fill().0 > KEPT_FOR_MEMBERS;
         let mut wal = if is_full { kept[first].from.file } else { self.wal.oldest_file() };
-        #[cfg(feature = "mutants")]
-        if Mutant::WalReleasedUnderTail.is_planted() {
+        if planted!(WalReleasedUnderTail) {
             wal = self.wal.current_file();
         }
         let mut checkpoint = kept[first].number;
@@ -578,8 +574,7 @@ impl Broker {
                 pinned.extend(missing.filter(is_released));
             }
         }
-        #[cfg(feature = "mutants")]
-        if Mutant::WalReleasedUnderTail.is_planted() {
+        if planted!(WalReleasedUnderTail) {
             pinned.clear();
         }
         pinned
@@ -637,12 +632,10 @@ pub(super) fn encode_image(machine: &Machine) -> Bytes {
     match machine {
         Machine::Metadata(state) => state.encode_image(&mut image),
         Machine::Groups(state) => state.encode_image(&mut image),
-        #[cfg(feature = "mutants")]
-        Machine::Partition(partition) if Mutant::CheckpointWithoutProducers.is_planted() => {
+        Machine::Partition(partition) if planted!(CheckpointWithoutProducers) => {
             partition.state.without_producers().encode_image(&mut image);
         }
-        #[cfg(feature = "mutants")]
-        Machine::Partition(partition) if Mutant::LogStartForgotten.is_planted() => {
+        Machine::Partition(partition) if planted!(LogStartForgotten) => {
             partition.state.without_log_start().encode_image(&mut image);
         }
         Machine::Partition(partition) => partition.state.encode_image(&mut image),
@@ -657,17 +650,12 @@ fn section(replica: &mut Replica, write: WriteNumber, image: MachineImage) -> cr
         partition.log.image().encode(&mut slices);
         slices
     });
-    #[cfg(feature = "mutants")]
-    let log = log.filter(|_| !Mutant::CheckpointWithoutNextOffset.is_planted());
+    let log = log.filter(|_| !planted!(CheckpointWithoutNextOffset));
     let quarantine = replica.hold.as_ref().map(Hold::quarantine);
     let parts = SectionParts { creation: replica.creation.encode().into(), image, log, quarantine };
-    #[cfg_attr(not(feature = "mutants"), allow(unused_mut, reason = "a planted bug changes it"))]
     let mut section = replica.group.section(write, parts);
-    #[cfg(feature = "mutants")]
-    {
-        if Mutant::CheckpointWithoutMembership.is_planted() {
-            section.membership = crate::replication::group::Membership::default().encode().into();
-        }
+    if planted!(CheckpointWithoutMembership) {
+        section.membership = crate::replication::group::Membership::default().encode().into();
     }
     section
 }

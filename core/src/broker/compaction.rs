@@ -14,8 +14,6 @@ use super::{
     proposals::Proposal,
     replica::{Machine, Owner, Partition},
 };
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{GroupId, Offset},
     io::{DiskError, DiskOutput},
@@ -287,8 +285,7 @@ fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> 
     };
     let until = partition.log.compaction_due(dirt)?;
     let next = partition.state.compactions().next(until, Wall(ago(configs.delete_retention_ms())));
-    #[cfg(feature = "mutants")]
-    if Mutant::TombstonesForgottenEarly.is_planted() {
+    if planted!(TombstonesForgottenEarly) {
         return Some(Compaction { tombstones: partition.state.compactions().newest().until, ..next });
     }
     (until > partition.state.compactions().newest().until).then_some(next)

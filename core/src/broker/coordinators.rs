@@ -13,8 +13,6 @@ use std::{
 use kauri_protocol::error::ErrorCode;
 
 use super::{Broker, proposals::Proposal, replica::Owner};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     api::{Event, Waiter},
     command::{Response, WaiterToken},
@@ -299,8 +297,7 @@ impl Broker {
         if led.tidy_at <= now.monotonic {
             led.tidy_at = now.monotonic + self.config.offsets_retention_check;
             let retention = i64::try_from(self.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
-            #[cfg(feature = "mutants")]
-            let agreed_wall = if Mutant::OwnClockTrusted.is_planted() { Some(now.wall) } else { agreed_wall };
+            let agreed_wall = if planted!(OwnClockTrusted) { Some(now.wall) } else { agreed_wall };
             let old = agreed_wall.map(|wall| Wall(wall.0.saturating_sub(retention)));
             due.extend(groups.unneeded(|log| self.image.is_deleted(log), old));
         }

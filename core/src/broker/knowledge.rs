@@ -60,8 +60,7 @@ impl Broker {
 
     /// Whether clients are told of topics at all.
     pub(super) fn may_tell_of_topics(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        if crate::mutants::Mutant::TopicsDeniedTooEarly.is_planted() {
+        if planted!(TopicsDeniedTooEarly) {
             return true;
         }
         !matches!(self.knowledge, Knowledge::Asks { .. })

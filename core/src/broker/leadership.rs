@@ -22,7 +22,7 @@ use crate::{
 /// A node whose disk is full leads its partitions for so long, should there soon be room again.
 const FULL_LEADER_MAX: std::time::Duration = std::time::Duration::from_secs(3);
 /// A simulation leaves a coordinator of groups alone for so long.
-#[cfg(feature = "marks")]
+#[cfg(feature = "simulation")]
 const COORDINATES_MIN: std::time::Duration = std::time::Duration::from_secs(30);
 /// Leaderships handed over per round of duties, so that a node that comes back is not flooded.
 const TRANSFERS_MAX: usize = 50;
@@ -234,7 +234,7 @@ impl Broker {
         }
         self.give_way(now);
         self.prefer_leaders(now);
-        #[cfg(feature = "marks")]
+        #[cfg(feature = "simulation")]
         self.move_leaders(now);
         self.tend_memberships();
         self.tend_leftovers();
@@ -290,7 +290,7 @@ impl Broker {
     }
 
     /// Nobody needs this, but leadership may move at any time, and simulations see to it that it does.
-    #[cfg(feature = "marks")]
+    #[cfg(feature = "simulation")]
     fn move_leaders(&mut self, now: Now) {
         for (id, replica) in &mut self.replicas {
             // A coordinator that never leads for longer than a session can call nobody silent.
@@ -335,8 +335,7 @@ impl Broker {
         self.liveness.lately_down =
             self.liveness.went_down.iter().filter(|(_, since)| lately(since)).map(|(node, _)| *node).collect();
         let Some(replica) = self.replicas.get(&GroupId::METADATA) else { return };
-        #[cfg(feature = "mutants")]
-        if crate::mutants::Mutant::AbsenceForgotten.is_planted() && !replica.is_serving() {
+        if planted!(AbsenceForgotten) && !replica.is_serving() {
             self.liveness.missed.clear();
         }
         if is_alone || !replica.is_serving() {

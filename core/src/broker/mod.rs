@@ -649,8 +649,7 @@ impl Broker {
 
     /// The time that entries are stamped with, as far as it can be known.
     fn wall(&self, now: Now) -> Wall {
-        #[cfg(feature = "mutants")]
-        if crate::mutants::Mutant::OwnClockStamps.is_planted() {
+        if planted!(OwnClockStamps) {
             return self.agreed_wall(now).unwrap_or(now.wall);
         }
         self.agreed_wall(now).unwrap_or_else(|| self.peers.likely_wall(now))

@@ -10,8 +10,6 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::GroupId,
     metadata::{MetadataDelta, Topic, leaders::Leaders},
@@ -53,8 +51,7 @@ impl NewPartitions {
     }
 
     pub(super) fn is_shown(&self, group: GroupId, leaders: &Leaders) -> bool {
-        #[cfg(feature = "mutants")]
-        if Mutant::LeaderAnnouncedEarly.is_planted() {
+        if planted!(LeaderAnnouncedEarly) {
             return true;
         }
         !self.hidden.contains_key(&group) || leaders.record(group).is_some()

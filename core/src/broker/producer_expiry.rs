@@ -14,8 +14,6 @@ use super::{
     proposals::Proposal,
     replica::{Machine, Owner},
 };
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::GroupId,
     limits::{PRODUCER_EXPIRY_PARTITIONS, PRODUCER_EXPIRY_PAUSE, PRODUCERS_MAX},
@@ -48,8 +46,7 @@ impl Broker {
             return;
         }
         let agreed = self.agreed_wall(now);
-        #[cfg(feature = "mutants")]
-        let agreed = if Mutant::OwnClockExpires.is_planted() { Some(now.wall) } else { agreed };
+        let agreed = if planted!(OwnClockExpires) { Some(now.wall) } else { agreed };
         let expiration = i64::try_from(self.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
         // Without a time that nodes agree on, nobody was idle for too long.
         let is_over = agreed.is_none_or(|wall| self.expire_in_some(Wall(wall.0.saturating_sub(expiration))));

@@ -10,8 +10,6 @@ use super::{
     replica::{Owner, Replica},
     slowdown,
 };
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     api::Event,
     command::CommandHeader,
@@ -100,8 +98,7 @@ impl Broker {
         let all =
             slowdown::is_slow(fill).then(|| self.replicas.values().map(|replica| replica.group.unapplied_bytes()));
         self.unapplied_while_slow = all.map(Iterator::sum);
-        #[cfg(feature = "mutants")]
-        while Mutant::OrderOfHashes.is_planted() && !self.dirty.is_empty() {
+        while planted!(OrderOfHashes) && !self.dirty.is_empty() {
             let groups: std::collections::HashSet<GroupId> = std::mem::take(&mut self.dirty).into_iter().collect();
             groups.into_iter().for_each(|group| self.advance_group(now, group, effects));
         }
@@ -238,9 +235,8 @@ impl Broker {
                     if let Some(last) = last {
                         replica.group.applied_to(last);
                     }
-                    #[cfg(feature = "mutants")]
                     if let Some(poisonous) = &poisonous
-                        && Mutant::PoisonSkipped.is_planted()
+                        && planted!(PoisonSkipped)
                     {
                         replica.group.applied_to(poisonous.index);
                         continue;
@@ -263,8 +259,7 @@ impl Broker {
     fn start_serving(&mut self, now: Now, id: GroupId) {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let has_applied = replica.group.applied_is_current_term();
-        #[cfg(feature = "mutants")]
-        let has_applied = has_applied || Mutant::ServesBeforeFirstEntry.is_planted();
+        let has_applied = has_applied || planted!(ServesBeforeFirstEntry);
         if replica.group.is_leader() && !replica.is_serving() && has_applied {
             let ready = self.prepare_leader(now, id);
             if ready && let Some(replica) = self.replicas.get_mut(&id) {
@@ -321,8 +316,7 @@ impl Broker {
             )),
             Owner::Call(call) if never_proposed => self.calls.not_proposed(call),
             Owner::Call(call) => self.calls.lost(call),
-            #[cfg(feature = "mutants")]
-            Owner::Liveness(_) if Mutant::LivenessProposedOnce.is_planted() => {}
+            Owner::Liveness(_) if planted!(LivenessProposedOnce) => {}
             Owner::Liveness(node) => self.liveness_settled(node),
             Owner::Members { first, last } => self.members_failed(first, last),
             Owner::Forwarded { node, call } => self.answer_forwarded_failure(node, call, never_proposed),
@@ -337,16 +331,14 @@ impl Broker {
     ) -> Result<(), kauri_protocol::error::ErrorCode> {
         use kauri_protocol::error::ErrorCode;
         let replica = self.replicas.get_mut(&group).ok_or(ErrorCode::NotLeaderOrFollower)?;
-        #[cfg(feature = "mutants")]
-        if Mutant::StaleLeaderAnswers.is_planted()
+        if planted!(StaleLeaderAnswers)
             && let Some(partition) = replica.partition()
         {
             let result = Ok(partition.state.next_offset());
             self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result }));
             return Ok(());
         }
-        #[cfg(feature = "mutants")]
-        if Mutant::StaleCoordinatorAnswers.is_planted() && replica.groups().is_some() {
+        if planted!(StaleCoordinatorAnswers) && replica.groups().is_some() {
             self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result: Ok(Offset(0)) }));
             return Ok(());
         }
@@ -414,9 +406,7 @@ impl Broker {
             }
             self.stepped_bytes = with_entry;
         }
-        #[cfg(feature = "mutants")]
-        let taken =
-            taken.map(|taken| if Mutant::LargeAppendRefused.is_planted() { known.unwrap_or(taken) } else { taken });
+        let taken = taken.map(|taken| if planted!(LargeAppendRefused) { known.unwrap_or(taken) } else { taken });
         if let Some(taken) = taken {
             debug!(self.logger, "an append was cut: there is no room"; "group" => envelope.group.0,
                 "memory" => is_crowded, "taken" => taken, "of" => message.entries.len());

@@ -13,8 +13,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use super::{ApplyFailure, Machine, Replica, Start, apply_entry, checkpoint::encode_image};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     command::{CommandHeader, Entry, HeaderError},
     ids::{GroupId, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
@@ -302,9 +300,7 @@ impl Rebuild {
         });
         let end = order.end.0;
         let membership = Membership::new([order.replica], []);
-        #[cfg(feature = "mutants")]
-        let membership =
-            if Mutant::RecoveredKeepsMembers.is_planted() { replica.group.membership().clone() } else { membership };
+        let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
         let section = GroupSection {
             group: order.group,
             replica: order.replica,

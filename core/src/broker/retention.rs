@@ -13,8 +13,6 @@ use super::{
     proposals::Proposal,
     replica::{Machine, Owner},
 };
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     api::Waiter,
     ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, ReplicaId, WriteNumber},
@@ -71,8 +69,7 @@ impl Broker {
         }
         self.retention.at = now.monotonic + self.config.retention_check;
         let agreed = self.agreed_wall(now);
-        #[cfg(feature = "mutants")]
-        let agreed = if Mutant::OwnClockDeletes.is_planted() { Some(now.wall) } else { agreed };
+        let agreed = if planted!(OwnClockDeletes) { Some(now.wall) } else { agreed };
         let mut due = Vec::new();
         for (id, replica) in &self.replicas {
             let Machine::Partition(partition) = &replica.machine else { continue };
@@ -138,8 +135,7 @@ impl Broker {
             let trim = WalRecord::Trim { group, replica, before, position };
             // The state that replaces a suspended one says itself what is committed: its log may end before that.
             let commit = if known.suspended { None } else { known.group.commit_record() };
-            #[cfg(feature = "mutants")]
-            let commit = commit.filter(|_| !Mutant::TrimWithoutCommit.is_planted());
+            let commit = commit.filter(|_| !planted!(TrimWithoutCommit));
             let write = self.wal.append(commit.into_iter().chain([trim]));
             self.trims.written.push_back((write, group, replica, before));
         }

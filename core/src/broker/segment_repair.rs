@@ -367,8 +367,7 @@ impl Broker {
         let might_differ =
             |member: &&ReplicaId| !fetching.lacking.contains(member) && replica.node_of(**member).is_some();
         let is_only_copy = fetching.sent == 1 && fetching.tried.iter().filter(might_differ).count() == 1;
-        #[cfg(feature = "mutants")]
-        let is_only_copy = is_only_copy && !crate::mutants::Mutant::OnlyCopyRefused.is_planted();
+        let is_only_copy = is_only_copy && !planted!(OnlyCopyRefused);
         if is_only_copy && let Some(copy) = fetching.want.witnesses.last().cloned() {
             let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
             let partition = partition.expect("only segments are repaired");
@@ -576,8 +575,7 @@ impl Broker {
         // It may be this read that found the damage, also if what could be read was wanted as it is.
         let partition = self.replicas.get(&question.group).and_then(|replica| replica.partition());
         let is_damaged = partition.is_some_and(|partition| partition.log.is_damaged());
-        #[cfg(feature = "mutants")]
-        let is_damaged = is_damaged && !crate::mutants::Mutant::HelperHidesDamage.is_planted();
+        let is_damaged = is_damaged && !planted!(HelperHidesDamage);
         if is_damaged {
             self.damage_met(question.group);
         }

@@ -257,8 +257,7 @@ impl Formation {
     /// A peer introduced itself.
     pub fn hello(&mut self, from: NodeId, configuration: u64, empty: bool) {
         match &self.state {
-            #[cfg(feature = "mutants")]
-            State::Formed(_) if empty && crate::mutants::Mutant::FormedCallsItselfEmpty.is_planted() => {}
+            State::Formed(_) if empty && planted!(FormedCallsItselfEmpty) => {}
             State::Formed(record) if empty => {
                 let bytes = self.formed(record);
                 self.steps.push(Step::Send { to: from, bytes });
@@ -278,10 +277,7 @@ impl Formation {
         let minter = self.minter();
         let own = self.directory;
         match (message, &mut self.state) {
-            #[cfg(feature = "mutants")]
-            (Message::Ask { configuration, directory }, State::Formed(_))
-                if crate::mutants::Mutant::FormedCallsItselfEmpty.is_planted() =>
-            {
+            (Message::Ask { configuration, directory }, State::Formed(_)) if planted!(FormedCallsItselfEmpty) => {
                 let answer = Message::Empty { configuration, directory: own, to: directory };
                 self.steps.push(Step::Send { to: from, bytes: answer.encode() });
             }

@@ -15,8 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kauri_protocol::{error::ErrorCode, records::Producer};
 
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     codec::{CodecError, Decoder, Encode},
     ids::{Offset, ProducerEpoch, ProducerId},
@@ -105,8 +103,7 @@ impl Producers {
             return Verdict::Reject(ErrorCode::NotLeaderOrFollower);
         };
         let epoch = ProducerEpoch(producer.epoch);
-        #[cfg(feature = "mutants")]
-        if Mutant::EpochIgnored.is_planted() && epoch < known.epoch {
+        if planted!(EpochIgnored) && epoch < known.epoch {
             return Verdict::Accept;
         }
         if epoch < known.epoch {
@@ -119,17 +116,15 @@ impl Producers {
         let same =
             |batch: &&Batch| batch.first_sequence == producer.base_sequence && batch.last_sequence == last_sequence;
         if let Some(batch) = known.batches.iter().find(same) {
-            #[cfg(feature = "mutants")]
-            let batch = known.batches.back().filter(|_| Mutant::DuplicateAtWrongOffset.is_planted()).unwrap_or(batch);
+            let batch = known.batches.back().filter(|_| planted!(DuplicateAtWrongOffset)).unwrap_or(batch);
             sometimes!(DuplicateRecognised);
             return Verdict::Duplicate { base_offset: batch.base_offset, log_append_time: batch.log_append_time };
         }
         let last = known.batches.back().expect("a producer is known by its batches");
         let expected = if last.last_sequence == i32::MAX { 0 } else { last.last_sequence + 1 };
-        #[cfg(feature = "mutants")]
         let expected = match expected {
-            _ if Mutant::SequenceWrapLost.is_planted() => last.last_sequence.wrapping_add(1),
-            _ if Mutant::SequenceOrderIgnored.is_planted() => producer.base_sequence,
+            _ if planted!(SequenceWrapLost) => last.last_sequence.wrapping_add(1),
+            _ if planted!(SequenceOrderIgnored) => producer.base_sequence,
             expected => expected,
         };
         if producer.base_sequence == expected {
@@ -152,8 +147,7 @@ impl Producers {
 
     /// Whether the producer has shown that nothing comes before this batch.
     fn is_gap_believed(&mut self, producer: Producer, stamp: Wall) -> bool {
-        #[cfg(feature = "mutants")]
-        if Mutant::RefusalForgotten.is_planted() {
+        if planted!(RefusalForgotten) {
             return true;
         }
         let (epoch, sequence) = (ProducerEpoch(producer.epoch), producer.base_sequence);

@@ -211,13 +211,11 @@ impl PartitionState {
     }
 
     /// As a checkpoint with a planted bug remembers it.
-    #[cfg(feature = "mutants")]
     pub(crate) fn without_producers(&self) -> Self {
         Self { producers: Producers::default(), ..self.clone() }
     }
 
     /// As above.
-    #[cfg(feature = "mutants")]
     pub(crate) fn without_log_start(&self) -> Self {
         Self { log_start: Offset(0), ..self.clone() }
     }

@@ -6,8 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{GroupId, LogIndex, ReplicaId, Term},
     log::record::EntryLocation,
@@ -226,10 +224,9 @@ pub fn decide(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
         let candidates = membership.members().into_iter().filter_map(copy_of);
         let candidates = candidates.filter(|copy| copy.belongs && !copy.unfinished);
         let candidates = candidates.map(|copy| (copy, usable(copy, copies)));
-        #[cfg(feature = "mutants")]
         let candidates = {
             let mut candidates: Vec<_> = candidates.collect();
-            if Mutant::RecoverTakesShorterCopy.is_planted() {
+            if planted!(RecoverTakesShorterCopy) {
                 candidates.sort_by_key(|(_, usable)| (usable.term, usable.end));
                 candidates.truncate(1);
             }

@@ -7,8 +7,6 @@ use std::{
 
 use bytes::Bytes;
 
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     broker::{Hold, Transferred},
     config::NodeConfig,
@@ -358,8 +356,7 @@ pub(crate) fn segment_bytes(configs: &TopicConfigs, config: &NodeConfig) -> u64 
 /// What a replica starts from that has nothing yet: with the first membership if the creation of its group names it,
 /// and else empty, knowing nobody but those who may tell it more.
 pub(crate) fn first_start(creation: &GroupCreation, replica: ReplicaId) -> GroupStart {
-    #[cfg(feature = "mutants")]
-    if Mutant::LaterReplicaStartsAsMember.is_planted() {
+    if planted!(LaterReplicaStartsAsMember) {
         return GroupStart::created(creation.group, replica, membership(creation)).from_term(creation.first_term);
     }
     if creation.member(replica).is_some() {

@@ -433,7 +433,7 @@ fn an_idle_partition_goes_back_to_its_preferred_leader_after_a_link_broke() {
 }
 
 /// The answer to a forwarded command is sent once: who gives up on a full way leaves the client without one.
-#[cfg(feature = "marks")]
+#[cfg(feature = "simulation")]
 #[test]
 fn topics_are_created_through_any_node_while_the_ways_between_nodes_are_full() {
     use crate::marks::{Rare, RareSites};

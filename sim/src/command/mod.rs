@@ -36,7 +36,7 @@ Many runs:
                     [--json]
       Plants each known bug and says which seed is the first to find it; 200 seeds and twenty minutes for all of them
       unless told otherwise. Each of N campaigns has as many other seeds, for the mean and what nine in ten need. What
-      no seed finds is looked for with the plans in DIRECTORY. A build without --features mutants has none to plant. Fails
+      no seed finds is looked for with the plans in DIRECTORY. Fails
       if one is not found.
   kauri-sim bench [--seconds N] [--jobs N] [--json]
       How fast all this is, each figure measured for so many seconds.

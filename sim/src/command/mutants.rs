@@ -94,9 +94,6 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
         .into());
     }
     let mut names = mutant::names();
-    if names.is_empty() {
-        return Err(UsageError::Refused(mutant::MutantError::NotBuilt.to_string()).into());
-    }
     if let Some(only) = &only {
         for name in only.split(',') {
             mutant::plant(name).map_err(|error| UsageError::Refused(error.to_string()))?;

@@ -23,7 +23,6 @@ use kauri_protocol::{
     },
     wire::Records,
 };
-
 pub use sessions::FetchSessions;
 use sessions::{Failure, Session, Target};
 use topic::TopicKey;
@@ -287,8 +286,7 @@ impl Pending {
                         ReadStart::Empty => {}
                         // A leader that was deposed and does not know it yet has an older end. Only a majority's
                         // word makes an offset behind the end wrong: clients reset their position on this error.
-                        #[cfg(feature = "mutants")]
-                        ReadStart::OutOfRange if crate::mutants::Mutant::StaleLeaderDenies.is_planted() => {
+                        ReadStart::OutOfRange if planted!(StaleLeaderDenies) => {
                             answer.error_code = ErrorCode::OffsetOutOfRange;
                         }
                         ReadStart::OutOfRange if target.offset > view.high_watermark.0 => {

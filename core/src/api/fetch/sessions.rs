@@ -147,8 +147,7 @@ struct Known {
 impl FetchSessions {
     pub fn new(random: &mut Stream) -> Self {
         let last_id = i32::try_from(random.below(1 << 31)).expect("31 bits");
-        #[cfg(feature = "mutants")]
-        let last_id = if crate::mutants::Mutant::FetchSessionsFromOne.is_planted() { 0 } else { last_id };
+        let last_id = if planted!(FetchSessionsFromOne) { 0 } else { last_id };
         Self { sessions: BTreeMap::new(), last_id, size: Size::default() }
     }
 

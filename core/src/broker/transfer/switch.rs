@@ -8,8 +8,6 @@
 use bytes::Bytes;
 use slog::{info, warn};
 
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     broker::{Broker, Machine, checkpoint::encode_image, quarantine::Transferred},
     command::{ImageError, StateMachine},
@@ -54,14 +52,6 @@ pub(in crate::broker) enum State {
     Groups(GroupsState),
 }
 
-/// A planted bug.
-fn loses_last_chunk() -> bool {
-    #[cfg(feature = "mutants")]
-    return Mutant::TransferLosesLastChunk.is_planted();
-    #[cfg(not(feature = "mutants"))]
-    false
-}
-
 impl State {
     pub(in crate::broker) fn restore(machine: &Machine, image: &[u8]) -> Result<Self, ImageError> {
         Ok(match machine {
@@ -104,7 +94,7 @@ impl Broker {
         if let (State::Partition(state), Some(partition)) = (&state, replica.partition_mut())
             && (!partition.log.reaches_back_to(state.log_start())
                 || !partition.log.applied_to(state.next_offset(), head.end.bytes))
-            && !loses_last_chunk()
+            && !planted!(TransferLosesLastChunk)
         {
             warn!(self.logger, "a transferred state does not fit the batches that came with it"; "group" => id.0);
             receiver.discard(now.monotonic);
@@ -189,8 +179,7 @@ impl Broker {
 
     /// Groups whose record of the switch is on the disk come to be anew.
     pub(in crate::broker) fn finish_switches(&mut self, now: Now, durable: WriteNumber) {
-        #[cfg(feature = "mutants")]
-        let durable = if Mutant::SwitchBeforeSync.is_planted() { WriteNumber(u64::MAX) } else { durable };
+        let durable = if planted!(SwitchBeforeSync) { WriteNumber(u64::MAX) } else { durable };
         let ready: Vec<GroupId> = self
             .transfers
             .switching
@@ -240,7 +229,7 @@ impl Broker {
             (Machine::Partition(partition), State::Partition(state)) => {
                 partition.state = state;
                 assert!(
-                    partition.state.next_offset() == partition.log.applied_offset() || loses_last_chunk(),
+                    partition.state.next_offset() == partition.log.applied_offset() || planted!(TransferLosesLastChunk),
                     "checked before the switch"
                 );
                 partition.log.advance_log_start(partition.state.log_start());

@@ -32,8 +32,6 @@ use super::{
     record::{PayloadState, RecoveredRecord, WalRecord},
     wal::{WalConfig, WalKey, format::Header as LogHeader},
 };
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{FileSequence, OperationId, WriteNumber},
     io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
@@ -137,12 +135,8 @@ impl Recovery {
     /// the log is read from its very beginning.
     pub fn new(config: WalConfig, must_exist: bool, base: Option<Base>) -> Self {
         let rules = Rules { key: config.key, must_exist, base, decide, belongs: LogHeader::belongs };
-        #[cfg(feature = "mutants")]
-        let rules =
-            if Mutant::StaleRecordAccepted.is_planted() { Rules { belongs: at_its_offset, ..rules } } else { rules };
-        #[cfg(feature = "mutants")]
-        let rules =
-            if Mutant::DamageTakenForTorn.is_planted() { Rules { decide: damage_is_torn, ..rules } } else { rules };
+        let rules = if planted!(StaleRecordAccepted) { Rules { belongs: at_its_offset, ..rules } } else { rules };
+        let rules = if planted!(DamageTakenForTorn) { Rules { decide: damage_is_torn, ..rules } } else { rules };
         Self { config, rules, files: BTreeMap::new(), phase: Phase::List { operation: None } }
     }
 
@@ -361,13 +355,11 @@ impl Reading {
 }
 
 /// A planted bug: any life of the file will do.
-#[cfg(any(test, feature = "mutants"))]
 fn at_its_offset(header: &LogHeader, _file: FileSequence, offset: u64) -> bool {
     header.offset == offset
 }
 
 /// A planted bug: whatever is not as it was written was never whole.
-#[cfg(any(test, feature = "mutants"))]
 fn damage_is_torn(proof: Proof, header: Header, directory: Checksum, payload: Checksum) -> Decision {
     match decide(proof, header, directory, payload) {
         Decision::Damage(decision::Part::Header) => Decision::Seal,

@@ -7,8 +7,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{End, Progress, ReplayPlan, Rules, reader::Stretch};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{FileSequence, OperationId, WriteNumber},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
@@ -187,8 +185,7 @@ impl Opening {
             older: files.needed,
             pool: files.pool,
         };
-        #[cfg(feature = "mutants")]
-        let start = if Mutant::ContinueCutFile.is_planted() { continue_cut_file(start) } else { start };
+        let start = if planted!(ContinueCutFile) { continue_cut_file(start) } else { start };
         self.phase = Phase::Open { wal: Wal::new(self.config, start), end, events: Vec::new() };
     }
 
@@ -258,7 +255,6 @@ impl Opening {
 }
 
 /// A planted bug: goes on behind the end of what was found, in the same file.
-#[cfg(feature = "mutants")]
 fn continue_cut_file(mut start: WalStart) -> WalStart {
     if let Some(file_bytes) = start.older.remove(&start.previous.file) {
         (start.file, start.offset, start.file_bytes) = (start.previous.file, start.previous.end, file_bytes);

@@ -317,7 +317,6 @@ impl Segment {
     }
 
     /// Takes over a checksum that nothing vouches for.
-    #[cfg(feature = "mutants")]
     pub(super) fn believe(&mut self, chunk: usize, crc: u32) {
         if let Some(known) = self.crcs.get_mut(chunk) {
             *known = crc;

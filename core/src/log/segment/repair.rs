@@ -265,7 +265,6 @@ impl PartitionLog {
         let mut rest = bytes.clone();
         for (chunk, size) in want.chunks.clone().zip(sizes) {
             let found = rest.split_to(usize::try_from(size).expect("at most a chunk"));
-            #[cfg(feature = "mutants")]
             if !is_verified() {
                 segment.believe(chunk, crc32c::crc32c(&found));
             }
@@ -312,8 +311,7 @@ fn chunks_of(offset: u64, bytes: u64) -> Range<usize> {
 
 /// Whether what is sent, and what comes from elsewhere, is compared with what is recorded.
 pub(super) fn is_verified() -> bool {
-    #[cfg(feature = "mutants")]
-    if crate::mutants::Mutant::RepairUnverified.is_planted() {
+    if planted!(RepairUnverified) {
         return false;
     }
     true

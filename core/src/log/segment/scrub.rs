@@ -94,8 +94,7 @@ impl Segment {
     /// Chunks that are finished: full ones, and the last of a segment that is closed.
     fn finished_chunks(&self) -> usize {
         let on_disk = if self.proven_closing.is_some() { self.disk_chunks() } else { chunks_in(self.disk_bytes) };
-        #[cfg(feature = "mutants")]
-        if crate::mutants::Mutant::ScrubSkipsLastChunk.is_planted() {
+        if planted!(ScrubSkipsLastChunk) {
             return on_disk.saturating_sub(1);
         }
         on_disk

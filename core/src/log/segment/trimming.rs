@@ -29,8 +29,7 @@ impl Trimming {
         let before = self.named.len();
         self.named.extend(files);
         self.is_told &= self.named.len() == before;
-        #[cfg(feature = "mutants")]
-        if crate::mutants::Mutant::SegmentsRemovedEarly.is_planted() {
+        if planted!(SegmentsRemovedEarly) {
             self.useless.append(&mut self.named);
         }
     }

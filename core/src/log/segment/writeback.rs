@@ -53,8 +53,7 @@ pub(super) struct Writeback {
 
 /// What makes the bytes of a segment durable.
 fn sync_of(segment: &Segment) -> DiskAction {
-    #[cfg(feature = "mutants")]
-    if crate::mutants::Mutant::CheckpointAheadOfSync.is_planted() {
+    if planted!(CheckpointAheadOfSync) {
         return DiskAction::List { directory: Directory::Root };
     }
     DiskAction::Sync { file: segment.log_file() }
@@ -140,8 +139,7 @@ impl Writeback {
     pub(super) fn rewrites(&self, segments: &[Segment]) -> Option<usize> {
         let next = segments.partition_point(|segment| segment.end() <= self.synced);
         let grows = segments.get(next)?.start < self.synced;
-        #[cfg(feature = "mutants")]
-        if !grows && crate::mutants::Mutant::EndLeftInDoubt.is_planted() {
+        if !grows && planted!(EndLeftInDoubt) {
             return None;
         }
         if self.edge.is_empty() {

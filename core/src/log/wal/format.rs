@@ -190,8 +190,7 @@ impl Header {
 /// The next multiple of the block size.
 pub(in crate::log) fn block_end(offset: u64) -> u64 {
     let block = WAL_BLOCK_BYTES as u64;
-    #[cfg(feature = "mutants")]
-    let block = if crate::mutants::Mutant::SharedBlock.is_planted() { 64 } else { block };
+    let block = if planted!(SharedBlock) { 64 } else { block };
     offset.checked_next_multiple_of(block).unwrap_or(u64::MAX)
 }
 

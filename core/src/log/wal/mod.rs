@@ -32,8 +32,6 @@ use self::{
     gathering::{Gathering, Place},
 };
 use super::record::{WalEvent, WalRecord};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{FileSequence, OperationId, WriteNumber},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
@@ -331,9 +329,8 @@ impl Wal {
         if !in_flight.handle(operation, result)? {
             return Ok(false);
         }
-        #[cfg(feature = "mutants")]
         if let WriteState::Issued { write: None, sync: Some(_), .. } = in_flight.state
-            && Mutant::AcknowledgeBeforeSync.is_planted()
+            && planted!(AcknowledgeBeforeSync)
         {
             events.push(WalEvent::Durable(in_flight.number));
         }
@@ -513,8 +510,7 @@ impl InFlight {
         } else if *sync == Some(operation) {
             *sync = None;
             if let Err(error) = result {
-                #[cfg(feature = "mutants")]
-                if Mutant::SyncErrorIgnored.is_planted() {
+                if planted!(SyncErrorIgnored) {
                     return Ok(true);
                 }
                 return Err(failed("sync", *error));

@@ -47,7 +47,8 @@ impl ReplaceNode {
         if !command.registration.is_legal() {
             return Err(Refusal::InvalidEndpoint);
         }
-        let metadata_replica = if keeps_ids() { known.metadata_replica } else { take_replica(state) };
+        let metadata_replica =
+            if planted!(WipedKeepsReplicaIds) { known.metadata_replica } else { take_replica(state) };
         state.change_node(node, version, |node| {
             node.replaced.push(std::mem::replace(&mut node.directory, directory));
             node.metadata_replica = metadata_replica;
@@ -57,14 +58,6 @@ impl ReplaceNode {
         replace_replicas(state, node, |id| Replica { id, node, directory });
         Ok(state.registered(node))
     }
-}
-
-/// A planted bug.
-fn keeps_ids() -> bool {
-    #[cfg(feature = "mutants")]
-    return crate::mutants::Mutant::WipedKeepsReplicaIds.is_planted();
-    #[cfg(not(feature = "mutants"))]
-    false
 }
 
 fn take_replica(state: &mut MetadataState) -> ReplicaId {
@@ -83,7 +76,7 @@ fn replace_replicas(state: &mut MetadataState, node: NodeId, replica: impl Fn(Re
     for topic in Arc::make_mut(&mut state.image.topics).by_id.values_mut().filter(|topic| is_there(topic)) {
         for partition in Arc::make_mut(topic).partitions.iter_mut().filter(|partition| partition.is_on(node)) {
             let old = partition.replicas.iter().find(|replica| replica.node == node);
-            let kept = old.filter(|_| keeps_ids()).map(|replica| replica.id);
+            let kept = old.filter(|_| planted!(WipedKeepsReplicaIds)).map(|replica| replica.id);
             partition.replace(replica(kept.unwrap_or(ReplicaId(next))));
             next += 1;
         }

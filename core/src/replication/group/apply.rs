@@ -35,8 +35,7 @@ impl Group {
     /// too: an applied entry is never lost.
     pub fn next_committed(&mut self, bytes: usize) -> Result<Committed, ApplyError> {
         let end = self.commit_index().min(self.persisted_index());
-        #[cfg(feature = "mutants")]
-        let end = if crate::mutants::Mutant::AppliedBeforeCommit.is_planted() { self.persisted_index() } else { end };
+        let end = if planted!(AppliedBeforeCommit) { self.persisted_index() } else { end };
         let mut entries = Vec::new();
         let mut size = 0;
         while self.delivered < end {

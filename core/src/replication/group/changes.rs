@@ -11,8 +11,6 @@ use raft::{
 };
 
 use super::{Group, Membership, MembershipApplied, ProposeError, ReplicationState, Role, ready::membership_change};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{LogIndex, ReplicaId, Term},
     limits,
@@ -138,8 +136,7 @@ impl Group {
     /// Whether a member follows closely enough to vote: it takes entries as they come, or has all there are, and has
     /// everything that was applied here.
     pub fn has_caught_up(&self, replica: ReplicaId) -> bool {
-        #[cfg(feature = "mutants")]
-        if Mutant::SwapBeforeCatchUp.is_planted() {
+        if planted!(SwapBeforeCatchUp) {
             return true;
         }
         self.progress_of(replica).is_some_and(|progress| {

@@ -15,9 +15,6 @@ use raft::{
     prelude::{Message, MessageType},
 };
 
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
-
 use super::{Group, Payload, Role};
 use crate::{
     ids::{LogIndex, Term, WriteNumber},
@@ -144,7 +141,7 @@ impl Group {
         let is_it = log.log_term(index) == term
             && crc == location.crc
             && lengths == (location.context_length as usize, location.data_length as usize);
-        if !is_it && !accepts_any_fill() {
+        if !is_it && !planted!(FillOfAnotherTerm) {
             return None;
         }
         let kind = log.kind(index);
@@ -195,7 +192,7 @@ impl Group {
         if index <= log.truncated_index() {
             return Copy::Compacted;
         }
-        if index > log.last_log_index() || (log.log_term(index) != term && !accepts_any_fill()) {
+        if index > log.last_log_index() || (log.log_term(index) != term && !planted!(FillOfAnotherTerm)) {
             return Copy::Absent;
         }
         if log.is_faulty(index) {
@@ -203,7 +200,7 @@ impl Group {
         }
         if let Some(payload) = log.payload(index) {
             let is_it = entry_crc(self.group, index, term, &payload.context, &payload.data) == crc;
-            return if is_it || accepts_any_fill() { Copy::Payload(payload) } else { Copy::Absent };
+            return if is_it || planted!(FillOfAnotherTerm) { Copy::Payload(payload) } else { Copy::Absent };
         }
         let location = log.location(index).expect("an entry whose payload is not in memory has a place on disk");
         if location.crc != crc {
@@ -237,7 +234,7 @@ impl Group {
         self.faulty.held.take_if(|held| held.response.term != term);
         for message in &mut self.outbox {
             let acknowledges = message.msg_type == MessageType::MsgAppendResponse as i32 && !message.reject;
-            if !acknowledges || message.index <= limit || acknowledges_anyway() {
+            if !acknowledges || message.index <= limit || planted!(FaultyAcknowledged) {
                 continue;
             }
             let sent = self.faulty.held.as_ref().map_or(0, |held| held.sent).max(limit);
@@ -259,20 +256,4 @@ impl Group {
     fn acknowledged_at_most(&self) -> u64 {
         self.first_faulty().map_or(u64::MAX, |first| first.0 - 1)
     }
-}
-
-/// A planted bug: what is lost here is acknowledged all the same.
-fn acknowledges_anyway() -> bool {
-    #[cfg(feature = "mutants")]
-    return Mutant::FaultyAcknowledged.is_planted();
-    #[cfg(not(feature = "mutants"))]
-    false
-}
-
-/// A planted bug: a payload of this index will do, whatever its term.
-fn accepts_any_fill() -> bool {
-    #[cfg(feature = "mutants")]
-    return Mutant::FillOfAnotherTerm.is_planted();
-    #[cfg(not(feature = "mutants"))]
-    false
 }

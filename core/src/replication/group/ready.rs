@@ -1,12 +1,12 @@
 //! The loop that takes work out of raft-rs.
 
-use raft::prelude::{ConfChange, ConfChangeV2, Entry};
-use raft::{INVALID_ID, prelude::EntryType};
+use raft::{
+    INVALID_ID,
+    prelude::{ConfChange, ConfChangeV2, Entry, EntryType},
+};
 use raft_proto::ConfChangeI;
 
 use super::{Group, GroupOutput, HardState, ReadyNumber, Write, log_view::kind_of};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{LogIndex, ReplicaId, Term, WriteNumber},
     log::record::{EntryRecord, WalRecord},
@@ -106,10 +106,7 @@ impl Group {
             records.push(self.hard_state_record());
         }
 
-        #[cfg(feature = "mutants")]
-        if Mutant::VoteBeforeSync.is_planted() && changes_vote
-            || Mutant::AnswerOvertakesWrites.is_planted() && records.is_empty()
-        {
+        if planted!(VoteBeforeSync) && changes_vote || planted!(AnswerOvertakesWrites) && records.is_empty() {
             self.outbox.append(&mut after_write);
         }
 

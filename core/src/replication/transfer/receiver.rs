@@ -13,8 +13,6 @@ use super::{
     message::{Answer, Ask, LogEnd, Question, Refusal, Reply, SnapshotHead},
     throttle::Throttle,
 };
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{GroupId, LogIndex, Offset, ReplicaId},
     limits::{
@@ -455,8 +453,7 @@ impl Delta {
     }
 
     fn has_batches(&self, log: Option<LogEnd>) -> bool {
-        #[cfg(feature = "mutants")]
-        if Mutant::TransferLosesLastChunk.is_planted() {
+        if planted!(TransferLosesLastChunk) {
             return log.is_none_or(|log| log.bytes + TRANSFER_ANSWER_BYTES_MAX as u64 >= self.head.end.bytes);
         }
         log.is_none_or(|log| log.next_offset >= self.head.end.next_offset)

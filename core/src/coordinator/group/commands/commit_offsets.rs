@@ -1,8 +1,6 @@
 //! A member says up to where it has read; or a client does that is no member of a group that has none.
 
 use super::{Circumstances, Verdict};
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     codec::{CodecError, Decoder, Encode},
     coordinator::group::{
@@ -70,8 +68,7 @@ impl CommitOffsets {
         if self.generation < 0 && group.phase == Phase::Empty {
             return Ok(());
         }
-        #[cfg(feature = "mutants")]
-        if Mutant::OldGenerationCommits.is_planted() {
+        if planted!(OldGenerationCommits) {
             return Ok(());
         }
         let member = self.member.as_ref().ok_or(Refusal::UnknownMember)?;

@@ -234,14 +234,6 @@ impl Compacted {
     }
 }
 
-/// A planted bug.
-fn is_careless() -> bool {
-    #[cfg(feature = "mutants")]
-    return crate::mutants::Mutant::CompactedNotCopied.is_planted();
-    #[cfg(not(feature = "mutants"))]
-    false
-}
-
 impl Source {
     fn into_found(self) -> Option<(Head, Vec<Chunk>)> {
         match self {
@@ -309,7 +301,7 @@ impl PartitionLog {
     /// The offset before which something is missing here that others may have compacted: it is to be copied from one of
     /// them.
     pub fn lacks_before(&self) -> Option<Offset> {
-        if is_careless() {
+        if planted!(CompactedNotCopied) {
             return None;
         }
         let begin = self.begin.offset;
@@ -325,7 +317,7 @@ impl PartitionLog {
 
     /// Whether everything from an offset on is here.
     pub fn reaches_back_to(&self, log_start: Offset) -> bool {
-        self.begin.offset <= log_start.max(self.compacted.until()) || is_careless()
+        self.begin.offset <= log_start.max(self.compacted.until()) || planted!(CompactedNotCopied)
     }
 
     /// Another replica, which lacks nothing, has nothing before this offset.

@@ -15,8 +15,6 @@ use super::{
     keys::Keys,
     writer::{Chunks, Writer},
 };
-#[cfg(feature = "mutants")]
-use crate::mutants::Mutant;
 use crate::{
     ids::{GroupId, Offset},
     limits::{COMPACTION_KEYS_BYTES_MAX, COMPACTION_RECORDS_BYTES_MAX, COMPACTION_STEP_BYTES},
@@ -141,8 +139,7 @@ impl Pass {
         let retained = batch.retain(COMPACTION_RECORDS_BYTES_MAX, |record| {
             bytes += record.bytes;
             let Some(key) = record.key else { return true };
-            #[cfg(feature = "mutants")]
-            if Mutant::NewestOfKeyDropped.is_planted() && !record.is_tombstone {
+            if planted!(NewestOfKeyDropped) && !record.is_tombstone {
                 return !keys.has_newer(key, record.offset - 1);
             }
             let is_gone = record.is_tombstone && record.offset < tombstones.0;
