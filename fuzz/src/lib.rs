@@ -1,6 +1,6 @@
 //! What fuzz targets share.
 
-#[path = "../../core/protocol/tests/support/counting.rs"]
+#[path = "../../core/protocol/tests/integration/counting.rs"]
 mod counting;
 
 /// Runs `work` and returns its result with the memory it held at its peak beyond what was held before.

@@ -6,16 +6,19 @@
 
 #![cfg(test)]
 
-#[path = "../../tests/support/mod.rs"]
+#[path = "../../tests/integration/support/mod.rs"]
 mod support;
 
 use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
-use kafka_protocol::messages as oracle;
-use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
-use kauri_protocol::messages::*;
-use kauri_protocol::{API_TABLE, ApiKey, ErrorCode, Message, Reader, RequestHeader, ResponseHeader, Str, Writer};
+use kafka_protocol::{
+    messages as oracle,
+    protocol::{Decodable, Encodable, HeaderVersion},
+};
+use kauri_protocol::{
+    API_TABLE, ApiKey, ErrorCode, Message, Reader, RequestHeader, ResponseHeader, Str, Writer, messages::*,
+};
 use support::{Random, write_struct};
 
 const ROUNDS: u64 = 60;

@@ -1,7 +1,5 @@
 //! Stories of a producer and brokers that fail in the ways that matter.
 
-mod support;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_client::producer::{
@@ -13,7 +11,8 @@ use kauri_protocol::{
     messages::Request,
     records::{BatchView, Compression},
 };
-use support::{broker::Lie, cluster_config, world::World};
+
+use crate::support::{broker::Lie, cluster_config, world::World};
 
 type Results = BTreeMap<SendId, Result<Delivered, ProduceFailure>>;
 

@@ -3,20 +3,19 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kauri_protocol::header::{request_frame, response_frame};
-use kauri_protocol::messages::api_versions::{ApiVersion, SupportedFeatureKey};
-use kauri_protocol::messages::leader::LeaderIdAndEpoch;
-use kauri_protocol::messages::metadata::{
-    MetadataRequestTopic, MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
+use kauri_protocol::{
+    ApiKey, ErrorCode, Message, Reader, RequestHeader, Str, Uuid, Writer,
+    header::{request_frame, response_frame},
+    messages::{
+        ApiVersionsResponse, FetchResponse, MetadataRequest, MetadataResponse, ProduceRequest, ProduceResponse,
+        Request,
+        api_versions::{ApiVersion, SupportedFeatureKey},
+        leader::LeaderIdAndEpoch,
+        metadata::{MetadataRequestTopic, MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
+        produce::{PartitionProduceData, PartitionProduceResponse, TopicProduceData, TopicProduceResponse},
+    },
+    records::{BatchView, Compression},
 };
-use kauri_protocol::messages::produce::{
-    PartitionProduceData, PartitionProduceResponse, TopicProduceData, TopicProduceResponse,
-};
-use kauri_protocol::messages::{
-    ApiVersionsResponse, FetchResponse, MetadataRequest, MetadataResponse, ProduceRequest, ProduceResponse, Request,
-};
-use kauri_protocol::records::{BatchView, Compression};
-use kauri_protocol::{ApiKey, ErrorCode, Message, Reader, RequestHeader, Str, Uuid, Writer};
 
 /// Bytes from hexadecimal digits; blanks and everything behind a `|` are for the reader.
 fn bytes(text: &str) -> Bytes {

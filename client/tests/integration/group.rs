@@ -1,7 +1,5 @@
 //! Stories of a member of a group, and of what goes wrong between it, its coordinator and its application.
 
-mod support;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -12,7 +10,8 @@ use kauri_client::{
     group::{Assignor, CommitError, CommitId, CommitMode, GroupConfig, GroupConsumer, Rebalance},
 };
 use kauri_protocol::{error::ErrorCode, messages::Request, wire::Str};
-use support::{
+
+use crate::support::{
     cluster_config,
     coordinator::{Group, places},
     fill,

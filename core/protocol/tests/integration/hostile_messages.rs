@@ -3,18 +3,19 @@
 //!
 //! An allocator that counts is the witness: it measures the peak per thread, so tests do not disturb each other.
 
-#[path = "support/counting.rs"]
-mod counting;
-mod support;
-
 use bytes::Bytes;
-use counting::peak_of;
-use kauri_protocol::messages::{MetadataRequest, ProduceRequest, Request, Response};
-use kauri_protocol::records::{BatchBuilder, BatchView, Compression, NO_PRODUCER};
-use kauri_protocol::wire::DecodeError;
-use kauri_protocol::{API_TABLE, Api, Message, Reader, RequestHeader, ResponseHeader, Writer};
+use kauri_protocol::{
+    API_TABLE, Api, Message, Reader, RequestHeader, ResponseHeader, Writer,
+    messages::{MetadataRequest, ProduceRequest, Request, Response},
+    records::{BatchBuilder, BatchView, Compression, NO_PRODUCER},
+    wire::DecodeError,
+};
 use proptest::prelude::*;
-use support::{Random, write_struct};
+
+use crate::{
+    counting::peak_of,
+    support::{Random, write_struct},
+};
 
 /// Memory that decoding a frame of `length` bytes may take.
 fn allowance(length: usize) -> usize {

@@ -128,10 +128,6 @@ impl World {
         }
     }
 
-    pub fn connection_count(&self) -> usize {
-        self.connections.values().filter(|connection| !connection.dead).count()
-    }
-
     fn bury(&mut self, id: ConnectionId) {
         if self.delay().as_nanos().is_multiple_of(2) {
             self.connections.remove(&id);

@@ -1,7 +1,9 @@
 //! An allocator that counts, per thread, so that what one piece of work takes can be asserted while others run.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    cell::Cell,
+};
 
 struct Counting;
 

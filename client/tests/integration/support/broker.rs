@@ -69,10 +69,6 @@ impl Partition {
         self.epoch += 1;
     }
 
-    pub fn forget_producers(&mut self) {
-        self.producers.clear();
-    }
-
     /// Every record, in the order of the log.
     pub fn records(&self) -> Vec<Record> {
         let views = self.log.iter().map(|stored| BatchView::new(stored.bytes.clone()).unwrap());

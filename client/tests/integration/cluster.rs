@@ -1,7 +1,5 @@
 //! Stories of connections and calls.
 
-mod support;
-
 use std::time::Duration;
 
 use kauri_client::{
@@ -9,7 +7,8 @@ use kauri_client::{
     io::{Effects, Input, Now},
 };
 use kauri_protocol::messages::{DescribeClusterRequest, Response};
-use support::{
+
+use crate::support::{
     cluster_config,
     world::{World, address},
 };

@@ -1,5 +1,5 @@
 //! Brokers in memory, and a world in which a client's state machine talks to them: time, delays, broken connections.
-#![allow(dead_code, unreachable_pub, reason = "each test uses its part")]
+#![allow(unreachable_pub, reason = "a test program has no public interface")]
 
 pub mod broker;
 pub mod coordinator;
@@ -13,7 +13,6 @@ use kauri_client::{
     io::{Effects, Input, Monotonic, Now},
     producer::Producer,
 };
-
 use kauri_protocol::records::{BatchBuilder, BatchView, Compression, NO_PRODUCER};
 
 use self::world::World;

@@ -1,8 +1,6 @@
 //! The driver for tokio over real sockets on loopback, against the brokers in memory.
 #![cfg(feature = "tokio")]
 
-mod support;
-
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
@@ -22,12 +20,13 @@ use kauri_protocol::{
     messages::{Request, Response},
     wire::Reader,
 };
-use support::{broker::Brokers, world::encode};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::Notify,
 };
+
+use crate::support::{broker::Brokers, world::encode};
 
 /// One broker on a port of its own.
 struct Server {

@@ -1,14 +1,13 @@
 //! Whatever breaks and whenever: every record has one result, an acknowledged one is in the log once and at the offset
 //! that was told, acknowledged ones are in order, and what is said not to be written is not.
 
-mod support;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_client::producer::{Outcome, Producer, ProducerConfig, ProducerRecord, SendId};
 use kauri_protocol::error::ErrorCode;
 use proptest::prelude::*;
-use support::{broker::Lie, cluster_config, world::World};
+
+use crate::support::{broker::Lie, cluster_config, world::World};
 
 const PARTITIONS: i32 = 2;
 
@@ -87,7 +86,7 @@ fn run(steps: Vec<Step>, seed: u64, delivery_timeout: Duration, batch_bytes: usi
     world.brokers.hints = seed.is_multiple_of(2);
     world.brokers.create("t", PARTITIONS);
     let mut cluster = cluster_config();
-    cluster.bootstrap = (1..=3).map(support::world::address).collect();
+    cluster.bootstrap = (1..=3).map(crate::support::world::address).collect();
     cluster.request_timeout = Duration::from_millis(800);
     cluster.connect_timeout = Duration::from_millis(300);
     let config = ProducerConfig {

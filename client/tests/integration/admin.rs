@@ -1,7 +1,5 @@
 //! Stories of administration.
 
-mod support;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_client::{
@@ -9,7 +7,8 @@ use kauri_client::{
     offsets::{OffsetAt, OffsetError},
 };
 use kauri_protocol::error::ErrorCode;
-use support::{cluster_config, world::World};
+
+use crate::support::{cluster_config, world::World};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,12 +1,10 @@
 //! Record batches that lie: about lengths, counts, offsets, timestamps, and how much they unpack to.
 
-#[path = "support/counting.rs"]
-mod counting;
-
 use bytes::Bytes;
-use counting::peak_of;
 use kauri_protocol::records::{BatchBuilder, BatchError, BatchView, Batches, Compression, HEADER_BYTES, NO_PRODUCER};
 use proptest::prelude::*;
+
+use crate::counting::peak_of;
 
 const LIMIT: usize = 1 << 20;
 /// What a decompressor may hold while records are checked. The largest blocks of LZ4 have 4 MiB, and if they refer to each

@@ -1,7 +1,5 @@
 //! Stories of a consumer, and: whatever breaks, the records of a partition come in order and once each.
 
-mod support;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
@@ -15,7 +13,8 @@ use kauri_protocol::{
     records::{BatchBuilder, BatchKind, BatchView, Compression, NO_PRODUCER, Producer},
 };
 use proptest::prelude::*;
-use support::{batch, cluster_config, fill, world::World};
+
+use crate::support::{batch, cluster_config, fill, world::World};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -511,7 +510,7 @@ proptest! {
         world.brokers.hints = seed.is_multiple_of(2);
         world.brokers.fetch_bytes = 300;
         let mut cluster = cluster_config();
-        cluster.bootstrap = (1..=3).map(support::world::address).collect();
+        cluster.bootstrap = (1..=3).map(crate::support::world::address).collect();
         cluster.request_timeout = Duration::from_millis(1500);
         cluster.connect_timeout = Duration::from_millis(300);
         let config = ConsumerConfig {

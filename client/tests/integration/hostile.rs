@@ -1,7 +1,5 @@
 //! Brokers whose answers are damaged: the client may fail, never panic, and its memory stays its own.
 
-mod support;
-
 use std::time::Duration;
 
 use kauri_client::{
@@ -10,7 +8,8 @@ use kauri_client::{
     producer::{Producer, ProducerConfig, ProducerRecord},
 };
 use proptest::prelude::*;
-use support::{cluster_config, world::World};
+
+use crate::support::{cluster_config, world::World};
 
 fn world(seed: u64) -> World {
     let mut world = World::new(&[1, 2, 3]);

@@ -1,0 +1,7 @@
+//! Tests of the simulator through its public interface. They are one program, so that shared code is compiled and linked once.
+
+mod history;
+mod own;
+mod real;
+mod scenarios;
+mod world;
