@@ -7,6 +7,7 @@ mod bench;
 mod disks;
 mod html;
 mod mutants;
+mod new;
 mod plan;
 mod print;
 mod real;
@@ -36,8 +37,7 @@ Many runs:
                     [--json]
       Plants each known bug and says which seed is the first to find it; 200 seeds and twenty minutes for all of them
       unless told otherwise. Each of N campaigns has as many other seeds, for the mean and what nine in ten need. What
-      no seed finds is looked for with the plans in DIRECTORY. Fails
-      if one is not found.
+      no seed finds is looked for with the plans in DIRECTORY. Fails if one is not found.
   kauri-sim bench [--seconds N] [--jobs N] [--json]
       How fast all this is, each figure measured for so many seconds.
 
@@ -71,7 +71,12 @@ One run, of a SEED or of a plan in a FILE:
       directories that `kauri log dump` and `kauri log verify` can read. Twenty seconds after the chaos unless S says
       otherwise.
 
-All but real and bench take --media KINDS, and those that run plans, but for mutants, --mutant NAME.
+Tests of your own:
+  kauri-sim new DIRECTORY [--path CHECKOUT | --git URL]
+      Writes a crate with a workload, an invariant and a test. It depends on the checkout that this program was built
+      from, unless you name another one or a repository.
+
+All but new, real and bench take --media KINDS, and those that run plans, but for mutants, --mutant NAME.
   KINDS says which damage to disks seeds may draw: all, none, default, or names with commas between them (for example
   bit-rot,wipe). With +over behind it all of them break more than the budget of the plan allows, with +within none does.
   NAME is a planted bug.
@@ -81,6 +86,7 @@ Examples:
   kauri-sim shrink 4711 --out small.plan && kauri-sim html small.plan
   kauri-sim why 3 --record topic-0/0/5
   kauri-sim real --seeds 0..6 --nodes 3
+  kauri-sim new my-tests && cd my-tests && cargo test
 
 Exit code: 0 if everything held, 1 if something did not, 2 if the command line was wrong. why, html and disks end with
 0 whatever they show, and shrink with 1 if there is nothing that fails.
@@ -116,6 +122,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Some(("mutants", rest)) => mutants::run(Arguments::new(rest)),
         Some(("bench", rest)) => bench::run(Arguments::new(rest)),
         Some(("real", rest)) => real::run(Arguments::new(rest)),
+        Some(("new", rest)) => new::run(Arguments::new(rest)),
         Some(("plan", rest)) => plan::run(Arguments::new(rest)),
         Some(("scenario", rest)) => replay::scenario(Arguments::new(rest)),
         Some(("shrink", rest)) => shrink::run(Arguments::new(rest)),

@@ -4,4 +4,6 @@ mod history;
 mod own;
 mod real;
 mod scenarios;
+#[path = "../../template/simulation.rs"]
+mod template;
 mod world;

@@ -1,0 +1,88 @@
+//! `kauri-sim new`: writes a crate with a simulation test, from the files in `sim/template`.
+//!
+//! Invariant: it writes into a new or empty directory only.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    Failed,
+    arguments::{Arguments, UsageError},
+    print,
+};
+
+const MANIFEST: &str = include_str!("../../template/manifest.toml");
+const TEST: &str = include_str!("../../template/simulation.rs");
+/// The directories of the crates that the manifest names, each as `@DIRECTORY@`.
+const CRATES: [&str; 4] = ["client", "core", "core/raft-proto", "sim"];
+
+/// Where the new crate finds Kauri.
+enum Source {
+    Checkout(PathBuf),
+    Git(String),
+}
+
+pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
+    let (path, git) = (arguments.option("--path")?, arguments.option("--git")?);
+    let directory = PathBuf::from(arguments.positional("DIRECTORY")?);
+    arguments.end()?;
+    let name = package_name(&directory)?;
+    let source = match (path, git) {
+        (Some(_), Some(_)) => return Err(UsageError::Refused("use either --path or --git".to_owned()).into()),
+        (None, Some(address)) => Source::Git(address),
+        (path, None) => checkout(path.as_deref().unwrap_or(concat!(env!("CARGO_MANIFEST_DIR"), "/..")))?,
+    };
+    let shown = directory.display();
+    if fs::read_dir(&directory).is_ok_and(|mut files| files.next().is_some()) {
+        return Err(UsageError::Refused(format!("{shown} is not empty: name a new directory")).into());
+    }
+    if let Err(error) = write(&directory, &name, &source) {
+        eprintln!("kauri-sim: cannot write {shown}: {error}");
+        return Err(Failed::Verdict);
+    }
+    print::line(format_args!("Created {shown} with tests/simulation.rs. To run it:\n  cd {shown} && cargo test"));
+    Ok(())
+}
+
+fn package_name(directory: &Path) -> Result<String, UsageError> {
+    let absolute = std::path::absolute(directory).unwrap_or_default();
+    let name = absolute.file_name().unwrap_or_default().to_string_lossy();
+    let is_legal = name.starts_with(|first: char| first.is_ascii_alphabetic())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
+    if !is_legal {
+        return Err(UsageError::Refused(format!(
+            "\"{name}\" cannot name a crate: begin with a letter, and use letters, digits, - and _"
+        )));
+    }
+    Ok(name.into_owned())
+}
+
+fn checkout(path: &str) -> Result<Source, UsageError> {
+    let has_crates = |root: &PathBuf| CRATES.iter().all(|name| root.join(name).join("Cargo.toml").is_file());
+    fs::canonicalize(path).ok().filter(has_crates).map(Source::Checkout).ok_or_else(|| {
+        UsageError::Refused(format!("{path} is not a checkout of Kauri: name one with --path, or use --git"))
+    })
+}
+
+fn write(directory: &Path, name: &str, source: &Source) -> io::Result<()> {
+    let mut manifest = MANIFEST.replace("@NAME@", name);
+    for name in CRATES {
+        let (key, value) = match source {
+            Source::Checkout(root) => ("path", root.join(name).display().to_string()),
+            Source::Git(address) => ("git", address.clone()),
+        };
+        let value = value.replace('\\', "\\\\").replace('"', "\\\"");
+        manifest = manifest.replace(&format!("@{name}@"), &format!("{key} = \"{value}\""));
+    }
+    fs::create_dir_all(directory.join("tests"))?;
+    fs::write(directory.join("Cargo.toml"), manifest)?;
+    fs::write(directory.join("tests/simulation.rs"), TEST)?;
+    fs::write(directory.join(".gitignore"), "/target\n")?;
+    if let Source::Checkout(root) = source {
+        // The crate starts with the versions of dependencies that Kauri is tested with.
+        fs::write(directory.join("Cargo.lock"), fs::read(root.join("Cargo.lock"))?)?;
+    }
+    Ok(())
+}
