@@ -34,7 +34,6 @@ use super::{coordinator::Group, world::address};
 /// One batch in the log.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    pub base_offset: i64,
     pub next_offset: i64,
     pub bytes: Bytes,
 }
@@ -118,7 +117,7 @@ impl Partition {
         let header = view.patch_header(base_offset, self.epoch, None);
         let bytes = Bytes::from([&header[..], &view.bytes()[HEADER_BYTES..]].concat());
         let next_offset = base_offset + i64::from(view.header().last_offset_delta) + 1;
-        self.log.push(Stored { base_offset, next_offset, bytes });
+        self.log.push(Stored { next_offset, bytes });
         base_offset
     }
 }
