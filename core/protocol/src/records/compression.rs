@@ -129,6 +129,7 @@ mod libraries {
     use zstd::zstd_safe::{CCtx, DCtx, ResetDirective, compress_bound};
 
     use super::{BatchError, Compression, Reading};
+    use crate::records::lz4::FrameReader;
 
     /// What snappy-java writes in front: its magic, version 1, compatible with 1.
     const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
@@ -136,9 +137,6 @@ mod libraries {
     const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
     /// Snappy unpacks a block as a whole, and without a framing all records are one block.
     const SNAPPY_BLOCK_BYTES_MAX: usize = 64 << 20;
-    /// In front of a frame of LZ4. There is an older format without a header, which no Kafka client reads or writes, and
-    /// for which the library allocates 16 MiB at once.
-    const LZ4_MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
     /// A copy of 64 bytes takes three, so no valid data unpack to more than this many times their length.
     const SNAPPY_RATIO_MAX: usize = 22;
     /// zstd allocates the window that a frame asks for. No level of a usual client asks for more than 2²³ bytes.
@@ -163,8 +161,7 @@ mod libraries {
             Compression::None => Ok(body.to_vec()),
             Compression::Gzip => read_limited(compression, flate2::read::MultiGzDecoder::new(body), limit_bytes),
             Compression::Snappy => snappy(body, limit_bytes),
-            Compression::Lz4 if !body.starts_with(&LZ4_MAGIC) => Err(BatchError::DamagedCompression { compression }),
-            Compression::Lz4 => read_limited(compression, lz4_flex::frame::FrameDecoder::new(body), limit_bytes),
+            Compression::Lz4 => read_limited(compression, lz4(body)?, limit_bytes),
             Compression::Zstd => unpack_zstd(body, |decoder| read_limited(compression, decoder, limit_bytes)),
         }
     }
@@ -180,12 +177,15 @@ mod libraries {
                 reading.read(BufReader::with_capacity(PIECE_BYTES, flate2::bufread::MultiGzDecoder::new(body)))
             }
             Compression::Snappy => reading.read(SnappyReader::new(body)?),
-            Compression::Lz4 if !body.starts_with(&LZ4_MAGIC) => Err(BatchError::DamagedCompression { compression }),
-            Compression::Lz4 => reading.read(lz4_flex::frame::FrameDecoder::new(body)),
+            Compression::Lz4 => reading.read(lz4(body)?),
             Compression::Zstd => {
                 unpack_zstd(body, |decoder| reading.read(BufReader::with_capacity(PIECE_BYTES, decoder)))
             }
         }
+    }
+
+    fn lz4(body: &[u8]) -> Result<FrameReader<'_>, BatchError> {
+        FrameReader::new(body).ok_or(BatchError::DamagedCompression { compression: Compression::Lz4 })
     }
 
     fn unpack_zstd<T>(

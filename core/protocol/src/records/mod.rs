@@ -13,6 +13,8 @@ mod checksum;
 mod compression;
 mod failure;
 mod header;
+#[cfg(feature = "compression")]
+mod lz4;
 mod record;
 mod retain;
 mod validation;

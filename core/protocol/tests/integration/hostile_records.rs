@@ -7,10 +7,8 @@ use proptest::prelude::*;
 use crate::counting::peak_of;
 
 const LIMIT: usize = 1 << 20;
-/// What a decompressor may hold while records are checked. The largest blocks of LZ4 have 4 MiB, and if they refer to each
-/// other, two unpacked ones are held beside a packed one.
+/// What a decompressor may hold while records are checked.
 const DECODER_BYTES: usize = 512 * 1024;
-const LZ4_BYTES: usize = 13 << 20;
 
 fn batch(compression: Compression, values: &[&str]) -> BatchView {
     let mut builder = BatchBuilder::new(compression);
@@ -257,8 +255,7 @@ proptest! {
         });
         for batch in [changed, replaced].into_iter().flat_map(BatchView::new) {
             let (seen, result, peak) = validated(&batch, LIMIT);
-            let allowed = if compression == Compression::Lz4 { LZ4_BYTES } else { DECODER_BYTES };
-            prop_assert!(peak <= allowed, "{} bytes", peak);
+            prop_assert!(peak <= DECODER_BYTES, "{} bytes", peak);
             if let Ok(records) = batch.records(LIMIT) {
                 let read: Result<Vec<_>, _> = records.collect();
                 // A consumer reads whatever is found to be valid, and as many records.
