@@ -37,9 +37,8 @@ pub const BATCH_BYTES_DEFAULT: usize = 1_048_588;
 /// Text that repeats itself packs to a hundredth and less, and clients fill batches by their packed size.
 pub const UNPACKED_BYTES_FREE: usize = 16 << 20;
 pub const UNPACKED_RATIO_MAX: usize = 64;
-/// At most so much, and of one batch so much: a request is checked within one turn, in which nobody else is served.
-pub const UNPACKED_BYTES_MAX: usize = 1 << 30;
-pub const BATCH_UNPACKED_BYTES_MAX: usize = 256 << 20;
+/// At most so much. A request is checked within one turn, and peers take a node for dead after half a second of silence.
+pub const UNPACKED_BYTES_MAX: usize = 128 << 20;
 /// When a turn has unpacked so much, further requests with records wait for the next one.
 pub const UNPACKED_TURN_BYTES: usize = 16 << 20;
 /// Records that one batch's refusal names as wrong, and about as many as all refusals of a response do.

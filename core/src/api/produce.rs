@@ -45,7 +45,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
     let mut response = ProduceResponse::default();
     let mut open = Vec::new();
     let mut failed = false;
-    let mut record_errors_left = RECORD_ERRORS_MAX;
+    let mut record_errors_left = if exchange.version >= 8 { RECORD_ERRORS_MAX } else { 0 };
     for topic in request.topic_data {
         let mut partitions = Vec::with_capacity(topic.partition_data.len());
         for partition in topic.partition_data {
@@ -55,7 +55,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
                 Some(error) => Err(Refusal::from(error)),
                 None => {
                     let records = partition.records.unwrap_or_default();
-                    broker.append(now, exchange, (&topic.name, partition.index), records, waiter)
+                    broker.append(now, exchange, (&topic.name, partition.index), records, record_errors_left, waiter)
                 }
             };
             let mut answer = PartitionProduceResponse { index: partition.index, base_offset: -1, ..Default::default() };
@@ -67,7 +67,6 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
                     if exchange.version >= 8 {
                         // One of each batch in any case, so that its client gets on.
                         answer.record_errors = refusal.records;
-                        answer.record_errors.truncate(record_errors_left.max(1));
                         record_errors_left = record_errors_left.saturating_sub(answer.record_errors.len());
                     }
                     open.push(None);

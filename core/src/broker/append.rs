@@ -38,6 +38,7 @@ impl Broker {
         exchange: Exchange,
         (topic, index): (&str, i32),
         records: Bytes,
+        record_errors_max: usize,
         waiter: Waiter,
     ) -> Result<(), Refusal> {
         let group = self.group_to_append(topic, index)?;
@@ -48,7 +49,7 @@ impl Broker {
                 ..ErrorCode::InvalidTopicException.into()
             });
         }
-        let rules = Rules::of(&topic.configs);
+        let rules = Rules { record_errors_max, ..Rules::of(&topic.configs) };
         let full = if self.has_full_disk() || rare!(BatchRefused) {
             Some("the disk of this broker is full")
         } else if !self.majority_has_room(&self.replicas[&group]) {

@@ -6,9 +6,7 @@
 
 use crate::{
     api::Exchange,
-    limits::{
-        BATCH_UNPACKED_BYTES_MAX, UNPACKED_BYTES_FREE, UNPACKED_BYTES_MAX, UNPACKED_RATIO_MAX, UNPACKED_TURN_BYTES,
-    },
+    limits::{UNPACKED_BYTES_FREE, UNPACKED_BYTES_MAX, UNPACKED_RATIO_MAX, UNPACKED_TURN_BYTES},
     session::RequestId,
 };
 
@@ -30,7 +28,7 @@ impl Unpacking {
             }
         };
         self.request = Some((exchange.id, left));
-        left.min(BATCH_UNPACKED_BYTES_MAX)
+        left
     }
 
     /// A batch of that request came to `bytes`.
@@ -48,7 +46,7 @@ impl Unpacking {
 
     /// The same for requests of a client that is gone, which cannot wait.
     pub(super) fn has_room_for_last(&self) -> bool {
-        self.turn_bytes < BATCH_UNPACKED_BYTES_MAX
+        self.turn_bytes < UNPACKED_BYTES_MAX
     }
 
     /// Returns whether requests may wait for the next turn.

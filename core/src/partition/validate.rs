@@ -29,6 +29,8 @@ pub struct Rules {
     pub timestamp_after_max_ms: i64,
     /// The topic is compacted.
     pub needs_keys: bool,
+    /// How many records a refusal may name. It names the first one in any case.
+    pub record_errors_max: usize,
 }
 
 /// A batch that may be proposed.
@@ -56,6 +58,7 @@ impl Rules {
             timestamp_before_max_ms: configs.timestamp_before_max_ms(),
             timestamp_after_max_ms: configs.timestamp_after_max_ms(),
             needs_keys: configs.compacts(),
+            record_errors_max: RECORD_ERRORS_MAX,
         }
     }
 }
@@ -124,7 +127,7 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &m
             // Of two reasons Kafka names this one.
             code = error;
         }
-        if named.len() < RECORD_ERRORS_MAX {
+        if named.len() < rules.record_errors_max.max(1) {
             let batch_index_error_message = Some(reason.text());
             named.push(BatchIndexAndErrorMessage { batch_index: record.index, batch_index_error_message });
         }
@@ -221,6 +224,7 @@ mod tests {
     use super::*;
 
     const RULES: Rules = Rules {
+        record_errors_max: RECORD_ERRORS_MAX,
         message_bytes_max: 1000,
         log_append_time: false,
         timestamp_before_max_ms: 5_000,

@@ -110,3 +110,14 @@ fn a_request_unpacks_to_no_more_than_it_has_paid_for() {
     assert_eq!(errors[0], ErrorCode::None);
     assert_eq!(errors[2..], [ErrorCode::MessageTooLarge; 2]);
 }
+
+#[test]
+fn a_response_names_a_bounded_number_of_records() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    let connection = world.connect(leader);
+    let wrong = batch_of(&["value"; 600], TIME * 1000, NO_PRODUCER);
+    let response = world.call(connection, &produce_parts(-1, vec![(0, wrong); 4]), 9);
+    let named = response.responses[0].partition_responses.iter().map(|part| part.record_errors.len());
+    assert_eq!(named.collect::<Vec<_>>(), [600, 400, 1, 1]);
+}

@@ -6,6 +6,9 @@ use std::io::BufRead;
 
 use super::{BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, compression::Reading, varint};
 
+/// The largest block of LZ4, which is decompressed before its first byte is read.
+const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
+
 /// What a check says of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordSummary {
@@ -21,7 +24,7 @@ impl BatchView {
     /// that follow each other, every length within its bounds, and nothing behind them.
     ///
     /// Compressed records may come to `unpack_bytes`; the check ends with [`BatchError::OverLimit`] as soon as there are
-    /// more. What came out is taken from it, also when the check fails.
+    /// more. What came out is taken from it. A check that fails also pays for the decompressor's read-ahead.
     pub fn validate_records(
         &self,
         unpack_bytes: &mut usize,
@@ -34,7 +37,11 @@ impl BatchView {
         let mut everything = usize::MAX;
         let left = if compression == Compression::None { &mut everything } else { unpack_bytes };
         let limit_bytes = *left;
-        compression.stream(body, Validation { header, compression, left, limit_bytes, visit })
+        if limit_bytes == 0 {
+            return Err(BatchError::OverLimit { limit_bytes });
+        }
+        let result = compression.stream(body, Validation { header, compression, left, limit_bytes, visit });
+        result.inspect_err(|_| *left = left.saturating_sub(READ_AHEAD_BYTES_MAX))
     }
 }
 
