@@ -16,7 +16,8 @@ use kauri_protocol::{
 
 use super::{Event, Exchange, Progress, Waiter, done, tell_endpoint};
 use crate::{
-    broker::{Broker, Refusal},
+    broker::{Broker, Leader, Refusal},
+    ids::LeaderEpoch,
     limits::RECORD_ERRORS_MAX,
     partition::AppendOutcome,
     session::{CloseReason, Reply},
@@ -91,6 +92,9 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
 pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
     match event {
         Event::Appended { part, outcome } => {
+            if outcome == Err(ErrorCode::NotLeaderOrFollower) {
+                pending.name_this_leader(broker, exchange, part);
+            }
             pending.fill(part, outcome);
             if pending.open_count > 0 {
                 return Progress::Waiting(super::Pending::Produce(pending));
@@ -117,6 +121,19 @@ pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pendi
 }
 
 impl Pending {
+    /// A leader that refuses a batch behind a sequence gap names itself. Otherwise franz-go waits for its next metadata
+    /// refresh before each retry, 5 s by default.
+    fn name_this_leader(&mut self, broker: &Broker, exchange: Exchange, part: u32) {
+        let Some((topic, partition)) = self.open[part as usize] else { return };
+        let topic = &mut self.response.responses[topic];
+        let answer = &mut topic.partition_responses[partition];
+        if let Ok(view) = broker.fetch_view(&topic.name, answer.index, LeaderEpoch::UNKNOWN) {
+            let leader = Some(Leader { node: broker.config.node, epoch: view.leader_epoch });
+            let refusal = Refusal { leader, ..ErrorCode::NotLeaderOrFollower.into() };
+            fill_refusal(exchange, &mut self.response.node_endpoints, answer, broker, &refusal);
+        }
+    }
+
     fn finish(self, exchange: Exchange) -> Progress {
         match (self.silent, self.failed) {
             (false, _) => done(exchange, &self.response),

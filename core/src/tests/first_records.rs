@@ -145,3 +145,14 @@ fn leader_epochs_of_a_topic_go_on_when_it_is_created_again() {
         assert_eq!(world.call(connection, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
     }
 }
+
+#[test]
+fn a_leader_that_refuses_a_batch_behind_a_gap_names_itself() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    let response = world.call(connection, &record(0, 7), 10);
+    assert_eq!(response.node_endpoints[0].node_id, leader.0);
+    let refused = only_part(response);
+    assert_eq!((refused.error_code, refused.current_leader.leader_id), (ErrorCode::NotLeaderOrFollower, leader.0));
+}
