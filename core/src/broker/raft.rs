@@ -277,6 +277,7 @@ impl Broker {
         let replica = self.replicas.get_mut(&id).expect("its own poll reported this");
         replica.served_term = None;
         replica.handing_over = false;
+        replica.refused_batches = Default::default();
         replica.configured = None;
         replica.preferred_since = None;
         replica.preferred_offers = 0;

@@ -20,7 +20,7 @@ use crate::{
     limits::{GROUP_PROPOSED_BYTES_MAX, PROPOSAL_ENTRIES_MAX},
     log::segment::PartitionLog,
     metadata::{GroupCreation, MetadataState, Topic},
-    partition::{PartitionCommand, PartitionState},
+    partition::{PartitionCommand, PartitionState, RefusedBatches},
     replication::{
         group::{Group, ProposeError, ReadToken},
         peer::campaign::Campaign,
@@ -48,6 +48,7 @@ pub(crate) struct Replica {
     pub(super) proposed: BTreeMap<WaiterToken, Proposed>,
     /// Owners of commands that were refused, to be told.
     refused: Vec<Owner>,
+    pub(super) refused_batches: RefusedBatches,
     next_token: u64,
     pub(super) confirming: BTreeMap<ReadToken, Waiter>,
     /// Runs while no leader is known.
@@ -141,6 +142,7 @@ impl Replica {
             queue: ProposalQueue::default(),
             proposed: BTreeMap::new(),
             refused: Vec::new(),
+            refused_batches: RefusedBatches::default(),
             next_token: 0,
             confirming: BTreeMap::new(),
             campaign: None,
@@ -297,7 +299,10 @@ impl Replica {
 
     /// Batches that are not in the log yet find no room there: whoever sent them tries again.
     pub(super) fn refuse_batches(&mut self) {
-        self.refused.extend(self.queue.iter().filter(|proposal| is_batch(proposal)).map(|proposal| proposal.owner));
+        for proposal in self.queue.iter().filter(|proposal| is_batch(proposal)) {
+            self.refused.push(proposal.owner);
+            self.refused_batches.insert(&proposal.data);
+        }
         self.queue.retain(|proposal| !is_batch(proposal));
     }
 

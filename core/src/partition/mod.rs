@@ -7,11 +7,13 @@
 mod compactions;
 mod epochs;
 mod producers;
+mod refused;
 mod state;
 mod validate;
 
 pub use compactions::Compactions;
 pub use epochs::LeaderEpochs;
 pub use producers::{KnownProducer, Producers, Verdict};
+pub use refused::RefusedBatches;
 pub use state::{AppendOutcome, ApplyConfig, PartitionCommand, PartitionState};
 pub use validate::{Invalid, Rules, Valid, validate};

@@ -299,7 +299,7 @@ impl Producers {
 }
 
 /// Whether a sequence number lies behind another one; both wrap from 2^31 - 1 to 0.
-fn is_ahead(sequence: i32, of: i32) -> bool {
+pub(super) fn is_ahead(sequence: i32, of: i32) -> bool {
     (1..1 << 30).contains(&(i64::from(sequence) - i64::from(of)).rem_euclid(1 << 31))
 }
 
