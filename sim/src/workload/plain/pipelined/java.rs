@@ -6,9 +6,7 @@
 //! - Where a batch expired after it had been sent, nothing new is sent until all others are answered. If its sequence
 //!   number is missing then, the partition begins a new epoch, with sequence numbers from 0 on; other partitions follow
 //!   when nothing of theirs is in flight.
-//!
-//! One thing it does that no broker can put right, and which is left out: it sends what comes next to a new leader
-//! while the former one still has the first batch. If neither knows the producer, the new one has to take what comes.
+//! - It sends the next batch to a new leader while the former one still has the first.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -46,8 +44,6 @@ struct Queue {
     is_renumbered: bool,
     /// Since a batch expired, something was in flight at all times.
     has_expired: bool,
-    /// The partition has stored something since its topic was created.
-    is_known: bool,
 }
 
 impl Java {
@@ -106,8 +102,7 @@ impl Library for Java {
             return Some(batch);
         }
         let is_stale = queue.epoch != self.epoch && !queue.sent.is_empty();
-        let crosses = !queue.is_known && queue.sent.iter().any(|batch| batch.is_elsewhere(leader));
-        if is_stale || crosses || queue.unresolved.is_some() {
+        if is_stale || queue.unresolved.is_some() {
             return None;
         }
         let mut batch = queue.fresh.pop_front()?;
@@ -127,7 +122,6 @@ impl Library for Java {
     fn take(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report> {
         let Some(queue) = self.queues.get_mut(&attempt.partition) else { return Vec::new() };
         let is_stored = matches!(response, Response::Stored(_) | Response::Refused(ErrorCode::DuplicateSequenceNumber));
-        queue.is_known |= is_stored;
         let Some(place) = queue.sent.iter().position(|batch| batch.number == attempt.batch) else {
             // It expired meanwhile.
             if is_stored && attempt.epoch == queue.epoch {
@@ -184,12 +178,6 @@ impl Library for Java {
         let retry = batches().filter_map(Batch::waits_until).filter(|until| *until > now).min();
         let expiry = batches().map(|batch| batch.created + DELIVERY).min();
         [retry, expiry].into_iter().flatten().min()
-    }
-
-    fn recreated(&mut self, partition: Partition) {
-        if let Some(queue) = self.queues.get_mut(&partition) {
-            queue.is_known = false;
-        }
     }
 
     fn forget(&mut self, partition: Partition) {
@@ -265,13 +253,12 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gets_nothing_while_the_former_one_has_the_first_batch() {
+    fn a_new_leader_gets_the_next_batch_while_the_former_one_has_the_first() {
         let mut producer = Producer::new(Java::new(BACKOFF));
         producer.write::<1>(0);
         let sent = producer.send(0, 1);
         producer.write::<1>(0);
-        assert!(producer.send(0, 2).is_empty());
-        assert_eq!(producer.take(&sent[0], Response::Stored(0)), ["1 at 0"]);
         assert_eq!(sequences(&producer.send(0, 2)), [(0, 1)]);
+        assert_eq!(producer.take(&sent[0], Response::Stored(0)), ["1 at 0"]);
     }
 }

@@ -86,9 +86,6 @@ pub(super) trait Library: fmt::Debug {
     /// When something follows from time alone.
     fn next_deadline(&self, now: Instant) -> Option<Instant>;
 
-    /// The partition begins anew, because its topic was deleted and created again.
-    fn recreated(&mut self, partition: Partition);
-
     /// The partition is gone for good, and its batches with it.
     fn forget(&mut self, partition: Partition);
 

@@ -141,10 +141,6 @@ impl Library for Librdkafka {
         batches.filter_map(Batch::waits_until).filter(|until| *until > now).min()
     }
 
-    fn recreated(&mut self, _partition: Partition) {
-        // It goes on with the next sequence number.
-    }
-
     fn forget(&mut self, partition: Partition) {
         self.queues.remove(&partition);
         if self.is_draining && !self.queues.values().any(|queue| queue.batches.iter().any(Batch::is_in_flight)) {

@@ -350,7 +350,6 @@ impl PipelinedProducer {
                     for partition in partitions {
                         history.delete(partition);
                         self.ended.remove(&partition);
-                        self.library.recreated(partition);
                         if self.topics.leader(partition).is_none() {
                             self.forget(partition);
                         }
