@@ -198,25 +198,8 @@ impl NodeConfig {
         self.checkpoint_bytes.unwrap_or(self.wal_budget_bytes / 8)
     }
 
-    /// The first thing wrong with this configuration, if anything is.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        let mut nodes = BTreeSet::new();
-        for peer in &self.peers {
-            if peer.node.0 < 0 {
-                return Err(ConfigError::NegativeNode(peer.node));
-            }
-            if !nodes.insert(peer.node) {
-                return Err(ConfigError::DuplicateNode(peer.node));
-            }
-        }
-        if !nodes.contains(&self.node) {
-            return Err(ConfigError::SelfMissing(self.node));
-        }
-        match self.peers.iter().filter(|peer| peer.voter).count() {
-            0 => return Err(ConfigError::NoVoter),
-            voters if voters > limits::METADATA_VOTERS_MAX => return Err(ConfigError::TooManyVoters(voters)),
-            _ => {}
-        }
+    /// Checks the values that can change at run time.
+    pub(crate) fn check_dynamic(&self) -> Result<(), ConfigError> {
         if !(1..=limits::TOPIC_PARTITIONS_MAX).contains(&self.default_partitions) {
             return Err(ConfigError::Partitions(self.default_partitions));
         }
@@ -239,6 +222,29 @@ impl NodeConfig {
         if self.group_session_min > self.group_session_max {
             return Err(ConfigError::GroupSession { min: self.group_session_min, max: self.group_session_max });
         }
+        Ok(())
+    }
+
+    /// The first thing wrong with this configuration, if anything is.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let mut nodes = BTreeSet::new();
+        for peer in &self.peers {
+            if peer.node.0 < 0 {
+                return Err(ConfigError::NegativeNode(peer.node));
+            }
+            if !nodes.insert(peer.node) {
+                return Err(ConfigError::DuplicateNode(peer.node));
+            }
+        }
+        if !nodes.contains(&self.node) {
+            return Err(ConfigError::SelfMissing(self.node));
+        }
+        match self.peers.iter().filter(|peer| peer.voter).count() {
+            0 => return Err(ConfigError::NoVoter),
+            voters if voters > limits::METADATA_VOTERS_MAX => return Err(ConfigError::TooManyVoters(voters)),
+            _ => {}
+        }
+        self.check_dynamic()?;
         if self.wal_file_bytes < Self::WAL_FILE_BYTES_MIN
             || !self.wal_file_bytes.is_multiple_of(limits::WAL_BLOCK_BYTES as u64)
         {

@@ -200,7 +200,10 @@ fn command(broker: &Broker, asked: &Asked) -> Result<MetadataCommand, Controller
             let node = node.map_err(|_| invalid("the name of a broker is its id, or empty for the cluster"))?;
             changes.retain(|change| !is_deletion(change) || dynamic_config::find(&change.name).is_some());
             let command = AlterBrokerConfigs { node, replaces, changes };
-            command.outcome(broker.image())?;
+            let configs = command.outcome(broker.image())?;
+            broker
+                .check_dynamic_configs(&configs)
+                .map_err(|error| ControllerError::new(ErrorCode::InvalidConfig, error.to_string()))?;
             Ok(MetadataCommand::AlterBrokerConfigs(command))
         }
         _ => Err(invalid("only the configurations of topics and brokers can be changed")),

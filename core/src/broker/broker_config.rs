@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use super::Broker;
 use crate::{
-    config::NodeConfig,
+    config::{ConfigError, NodeConfig},
     ids::NodeId,
     limits,
     metadata::{
@@ -88,6 +89,15 @@ pub static TABLE: &[BrokerKey] = &[
     fixed("sasl.enabled.mechanisms", List, |_| String::new(), "Clients are not authenticated: keep listeners on networks that you trust."),
     fixed("socket.request.max.bytes", Int, |_| limits::PRODUCE_FRAME_BYTES_MAX.to_string(), "Largest request; smaller for everything but Produce."),
 ];
+
+impl Broker {
+    /// Checks that the values fit each other on every node, assuming that the nodes' files are like this one's.
+    pub(crate) fn check_dynamic_configs(&self, dynamic: &DynamicConfigs) -> Result<(), ConfigError> {
+        self.static_config.peers.iter().try_for_each(|peer| {
+            dynamic.applied_to(&NodeConfig { node: peer.node, ..self.static_config.clone() }).check_dynamic()
+        })
+    }
+}
 
 /// Every configuration of the node, sorted by name.
 pub fn describe(config: &NodeConfig, dynamic: &DynamicConfigs) -> Vec<DescribedConfig> {

@@ -116,6 +116,8 @@ fn illegal_changes_are_refused() {
         (CLUSTER, "log.dir", "/tmp", ErrorCode::InvalidRequest),
         (CLUSTER, "num.partitions", "0", ErrorCode::InvalidConfig),
         (CLUSTER, "num.partitions", &padded, ErrorCode::InvalidConfig),
+        (CLUSTER, "default.replication.factor", "4", ErrorCode::InvalidConfig),
+        (NODE_2, "group.max.session.timeout.ms", "1", ErrorCode::InvalidConfig),
         (NODE_2, "log.retention.ms", "1", ErrorCode::InvalidRequest),
         ((4, "two"), "num.partitions", "2", ErrorCode::InvalidRequest),
         ((4, "9"), "num.partitions", "2", ErrorCode::BrokerIdNotRegistered),
