@@ -32,8 +32,6 @@ pub(super) const QUESTION: ControlKind = ControlKind(18);
 pub(super) const ANSWER: ControlKind = ControlKind(19);
 
 const VERSION: u8 = 1;
-/// Answers name the members of the group, too.
-const ANSWER_VERSION: u8 = 2;
 /// A question without an answer for this long is asked again.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// A node that could not confirm anything is not asked again before.
@@ -254,7 +252,7 @@ fn decode_question(bytes: &[u8]) -> Result<u64, CodecError> {
 }
 
 fn encode_answer(number: u64, confirmed: Option<&(ImageVersion, Quorum)>) -> Bytes {
-    let mut out = vec![ANSWER_VERSION];
+    let mut out = vec![VERSION];
     out.put_u64(number);
     out.put_bool(confirmed.is_some());
     if let Some((version, quorum)) = confirmed {
@@ -273,7 +271,7 @@ fn encode_answer(number: u64, confirmed: Option<&(ImageVersion, Quorum)>) -> Byt
 /// The number of the question, and what is confirmed, by the leader that answers.
 fn decode_answer(leader: NodeId, bytes: &[u8]) -> Result<(u64, Option<(ImageVersion, Quorum)>), CodecError> {
     let mut from = Decoder::new(bytes);
-    from.version("an answer about the metadata", ANSWER_VERSION)?;
+    from.version("an answer about the metadata", VERSION)?;
     let number = from.u64()?;
     let confirmed = if from.bool()? {
         let version = ImageVersion(from.u64()?);

@@ -414,7 +414,7 @@ impl ClassicGroup {
         out.put_i64(self.empty_since.0);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>, says_since_when: bool) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let group = Self {
             phase: Phase::decode(from)?,
             generation: from.i32()?,
@@ -426,7 +426,7 @@ impl ClassicGroup {
                 .into_iter()
                 .collect(),
             offsets: Offsets::decode(from)?,
-            empty_since: if says_since_when { Wall(from.i64()?) } else { Wall(0) },
+            empty_since: Wall(from.i64()?),
         };
         group.check().map_err(CodecError::Value)?;
         Ok(group)

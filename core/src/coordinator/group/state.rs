@@ -116,11 +116,10 @@ impl GroupsState {
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let version = from.version("an image of groups", VERSION)?;
-        let groups = from.list(2 + ClassicGroup::BYTES_MIN, |from| {
-            Ok((GroupName::decode(from)?, ClassicGroup::decode(from, version >= 2)?))
-        })?;
-        let time = if version >= 2 { Wall(from.i64()?) } else { Wall(0) };
+        from.version("an image of groups", VERSION)?;
+        let groups =
+            from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
+        let time = Wall(from.i64()?);
         let mut state = Self { groups: groups.into_iter().collect(), time, bytes: 0 };
         state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).sum();
         Ok(state)

@@ -1,7 +1,7 @@
 //! The bytes of the file `identity`.
 //!
 //! Invariant: the file holds the same text twice, each copy in blocks of its own, so that no single bad sector loses who
-//! the directory is. Files of version 1 hold it once.
+//! the directory is.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -13,7 +13,8 @@ use crate::{
 };
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
-const VERSION: u16 = 2;
+/// Stands for the whole directory: a start reads this file first.
+const VERSION: u16 = 3;
 /// Magic, version, zero, CRC.
 const PREFIX_BYTES: usize = 16;
 /// A copy takes whole blocks.
@@ -85,9 +86,6 @@ impl Identity {
     ///
     /// [`Exit::Damaged`] or, for a version this build does not know, [`Exit::Refused`].
     pub fn decode(bytes: &Bytes) -> Result<Self, Exit> {
-        if is_version_1(bytes) {
-            return decode_copy(bytes, 0);
-        }
         let middle = bytes.len() / 2;
         if middle == 0 || !bytes.len().is_multiple_of(2 * BLOCK_BYTES) {
             return Err(damaged(bytes.len(), "the file does not end where it should"));
@@ -95,10 +93,6 @@ impl Identity {
         decode_copy(&bytes.slice(..middle), 0)
             .or_else(|first| decode_copy(&bytes.slice(middle..), middle).map_err(|_| first))
     }
-}
-
-fn is_version_1(bytes: &[u8]) -> bool {
-    bytes.len() >= PREFIX_BYTES && bytes[..8] == MAGIC && bytes[8..10] == 1u16.to_le_bytes() && crc_holds(bytes)
 }
 
 fn damaged(offset: usize, what: &str) -> Exit {
@@ -117,7 +111,13 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
     if !crc_holds(bytes) {
         return Err(damaged(PREFIX_BYTES, "the checksum does not match"));
     }
-    if version == 0 || version > VERSION {
+    if version < VERSION {
+        return Err(Exit::Refused(format!(
+            "the data directory has format {version}, from a build before the first release: use that build to copy \
+             its records out, or start with an empty directory"
+        )));
+    }
+    if version > VERSION {
         return Err(Exit::Refused(format!(
             "the file identity has version {version}, which this build does not know: start a newer one"
         )));
@@ -135,18 +135,15 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         return Err(short());
     }
     let formation = body.split_to(length);
-    let life = if version == 1 {
-        Life::default()
-    } else {
-        let first_file = FileSequence(body.try_get_u64_le().map_err(|_| short())?);
-        let first_checkpoint = CheckpointNumber(body.try_get_u64_le().map_err(|_| short())?);
-        if first_file.0 == 0 || first_checkpoint.0 == 0 {
-            return Err(damaged(bytes.len(), "files are counted from 1"));
-        }
-        Life { first_file, first_checkpoint, has_earlier: flags & HAS_EARLIER != 0 }
-    };
-    let before = if version == 1 { None } else { take_before(&mut body) };
-    if body.iter().any(|byte| *byte != 0) || (version == 1 && !(body.is_empty() && flags <= HAS_WAL | HAS_CLUSTER)) {
+
+    let first_file = FileSequence(body.try_get_u64_le().map_err(|_| short())?);
+    let first_checkpoint = CheckpointNumber(body.try_get_u64_le().map_err(|_| short())?);
+    if first_file.0 == 0 || first_checkpoint.0 == 0 {
+        return Err(damaged(bytes.len(), "files are counted from 1"));
+    }
+    let life = Life { first_file, first_checkpoint, has_earlier: flags & HAS_EARLIER != 0 };
+    let before = take_before(&mut body);
+    if body.iter().any(|byte| *byte != 0) {
         return Err(damaged(bytes.len(), "the file does not end where it should"));
     }
     let trust = match flags >> TRUST_SHIFT {
@@ -167,8 +164,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         formation,
         life,
         trust,
-        // Files of version 1 do not say: until the node runs, something here may be the only copy.
-        is_needed: version == 1 || flags & IS_NEEDED != 0,
+        is_needed: flags & IS_NEEDED != 0,
         before,
     })
 }

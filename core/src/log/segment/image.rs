@@ -23,8 +23,6 @@ use crate::{
 };
 
 const VERSION: u16 = 2;
-/// Before logs could begin anywhere but at their first byte, and segments end by time.
-const FIRST_VERSION: u16 = 1;
 const HEAD_BYTES: usize = 48;
 const BEGIN_BYTES: usize = 24;
 const SEGMENT_BYTES: usize = 48;
@@ -238,7 +236,7 @@ impl LogImage {
             return Err(LogImageError::Short);
         }
         let version = bytes.get_u16_le();
-        if !(FIRST_VERSION..=VERSION).contains(&version) {
+        if version != VERSION {
             return Err(LogImageError::Version { version });
         }
         let applied = bytes.get_u16_le();
@@ -249,9 +247,7 @@ impl LogImage {
         let overlap = bytes.get_u32_le();
         let edge_bytes = bytes.get_u32_le() as usize;
         let tail_bytes = bytes.get_u64_le();
-        let begin = if version == FIRST_VERSION {
-            Begin::default()
-        } else if bytes.len() < BEGIN_BYTES {
+        let begin = if bytes.len() < BEGIN_BYTES {
             return Err(LogImageError::Short);
         } else {
             Begin {
@@ -269,7 +265,7 @@ impl LogImage {
             APPLIED_WITHOUT_CRC => Some(AppliedImage { rest_crc: None, ..AppliedImage::decode(&mut bytes)? }),
             _ => return Err(LogImageError::Applied),
         };
-        let segments = decode_segments(&mut bytes, segments, next_offset, version)?;
+        let segments = decode_segments(&mut bytes, segments, next_offset)?;
         if segments.first().map_or(next_offset, |first| first.base) != begin.offset {
             return Err(LogImageError::Begin);
         }
@@ -399,14 +395,13 @@ fn decode_segments(
     bytes: &mut Bytes,
     segments: usize,
     next_offset: Offset,
-    version: u16,
 ) -> Result<Vec<SegmentImage>, LogImageError> {
-    if bytes.len() / segment_bytes(version) < segments {
+    if bytes.len() / SEGMENT_BYTES < segments {
         return Err(LogImageError::Short);
     }
     let mut decoded: Vec<SegmentImage> = Vec::with_capacity(segments);
     for number in 0..segments {
-        let segment = SegmentImage::decode(bytes, number, version)?;
+        let segment = SegmentImage::decode(bytes, number)?;
         let follows = decoded.last().is_none_or(|last| last.base < segment.base);
         if !follows || segment.base > next_offset {
             return Err(LogImageError::Segment { number });
@@ -417,15 +412,15 @@ fn decode_segments(
 }
 
 impl SegmentImage {
-    fn decode(bytes: &mut Bytes, number: usize, version: u16) -> Result<Self, LogImageError> {
-        if bytes.len() < segment_bytes(version) {
+    fn decode(bytes: &mut Bytes, number: usize) -> Result<Self, LogImageError> {
+        if bytes.len() < SEGMENT_BYTES {
             return Err(LogImageError::Short);
         }
         let base = Offset(bytes.get_i64_le());
         let length = bytes.get_u32_le();
         let flags = bytes.get_u32_le();
         let (timestamp, offset) = (bytes.get_i64_le(), Offset(bytes.get_i64_le()));
-        let first_timestamp = if version == FIRST_VERSION { timestamp } else { bytes.get_i64_le() };
+        let first_timestamp = bytes.get_i64_le();
         let proven_chunks = bytes.get_u32_le();
         let entries = bytes.get_u32_le() as usize;
         let invalid = LogImageError::Segment { number };
@@ -458,11 +453,6 @@ impl SegmentImage {
             entries: entries.ok_or(invalid)?,
         })
     }
-}
-
-/// Of a segment without its entries.
-fn segment_bytes(version: u16) -> usize {
-    if version == FIRST_VERSION { SEGMENT_BYTES - 8 } else { SEGMENT_BYTES }
 }
 
 fn count(items: usize) -> u32 {

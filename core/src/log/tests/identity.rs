@@ -199,9 +199,9 @@ fn the_format_is_what_it_was() {
         is_needed: false,
         before: None,
     };
-    let version_1 = golden(include_str!("identity-v1.hex"));
-    let found = Identity::decode(&version_1.into()).unwrap();
-    assert_eq!(found, Identity { is_needed: true, ..identity.clone() }, "directories of the first builds are read");
+    let mut older = golden(include_str!("identity-v2.hex"));
+    older.resize(4096, 0);
+    assert!(matches!(Identity::decode(&older.repeat(2).into()), Err(Exit::Refused(_))), "it is not taken for damage");
 
     let life = Life { first_file: FileSequence(7), first_checkpoint: CheckpointNumber(9), has_earlier: true };
     let before = Before {
@@ -211,9 +211,9 @@ fn the_format_is_what_it_was() {
         first_checkpoint: CheckpointNumber(3),
     };
     let identity = Identity { life, trust: Trust::Forgotten, is_needed: true, before: Some(before), ..identity };
-    let mut copy = golden(include_str!("identity-v2.hex"));
+    let mut copy = golden(include_str!("identity-v3.hex"));
     copy.resize(4096, 0);
     let file = [&copy[..], &copy].concat();
-    assert_eq!(identity.encode(), file, "the format of version 2 never changes");
+    assert_eq!(identity.encode(), file, "the format of version 3 never changes");
     assert_eq!(Identity::decode(&file.into()).unwrap(), identity);
 }

@@ -42,20 +42,20 @@ impl ExpireOffsets {
             out.put_i32(seen.partition.0);
             out.put_u64(seen.committed.0);
         }
+        out.put_bool(self.unless_changed.is_some());
         if let Some(Unchanged { phase, generation }) = self.unless_changed {
             phase.encode(out);
             out.put_i32(generation);
         }
     }
 
-    /// Behind it stands [`Unchanged`] if the command is of the kind that has it.
-    pub(super) fn decode(from: &mut Decoder<'_>, if_unchanged: bool) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let seen = from.list(14, |from| {
             let topic = from.text()?.into();
             Ok(Seen { topic, partition: PartitionIndex(from.i32()?), committed: LogIndex(from.u64()?) })
         })?;
         let unless_changed =
-            if if_unchanged { Some(Unchanged { phase: Phase::decode(from)?, generation: from.i32()? }) } else { None };
+            if from.bool()? { Some(Unchanged { phase: Phase::decode(from)?, generation: from.i32()? }) } else { None };
         Ok(Self { seen, unless_changed })
     }
 

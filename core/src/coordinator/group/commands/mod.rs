@@ -15,7 +15,6 @@ mod leave;
 mod sync;
 
 use bytes::Bytes;
-
 pub use commit_offsets::CommitOffsets;
 pub use complete_join::CompleteJoin;
 pub use delete_group::DeleteGroup;
@@ -89,7 +88,6 @@ mod kind {
     pub(super) const DELETE_OFFSETS: u8 = 8;
     pub(super) const EXPIRE_OFFSETS: u8 = 9;
     pub(super) const DELETE_GROUP: u8 = 10;
-    pub(super) const EXPIRE_OFFSETS_UNLESS_CHANGED: u8 = 11;
 }
 
 /// The payload of an entry that grows while a turn lasts.
@@ -170,10 +168,7 @@ impl GroupCommand {
                 action.encode(out);
             }
             Action::ExpireOffsets(action) => {
-                out.put_u8(match action.unless_changed {
-                    None => kind::EXPIRE_OFFSETS,
-                    Some(_) => kind::EXPIRE_OFFSETS_UNLESS_CHANGED,
-                });
+                out.put_u8(kind::EXPIRE_OFFSETS);
                 action.encode(out);
             }
             Action::DeleteGroup(DeleteGroup) => out.put_u8(kind::DELETE_GROUP),
@@ -191,8 +186,7 @@ impl GroupCommand {
             kind::EXPIRE_MEMBER => Action::ExpireMember(ExpireMember::decode(from)?),
             kind::COMMIT_OFFSETS => Action::CommitOffsets(CommitOffsets::decode(from)?),
             kind::DELETE_OFFSETS => Action::DeleteOffsets(DeleteOffsets::decode(from)?),
-            kind::EXPIRE_OFFSETS => Action::ExpireOffsets(ExpireOffsets::decode(from, false)?),
-            kind::EXPIRE_OFFSETS_UNLESS_CHANGED => Action::ExpireOffsets(ExpireOffsets::decode(from, true)?),
+            kind::EXPIRE_OFFSETS => Action::ExpireOffsets(ExpireOffsets::decode(from)?),
             kind::DELETE_GROUP => Action::DeleteGroup(DeleteGroup),
             _ => return Err(CodecError::Value("the kind of a command of a group")),
         };

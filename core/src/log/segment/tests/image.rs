@@ -92,26 +92,6 @@ fn the_bytes_of_version_two() {
     assert_eq!(hex, golden);
 }
 
-/// Checkpoints of builds that kept everything.
-#[test]
-fn an_image_of_version_one_is_understood() {
-    let (_, batches, image) = written();
-    let mut bytes = encoded(&image);
-    bytes[0] = 1;
-    let (begin, segment, entry) = (48..72, 48, 24);
-    let entries = image.segments[0].entries.len();
-    let second = begin.end + segment + entries * entry;
-    // From the back, so that places stay what they are.
-    for timestamp in [second + 32, begin.end + 32] {
-        bytes.drain(timestamp..timestamp + 8);
-    }
-    bytes.drain(begin);
-    let decoded = LogImage::decode(bytes.into()).expect("it is sound");
-    assert_eq!((decoded.begin, decoded.content()), (image.begin, image.content()));
-    assert_eq!(decoded.segments[0].first_timestamp, image.segments[0].max_timestamp.unwrap().0);
-    assert_eq!(decoded.tail.concat(), concatenated(&batches[7..]));
-}
-
 #[test]
 fn an_image_of_another_version_is_not_guessed_at() {
     let (_, _, image) = written();
