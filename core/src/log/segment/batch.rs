@@ -15,6 +15,7 @@ pub(super) struct BatchHeader {
     pub(super) leader_epoch: LeaderEpoch,
     /// Milliseconds since 1970.
     pub(super) max_timestamp: i64,
+    pub(super) is_control: bool,
     /// Length of the whole batch, header included.
     pub(super) bytes: usize,
 }
@@ -44,6 +45,7 @@ impl BatchHeader {
             next_offset: Offset(header.next_offset()),
             leader_epoch: LeaderEpoch(header.partition_leader_epoch),
             max_timestamp: header.max_timestamp,
+            is_control: header.attributes.is_control(),
             bytes: header.batch_bytes,
         })
     }

@@ -26,6 +26,8 @@ const MAGIC: [u8; 4] = *b"KCRC";
 const VERSION: u16 = 2;
 /// In place of a position: no batch begins in the chunk.
 const NO_BATCH: u32 = u32::MAX;
+/// A bit beside the position: a control batch begins in the chunk.
+const HAS_CONTROL: u32 = 1 << 31;
 
 /// The rest of a closed segment behind its last full chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +66,8 @@ impl ChunkEntry {
         out.put_u32_le(self.crc);
         match self.stretch {
             Some(stretch) => {
-                out.put_u32_le(stretch.place % SEGMENT_CHUNK_BYTES as u32);
+                let flags = if stretch.has_control { HAS_CONTROL } else { 0 };
+                out.put_u32_le(flags | (stretch.place % SEGMENT_CHUNK_BYTES as u32));
                 out.put_u32_le(stretch.offset_delta);
                 out.put_i64_le(stretch.max_timestamp);
             }
@@ -81,11 +84,12 @@ impl ChunkEntry {
         let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
         let (bytes, crc, place, offset_delta) = (u32_at(0), u32_at(4), u32_at(8), u32_at(12));
         let max_timestamp = i64::from_le_bytes(fields[16..24].try_into().expect("eight bytes"));
-        let stretch = match place {
-            NO_BATCH => None,
+        let has_control = place & HAS_CONTROL != 0;
+        let stretch = match place & !HAS_CONTROL {
+            _ if place == NO_BATCH => None,
             place if place < bytes => {
                 let place = u32::try_from(number * SEGMENT_CHUNK_BYTES + place as usize).ok()?;
-                Some(Stretch { offset_delta, place, max_timestamp })
+                Some(Stretch { offset_delta, place, max_timestamp, has_control })
             }
             _ => return None,
         };

@@ -6,6 +6,7 @@
 
 use super::{
     LogSettings,
+    batch::BatchHeader,
     checksums::{self, ChunkEntry, Closing, Proof, Salvaged},
     content::ContentCrc,
     damage::{Damage, DamageKind},
@@ -254,7 +255,8 @@ impl Segment {
         max_timestamp: i64,
         content: &mut ContentCrc,
     ) -> Result<(), Damage> {
-        self.index.append(self.base, offset, self.bytes - present as u64, max_timestamp);
+        let is_control = matches!(BatchHeader::read(slices[0]), Ok(Some(header)) if header.is_control);
+        self.index.append(self.base, offset, self.bytes - present as u64, max_timestamp, is_control);
         if self.max_timestamp.is_none_or(|(largest, _)| max_timestamp > largest) {
             self.max_timestamp = Some((max_timestamp, offset));
         }

@@ -20,6 +20,8 @@ pub(super) struct Stretch {
     pub(super) place: u32,
     /// Largest timestamp of all of them, in milliseconds since 1970.
     pub(super) max_timestamp: i64,
+    /// One of them is a control batch: a search for transaction markers reads only such chunks.
+    pub(super) has_control: bool,
 }
 
 /// Where to begin looking for a batch.
@@ -33,15 +35,19 @@ pub(super) struct Entry {
 
 impl Index {
     /// Notes a batch that was appended at `place` of the file of the segment with base offset `base`.
-    pub(super) fn append(&mut self, base: Offset, offset: Offset, place: u64, max_timestamp: i64) {
+    pub(super) fn append(&mut self, base: Offset, offset: Offset, place: u64, max_timestamp: i64, is_control: bool) {
         let place = u32::try_from(place).expect("a segment is smaller than 4 GiB");
         match self.stretches.last_mut() {
-            Some(last) if last.chunk() == chunk_of(place) => last.max_timestamp = last.max_timestamp.max(max_timestamp),
+            Some(last) if last.chunk() == chunk_of(place) => {
+                last.max_timestamp = last.max_timestamp.max(max_timestamp);
+                last.has_control |= is_control;
+            }
             Some(_) | None => self.stretches.push(Stretch {
                 offset_delta: u32::try_from(offset.0 - base.0)
                     .expect("a segment rolls before its offsets leave 32 bits"),
                 place,
                 max_timestamp,
+                has_control: is_control,
             }),
         }
     }

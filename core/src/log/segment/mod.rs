@@ -728,6 +728,7 @@ fn check(batch: &AppliedBatch) {
     let header = BatchHeader::read(&batch.header).ok().flatten().expect("an applied batch has a header");
     assert_eq!(batch.header.len(), HEADER_BYTES, "the header is a slice of its own");
     let said = BatchHeader {
+        is_control: header.is_control,
         base_offset: batch.base_offset,
         next_offset: batch.base_offset.plus(batch.records),
         leader_epoch: batch.leader_epoch,

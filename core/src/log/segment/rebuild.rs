@@ -188,12 +188,16 @@ impl Rebuild {
 
 fn note(stretch: &mut Option<Stretch>, base: Offset, place: u64, header: &BatchHeader) {
     match stretch {
-        Some(stretch) => stretch.max_timestamp = stretch.max_timestamp.max(header.max_timestamp),
+        Some(stretch) => {
+            stretch.max_timestamp = stretch.max_timestamp.max(header.max_timestamp);
+            stretch.has_control |= header.is_control;
+        }
         None => {
             *stretch = Some(Stretch {
                 offset_delta: u32::try_from(header.base_offset.0 - base.0).unwrap_or(u32::MAX),
                 place: u32::try_from(place).expect("a segment is smaller than 4 GiB"),
                 max_timestamp: header.max_timestamp,
+                has_control: header.is_control,
             });
         }
     }

@@ -24,7 +24,8 @@ fn file(entries: &[ChunkEntry]) -> Vec<u8> {
 
 #[test]
 fn the_bytes_of_version_two() {
-    let begins = |offset_delta, place, max_timestamp| Some(Stretch { offset_delta, place, max_timestamp });
+    let begins =
+        |offset_delta, place, max_timestamp| Some(Stretch { offset_delta, place, max_timestamp, has_control: false });
     let bytes = file(&[
         ChunkEntry { stretch: begins(0, 0, 1_700_000_000_000), ..entry(CHUNK_BYTES, 0x0102_0304) },
         entry(CHUNK_BYTES, 0xffee_ddcc),
@@ -95,4 +96,15 @@ proptest! {
         let file = if sound_header { [&encode_header(GROUP, BASE)[..], &bytes[..]].concat() } else { bytes };
         prop_assert_eq!(decode(GROUP, BASE, &file).map(|proof| proof.entries()), Ok(0));
     }
+}
+
+#[test]
+fn the_side_file_marks_chunks_with_control_batches() {
+    let mut index = index::Index::default();
+    for (place, is_control) in [(0, false), (100, true), (200, false), (70_000, false)] {
+        index.append(BASE, BASE, place, 0, is_control);
+    }
+    let entries = [0, 1].map(|chunk| ChunkEntry { stretch: index.stretch_from(chunk), ..entry(CHUNK_BYTES, 0) });
+    assert_eq!(entries.map(|entry| entry.stretch.unwrap().has_control), [true, false]);
+    assert_eq!(decode(GROUP, BASE, &file(&entries)).unwrap().chunks, entries);
 }
