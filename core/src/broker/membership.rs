@@ -117,7 +117,7 @@ impl Broker {
             if steps.is_empty() {
                 continue;
             }
-            match replica.group.propose_membership(&steps) {
+            match replica.group.propose_membership(&steps, image.version()) {
                 Ok((_, index)) => {
                     info!(logger, "a change of members is proposed"; "group" => id.0, "index" => index.0,
                         "steps" => ?steps);

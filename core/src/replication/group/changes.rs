@@ -10,9 +10,9 @@ use raft::{
     prelude::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType},
 };
 
-use super::{Group, Membership, MembershipApplied, ProposeError, ReplicationState, Role, ready::membership_change};
+use super::{Group, MembershipApplied, ProposeError, ReplicationState, Role, ready::membership_change};
 use crate::{
-    ids::{LogIndex, ReplicaId, Term},
+    ids::{ImageVersion, LogIndex, ReplicaId, Term},
     limits,
 };
 
@@ -60,7 +60,11 @@ const VOTERS_MAX: usize =
 impl Group {
     /// Proposes a change. It is in force when [`super::GroupOutput::memberships`] says so; a joint one is left by
     /// itself, and is finished when a membership is reported that is not joint.
-    pub fn propose_membership(&mut self, steps: &[MembershipStep]) -> Result<(Term, LogIndex), MembershipError> {
+    pub fn propose_membership(
+        &mut self,
+        steps: &[MembershipStep],
+        assignment: ImageVersion,
+    ) -> Result<(Term, LogIndex), MembershipError> {
         if !self.is_leader() {
             return Err(MembershipError::NotLeader { leader: self.leader() });
         }
@@ -80,7 +84,7 @@ impl Group {
         let change = ConfChangeV2 {
             transition: transition as i32,
             changes: steps.iter().map(single).collect(),
-            ..ConfChangeV2::default()
+            context: assignment.0.to_be_bytes().to_vec().into(),
         };
         self.append_change(&change).map_err(|error| match error {
             ProposeError::NotLeader { leader } => MembershipError::NotLeader { leader },
@@ -204,7 +208,7 @@ impl Group {
                 return;
             }
         };
-        let membership = Membership::from_conf_state(&conf_state).expect("raft-rs keeps its members in order");
+        let membership = self.membership.changed(&change, &conf_state);
         for member in self.membership.members() {
             if !membership.contains(member) {
                 self.removed.insert(member);

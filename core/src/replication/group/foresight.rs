@@ -47,7 +47,7 @@ impl Membership {
         for (kind, data) in changes {
             let Some(change) = membership_change(entry_type(kind), data) else { continue };
             if let Ok(conf_state) = group.raft(|node| node.apply_conf_change(&change)) {
-                membership = Self::from_conf_state(&conf_state).expect("raft-rs keeps its members in order");
+                membership = membership.changed(&change, &conf_state);
             }
         }
         membership

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
-use raft::prelude::ConfState;
+use raft::prelude::{ConfChangeV2, ConfState};
 
-use crate::ids::ReplicaId;
+use crate::ids::{ImageVersion, ReplicaId};
 
 /// A membership, joint while there are outgoing voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub struct Membership {
     pub voters_outgoing: BTreeSet<ReplicaId>,
     /// Outgoing voters that become learners when the joint change ends.
     pub learners_next: BTreeSet<ReplicaId>,
+    /// The version of the metadata whose replica assignment the last change followed; zero before the first change.
+    pub assignment: ImageVersion,
 }
 
 /// Why bytes are not a membership.
@@ -57,9 +59,10 @@ impl Membership {
         self.voters.iter().chain(&self.learners).chain(&self.voters_outgoing).copied().collect()
     }
 
-    /// Version, then raft-rs's message with members in order: equal memberships have equal bytes.
+    /// Version, assignment, then raft-rs's message with members in order: equal memberships have equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
+        bytes.extend(self.assignment.0.to_be_bytes());
         self.to_conf_state().encode(&mut bytes).expect("a vector has room");
         bytes
     }
@@ -69,8 +72,18 @@ impl Membership {
         if version != Self::VERSION {
             return Err(MembershipDecodeError::Version(version));
         }
+        let (assignment, message) = message.split_first_chunk().ok_or(MembershipDecodeError::Malformed)?;
         let conf_state = ConfState::decode(message).map_err(|_| MembershipDecodeError::Malformed)?;
-        Self::from_conf_state(&conf_state).ok_or(MembershipDecodeError::Contradiction)
+        let members = Self::from_conf_state(&conf_state).ok_or(MembershipDecodeError::Contradiction)?;
+        Ok(Self { assignment: ImageVersion(u64::from_be_bytes(*assignment)), ..members })
+    }
+
+    /// The membership after `change`, which raft-rs turned into `conf_state`. The change that leaves a joint configuration
+    /// names no assignment.
+    pub(super) fn changed(&self, change: &ConfChangeV2, conf_state: &ConfState) -> Self {
+        let named = change.context.first_chunk().map(|bytes| ImageVersion(u64::from_be_bytes(*bytes)));
+        let members = Self::from_conf_state(conf_state).expect("raft-rs keeps its members in order");
+        Self { assignment: named.unwrap_or(self.assignment), ..members }
     }
 
     pub(super) fn to_conf_state(&self) -> ConfState {
@@ -95,6 +108,7 @@ impl Membership {
             learners: set(&conf_state.learners)?,
             voters_outgoing: set(&conf_state.voters_outgoing)?,
             learners_next: set(&conf_state.learners_next)?,
+            assignment: ImageVersion(0),
         };
         let consistent = !conf_state.auto_leave
             && membership.learners.iter().all(|replica| !membership.is_voter(*replica))
@@ -120,11 +134,12 @@ mod tests {
             learners: set(&[9]),
             voters_outgoing: set(&[1, 2]),
             learners_next: set(&[1]),
+            assignment: ImageVersion(7),
         };
-        let golden = [1, 0x0a, 2, 2, 3, 0x12, 1, 9, 0x1a, 2, 1, 2, 0x22, 1, 1];
+        let golden = [1, 0, 0, 0, 0, 0, 0, 0, 7, 0x0a, 2, 2, 3, 0x12, 1, 9, 0x1a, 2, 1, 2, 0x22, 1, 1];
         assert_eq!(membership.encode(), golden);
         assert_eq!(Membership::decode(&golden), Ok(membership));
-        assert_eq!(Membership::decode(&[1]), Ok(Membership::default()));
+        assert_eq!(Membership::decode(&[1, 0, 0, 0, 0, 0, 0, 0, 0]), Ok(Membership::default()));
     }
 
     #[test]
@@ -137,9 +152,13 @@ mod tests {
         assert_eq!(Membership::decode(&bytes(no_voters)), contradiction);
         let zero = Membership { voters: set(&[0]), ..Membership::default() };
         assert_eq!(Membership::decode(&bytes(zero)), contradiction);
-        assert_eq!(Membership::decode(&[1, 0x0a, 2, 7, 7]), contradiction, "twice the same voter");
+        assert_eq!(
+            Membership::decode(&[1, 0, 0, 0, 0, 0, 0, 0, 7, 0x0a, 2, 7, 7]),
+            contradiction,
+            "twice the same voter"
+        );
         assert_eq!(Membership::decode(&[]), Err(MembershipDecodeError::Malformed));
-        assert_eq!(Membership::decode(&[1, 0x0a, 200]), Err(MembershipDecodeError::Malformed));
+        assert_eq!(Membership::decode(&[1, 0, 0, 0, 0, 0, 0, 0, 7, 0x0a, 200]), Err(MembershipDecodeError::Malformed));
         assert_eq!(Membership::decode(&[2]), Err(MembershipDecodeError::Version(2)));
     }
 }

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::prelude::Message;
 
-use super::super::{Membership, MembershipStep, SnapshotOffer, SnapshotOutcome};
-use super::member::{AppliedEntry, State};
-use super::member::{Member, command, fnv};
+use super::{
+    super::{Membership, MembershipStep, SnapshotOffer, SnapshotOutcome},
+    member::{AppliedEntry, Member, State, command, fnv},
+};
 use crate::{
-    ids::{LogIndex, NodeId, ReplicaId, Term},
+    ids::{ImageVersion, LogIndex, NodeId, ReplicaId, Term},
     rng::Stream,
 };
 
@@ -247,7 +248,8 @@ impl World {
                 member.group().introduce(ReplicaId(id));
             }
         }
-        let proposed = self.members.get_mut(&leader).unwrap().group().propose_membership(&steps).is_ok();
+        let proposed =
+            self.members.get_mut(&leader).unwrap().group().propose_membership(&steps, ImageVersion(0)).is_ok();
         if let (false, Some(MembershipStep::AddLearner(id))) = (proposed, steps.first()) {
             self.destroyed.insert(id.0);
             self.members.get_mut(&id.0).unwrap().group = None;

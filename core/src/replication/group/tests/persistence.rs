@@ -2,11 +2,13 @@
 
 use raft::prelude::MessageType;
 
-use super::super::{GroupStart, HardState, LogView, Membership, MembershipStep, Refused, Role, StartError};
-use super::cluster::Cluster;
-use super::member::{GROUP, Member, command};
+use super::{
+    super::{GroupStart, HardState, LogView, Membership, MembershipStep, Refused, Role, StartError},
+    cluster::Cluster,
+    member::{GROUP, Member, command},
+};
 use crate::{
-    ids::{FileSequence, LogIndex, ReplicaId, Term},
+    ids::{FileSequence, ImageVersion, LogIndex, ReplicaId, Term},
     limits,
     log::record::{EntryFile, EntryKind, EntryLocation, WalRecord},
 };
@@ -74,7 +76,7 @@ fn p3_the_last_voter_waits_for_its_disk_before_it_campaigns() {
     cluster.elect(1);
     // 1 proposes to remove 2, which has the entry but does not hear that it is committed; then 2 leads and commits it.
     cluster.lost.insert(MessageType::MsgAppendResponse);
-    cluster.group(1).propose_membership(&[MembershipStep::Remove(ReplicaId(2))]).unwrap();
+    cluster.group(1).propose_membership(&[MembershipStep::Remove(ReplicaId(2))], ImageVersion(0)).unwrap();
     cluster.settle();
     cluster.heal();
     cluster.member(1).crash(0);

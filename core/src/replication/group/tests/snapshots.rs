@@ -2,13 +2,13 @@
 
 use raft::prelude::MessageType;
 
-use super::super::{
-    MembershipStep, ReplicationState, Role, SnapshotError, SnapshotOffer, SnapshotOutcome, SnapshotPosition,
+use super::{
+    super::{MembershipStep, ReplicationState, Role, SnapshotError, SnapshotOffer, SnapshotOutcome, SnapshotPosition},
+    cluster::Cluster,
+    member::Member,
 };
-use super::cluster::Cluster;
-use super::member::Member;
 use crate::{
-    ids::{LogIndex, ReplicaId, Term},
+    ids::{ImageVersion, LogIndex, ReplicaId, Term},
     limits,
 };
 
@@ -120,7 +120,7 @@ fn a_snapshot_names_its_receiver() {
     assert_eq!(refused, Err(SnapshotError::NotLeader { leader: Some(ReplicaId(1)) }));
 
     cluster.members.insert(3, Member::newcomer(3, [1, 2], 1));
-    cluster.group(1).propose_membership(&[MembershipStep::AddLearner(ReplicaId(3))]).unwrap();
+    cluster.group(1).propose_membership(&[MembershipStep::AddLearner(ReplicaId(3))], ImageVersion(0)).unwrap();
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "one was enough");
     assert!(cluster.group(3).membership().contains(ReplicaId(3)));
