@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use crate::{command::ImageError, ids::Uuid};
+use crate::ids::Uuid;
 
 /// Why bytes are not what their reader expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,21 +24,6 @@ pub enum CodecError {
     Value(&'static str),
     #[error("{0} bytes follow the end")]
     Trailing(usize),
-}
-
-impl CodecError {
-    /// The same for an image of a state machine, with the place that `from`, which reads `image`, came to.
-    pub fn into_image_error(self, from: &Decoder<'_>, image: &[u8]) -> ImageError {
-        let offset = image.len() - from.remaining();
-        match self {
-            Self::Version { found, .. } => ImageError::Version(u16::from(found)),
-            Self::Value(what) => ImageError::Damaged { offset, what },
-            Self::Truncated { .. } => ImageError::Damaged { offset, what: "it is too short" },
-            Self::Count { .. } => ImageError::Damaged { offset, what: "a count is too large" },
-            Self::Utf8 => ImageError::Damaged { offset, what: "a text is not UTF-8" },
-            Self::Trailing(_) => ImageError::Damaged { offset, what: "bytes follow its end" },
-        }
-    }
 }
 
 /// 64 bits of FNV-1a: compares states and configurations, protects nothing.

@@ -10,14 +10,11 @@
 use bytes::Bytes;
 
 use crate::{
-    ids::{LogIndex, ReplicaId, Term},
+    codec::{self, CodecError, Decoder, Encode},
+    ids::{FeatureLevel, GroupId, LogIndex, ReplicaId, Term},
     log::segment::AppliedBatch,
     time::Wall,
 };
-
-/// The newest feature level this build understands. A command names the lowest level that understands it, and a
-/// replica that meets one above its own halts rather than skip it.
-pub const FEATURE_LEVEL: u16 = 3;
 
 /// Names the request of a client that waits at the replica that proposed its command. Unique for that replica while
 /// its process lives.
@@ -29,94 +26,87 @@ impl WaiterToken {
     pub const NONE: Self = Self(0);
 }
 
-/// What every command says about itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The header of every command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandHeader {
+    /// The level at which header and payload are written. Applying the command raises the group to this level.
+    pub level: FeatureLevel,
     /// Which command of its state machine it is; each state machine numbers its own.
     pub kind: u8,
-    /// The lowest feature level that understands it.
-    pub level: u16,
     /// The replica that proposed it.
     pub origin: ReplicaId,
-    /// Whom to answer at `origin`.
+    /// Whom to respond to at `origin`.
     pub token: WaiterToken,
     /// The proposer's wall clock: the only time that apply ever sees.
     pub stamp: Wall,
-    /// A number in the payload that is wrong, as the proposer found it to be: the payload itself stays the slice it is.
-    /// Which one, the state machine knows. Needs [`CommandHeader::CORRECTION_LEVEL`].
+    /// The largest timestamp of a record batch whose own header names a wrong one. The batch itself is not copied.
     pub correction: Option<i64>,
+    /// The transaction that the command belongs to. No command has one yet.
+    pub transaction: Option<TransactionTag>,
 }
 
-/// Why the context of an entry is not a header.
+/// Names one transaction of a producer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransactionTag {
+    /// Counts the transactions of a transactional id.
+    pub number: u64,
+    /// The Raft group of its coordinator.
+    pub coordinator: GroupId,
+    /// Kafka's transaction.version: 1 or 2 (KIP-890).
+    pub version: u8,
+}
+
+/// Why the context of an entry is not a header. A replica halts before such an entry and never skips it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    #[error("{found} bytes are not a command header")]
-    Length { found: usize },
-    #[error("command headers of version {0} are unknown to this build")]
-    Version(u8),
-    #[error("it needs feature level {0}, and this build knows levels up to {FEATURE_LEVEL}")]
-    Level(u16),
+    #[error("malformed command header: {0}")]
+    Malformed(#[from] CodecError),
+    #[error("it needs feature level {0}, and this build knows levels up to {newest}", newest = FeatureLevel::NEWEST.0)]
+    Level(u8),
 }
+
+const HAS_CORRECTION: u8 = 1;
+const HAS_TRANSACTION: u8 = 2;
 
 impl CommandHeader {
     /// Size of the longest encoded header.
-    pub const BYTES_MAX: usize = 36;
-    /// The lowest feature level that understands a correction.
-    pub const CORRECTION_LEVEL: u16 = 3;
+    pub const BYTES_MAX: usize = 52;
 
-    /// Without a correction, which few commands need.
-    const VERSION_1_BYTES: usize = 28;
-
-    /// Version, kind, level, origin, token and stamp, in version 2 the correction; numbers little-endian.
+    /// Level, kind, flags, origin, token and stamp, then the optional fields that the flags name; numbers big-endian.
     pub fn encode(&self) -> Bytes {
-        let mut bytes = [0u8; Self::BYTES_MAX];
-        bytes[0] = if self.correction.is_none() { 1 } else { 2 };
-        bytes[1] = self.kind;
-        bytes[2..4].copy_from_slice(&self.level.to_le_bytes());
-        bytes[4..12].copy_from_slice(&self.origin.0.to_le_bytes());
-        bytes[12..20].copy_from_slice(&self.token.0.to_le_bytes());
-        bytes[20..28].copy_from_slice(&self.stamp.0.to_le_bytes());
-        match self.correction {
-            None => Bytes::copy_from_slice(&bytes[..Self::VERSION_1_BYTES]),
-            Some(correction) => {
-                bytes[28..36].copy_from_slice(&correction.to_le_bytes());
-                Bytes::copy_from_slice(&bytes)
-            }
+        let flags = self.correction.map_or(0, |_| HAS_CORRECTION) | self.transaction.map_or(0, |_| HAS_TRANSACTION);
+        let mut out = Vec::with_capacity(Self::BYTES_MAX);
+        out.put(&[self.level.0, self.kind, flags]);
+        out.put_u64(self.origin.0);
+        out.put_u64(self.token.0);
+        out.put_i64(self.stamp.0);
+        if let Some(correction) = self.correction {
+            out.put_i64(correction);
         }
+        if let Some(TransactionTag { number, coordinator, version }) = self.transaction {
+            out.put_u64(number);
+            out.put_u64(coordinator.0);
+            out.put_u8(version);
+        }
+        out.into()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
-        let length = match bytes.first() {
-            Some(1) | None => Self::VERSION_1_BYTES,
-            Some(2) => Self::BYTES_MAX,
-            Some(&version) => return Err(HeaderError::Version(version)),
-        };
-        if bytes.len() != length {
-            return Err(HeaderError::Length { found: bytes.len() });
+        let mut from = Decoder::new(bytes);
+        let level = from.u8()?;
+        let level = FeatureLevel::supported(level).ok_or(HeaderError::Level(level))?;
+        let (kind, flags) = (from.u8()?, from.u8()?);
+        if flags & !(HAS_CORRECTION | HAS_TRANSACTION) != 0 {
+            return Err(CodecError::Value("a flag").into());
         }
-        let number = |at: usize| {
-            let mut eight = [0u8; 8];
-            eight.copy_from_slice(&bytes[at..at + 8]);
-            u64::from_le_bytes(eight)
+        let (origin, token, stamp) = (ReplicaId(from.u64()?), WaiterToken(from.u64()?), Wall(from.i64()?));
+        let correction = if flags & HAS_CORRECTION == 0 { None } else { Some(from.i64()?) };
+        let transaction = match flags & HAS_TRANSACTION {
+            0 => None,
+            _ => Some(TransactionTag { number: from.u64()?, coordinator: GroupId(from.u64()?), version: from.u8()? }),
         };
-        Ok(Self {
-            kind: bytes[1],
-            level: u16::from_le_bytes([bytes[2], bytes[3]]),
-            origin: ReplicaId(number(4)),
-            token: WaiterToken(number(12)),
-            stamp: Wall(number(20).cast_signed()),
-            correction: (length == Self::BYTES_MAX).then(|| number(28).cast_signed()),
-        })
-    }
-
-    /// The header of a command that is about to be applied: nothing of it may be skipped.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`CommandHeader::decode`], and a level above [`FEATURE_LEVEL`].
-    pub fn decode_understood(bytes: &[u8]) -> Result<Self, HeaderError> {
-        let header = Self::decode(bytes)?;
-        if header.level > FEATURE_LEVEL { Err(HeaderError::Level(header.level)) } else { Ok(header) }
+        from.finish()?;
+        Ok(Self { level, kind, origin, token, stamp, correction, transaction })
     }
 }
 
@@ -131,8 +121,8 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// A replicated state machine.
-pub trait StateMachine {
+/// A replicated state machine. Its default is the state before the first command.
+pub trait StateMachine: Default {
     /// What a client's request is answered with.
     type Response;
 
@@ -140,12 +130,36 @@ pub trait StateMachine {
     /// whoever is not the proposer discards `out`.
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response>);
 
-    /// The state as bytes, equal on all replicas at equal index.
-    fn encode_image(&self, out: &mut Vec<u8>);
+    /// The highest level of any applied command.
+    fn level(&self) -> FeatureLevel;
 
-    fn restore_image(image: &[u8]) -> Result<Self, ImageError>
-    where
-        Self: Sized;
+    /// Writes the state in the format of [`StateMachine::level`].
+    fn encode(&self, out: &mut Vec<u8>);
+
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError>;
+
+    /// The level and the state as bytes, equal on all replicas at equal index.
+    fn encode_image(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.level().0);
+        self.encode(out);
+    }
+
+    fn restore_image(image: &[u8]) -> Result<Self, ImageError> {
+        let mut from = Decoder::new(image);
+        let level = from.version("an image", FeatureLevel::NEWEST.0).map(FeatureLevel);
+        let state = level.and_then(|level| Self::decode(&mut from, level));
+        state.and_then(|state| from.finish().map(|()| state)).map_err(|error| match error {
+            CodecError::Version { found, .. } => ImageError::Version(found.into()),
+            error => ImageError::Damaged { offset: image.len() - from.remaining(), error },
+        })
+    }
+
+    /// Equal on two replicas exactly if their states are (but for collisions). For checks, never for decisions.
+    fn state_hash(&self) -> u64 {
+        let mut image = Vec::new();
+        self.encode_image(&mut image);
+        codec::hash(&image)
+    }
 }
 
 /// What applying entries tells the outside.
@@ -188,10 +202,10 @@ impl<R> ApplyOutput<R> {
 /// Why an image cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
-    #[error("images of version {0} are unknown to this build")]
+    #[error("images of feature level {0} are unknown to this build")]
     Version(u16),
-    #[error("the image is damaged at byte {offset}: {what}")]
-    Damaged { offset: usize, what: &'static str },
+    #[error("the image is damaged at byte {offset}: {error}")]
+    Damaged { offset: usize, error: CodecError },
 }
 
 #[cfg(test)]
@@ -200,44 +214,36 @@ mod tests {
 
     const HEADER: CommandHeader = CommandHeader {
         kind: 3,
-        level: 0x0102,
+        level: FeatureLevel(1),
         origin: ReplicaId(0x1112_1314_1516_1718),
         token: WaiterToken(0x2122_2324_2526_2728),
         stamp: Wall(-2),
         correction: None,
+        transaction: None,
     };
 
-    /// Entries on disk and replicas of other builds hold these bytes: a change of the format is a new version.
+    /// Entries on disk and replicas of other builds hold these bytes: a change of the format needs a new level.
     #[test]
-    fn the_encoding_of_version_1_is_this_for_ever() {
-        let golden = [
-            1, 3, 0x02, 0x01, 0x18, 0x17, 0x16, 0x15, 0x14, 0x13, 0x12, 0x11, 0x28, 0x27, 0x26, 0x25, 0x24, 0x23, 0x22,
-            0x21, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
-        ];
-        assert_eq!(HEADER.encode(), golden.as_slice());
-        assert_eq!(CommandHeader::decode(&golden), Ok(HEADER));
-    }
-
-    /// The same, with a correction behind it.
-    #[test]
-    fn the_encoding_of_version_2_is_this_for_ever() {
-        let corrected = CommandHeader { correction: Some(-3), ..HEADER };
-        let golden = [&[2], &HEADER.encode()[1..], &[0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]].concat();
-        assert_eq!(corrected.encode(), golden.as_slice());
-        assert_eq!(CommandHeader::decode(&golden), Ok(corrected));
-        assert_eq!(CommandHeader::decode(&golden[..28]), Err(HeaderError::Length { found: 28 }));
+    fn golden_bytes() {
+        let fixed = [HEADER.origin.0, HEADER.token.0, u64::MAX - 1].map(u64::to_be_bytes).concat();
+        let transaction = Some(TransactionTag { number: 5, coordinator: GroupId(6), version: 2 });
+        let full = CommandHeader { correction: Some(4), transaction, ..HEADER };
+        let optional = [4, 5, 6].map(u64::to_be_bytes).concat();
+        for (header, golden) in
+            [(HEADER, [&[1, 3, 0], &fixed[..]].concat()), (full, [&[1, 3, 3], &fixed[..], &optional, &[2]].concat())]
+        {
+            assert_eq!(header.encode(), golden);
+            assert_eq!(CommandHeader::decode(&golden), Ok(header));
+            assert!((0..golden.len()).all(|end| CommandHeader::decode(&golden[..end]).is_err()));
+            assert!(CommandHeader::decode(&[&golden[..], &[0]].concat()).is_err());
+        }
+        assert_eq!(full.encode().len(), CommandHeader::BYTES_MAX);
     }
 
     #[test]
-    fn what_is_no_header_is_an_error() {
-        let encoded = HEADER.encode();
-        assert_eq!(CommandHeader::decode(&[]), Err(HeaderError::Length { found: 0 }));
-        assert_eq!(CommandHeader::decode(&encoded[..27]), Err(HeaderError::Length { found: 27 }));
-        assert_eq!(CommandHeader::decode(&[&encoded[..], &[0]].concat()), Err(HeaderError::Length { found: 29 }));
-        assert_eq!(CommandHeader::decode(&[3, 0, 0]), Err(HeaderError::Version(3)), "a later version may be longer");
-        assert_eq!(CommandHeader::decode_understood(&encoded), Err(HeaderError::Level(HEADER.level)));
-        let known = CommandHeader { level: FEATURE_LEVEL, ..HEADER };
-        assert_eq!(CommandHeader::decode_understood(&known.encode()), Ok(known));
+    fn a_newer_level_is_named_whatever_follows() {
+        let newer = FeatureLevel::NEWEST.0 + 1;
+        assert_eq!(CommandHeader::decode(&[newer, 0]), Err(HeaderError::Level(newer)));
     }
 
     #[test]

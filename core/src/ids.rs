@@ -36,6 +36,29 @@ macro_rules! uuid {
     };
 }
 
+/// Says which formats are written: of commands, images, checkpoint sections and peer frames. Each group's state names its
+/// level, so replicas of different builds write the same bytes. See docs/design/formats.md.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FeatureLevel(pub u8);
+
+impl FeatureLevel {
+    /// The level of a group before its first command.
+    pub const FIRST: Self = Self(1);
+    /// The highest level that this build reads and writes.
+    pub const NEWEST: Self = Self(1);
+
+    /// The level with this number, if this build supports it.
+    pub fn supported(number: u8) -> Option<Self> {
+        (Self::FIRST.0..=Self::NEWEST.0).contains(&number).then_some(Self(number))
+    }
+}
+
+impl Default for FeatureLevel {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
 number!(
     /// A node of the cluster; Kafka calls it broker id. Never negative.
     NodeId(i32)

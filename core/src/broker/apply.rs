@@ -77,7 +77,7 @@ fn said(panic: &(dyn Any + Send)) -> String {
 
 /// The command of a committed entry, from its payload.
 pub(crate) fn entry_of(index: LogIndex, term: Term, context: &[u8], data: Bytes) -> Result<Entry, Poisonous> {
-    match CommandHeader::decode_understood(context) {
+    match CommandHeader::decode(context) {
         Ok(header) => Ok(Entry { index, term, header, data }),
         Err(error) => Err(Poisonous { index, term, what: error.to_string() }),
     }

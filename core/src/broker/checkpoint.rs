@@ -652,7 +652,13 @@ fn section(replica: &mut Replica, write: WriteNumber, image: MachineImage) -> cr
     });
     let log = log.filter(|_| !planted!(CheckpointWithoutNextOffset));
     let quarantine = replica.hold.as_ref().map(Hold::quarantine);
-    let parts = SectionParts { creation: replica.creation.encode().into(), image, log, quarantine };
+    let parts = SectionParts {
+        level: replica.machine.level(),
+        creation: replica.creation.encode().into(),
+        image,
+        log,
+        quarantine,
+    };
     let mut section = replica.group.section(write, parts);
     if planted!(CheckpointWithoutMembership) {
         section.membership = crate::replication::group::Membership::default().encode().into();

@@ -34,6 +34,7 @@ impl Broker {
             self.retention.check_within(now.monotonic, self.config.retention_check);
             self.compactions.set_interval(now.monotonic, self.config.compaction_check);
         }
+        self.peers.set_level(image.level());
         self.image = image;
         self.new_partitions.follow(now, &delta, first);
         if first || !delta.nodes.is_empty() {

@@ -2,6 +2,7 @@
 
 use super::{Broker, RepairCounts, ScrubCounts, replica::Machine};
 use crate::{
+    command::StateMachine,
     ids::{BootNumber, CheckpointNumber, GroupId, LogIndex, NodeId, Offset, PartitionIndex, ReplicaId, Term, TopicId},
     log::segment::Content,
     replication::group::{Membership, Role},

@@ -472,11 +472,12 @@ impl Broker {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let header = crate::command::CommandHeader {
             kind,
-            level: replica.machine.level(kind),
+            level: replica.machine.level(),
             origin: replica.group.replica(),
             token: crate::command::WaiterToken::NONE,
             stamp,
             correction: None,
+            transaction: None,
         };
         if replica.group.propose(vec![(header.encode(), data)]).is_err() {
             // Leadership is being handed over, or much is not applied yet: the next tick asks again, not this turn.

@@ -453,10 +453,10 @@ impl Broker {
 
     /// Proposes what only a newer build understands.
     pub(crate) fn propose_newer(&mut self, id: GroupId) {
-        use crate::command::{CommandHeader, FEATURE_LEVEL, WaiterToken};
+        use crate::{command::CommandHeader, ids::FeatureLevel};
         let group = &mut self.replicas.get_mut(&id).expect("the group is on this node").group;
-        let (level, origin, token) = (FEATURE_LEVEL + 1, group.replica(), WaiterToken::NONE);
-        let header = CommandHeader { kind: 200, level, origin, token, stamp: crate::time::Wall(0), correction: None };
+        let (level, origin) = (FeatureLevel(FeatureLevel::NEWEST.0 + 1), group.replica());
+        let header = CommandHeader { kind: 200, level, origin, ..CommandHeader::default() };
         group.propose(vec![(header.encode(), Bytes::from_static(b"newer"))]).expect("this replica leads");
         self.mark(id);
     }

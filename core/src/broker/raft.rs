@@ -137,7 +137,7 @@ impl Broker {
                 if lacks_room {
                     replica.refuse_batches();
                 }
-                replica.propose_queued(wall, allowed.min(room).min(until_full), topic.as_deref());
+                replica.propose_queued(wall, self.image.level(), allowed.min(room).min(until_full), topic.as_deref());
                 if let Some(all) = &mut self.unapplied_while_slow {
                     *all += replica.group.unapplied_bytes().saturating_sub(before);
                 }

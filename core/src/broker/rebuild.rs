@@ -302,6 +302,7 @@ impl Rebuild {
         let membership = Membership::new([order.replica], []);
         let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
         let section = GroupSection {
+            level: replica.machine.level(),
             group: order.group,
             replica: order.replica,
             // Everything up to the record that holds this section is reflected: whoever reads it knows its place.

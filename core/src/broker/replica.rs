@@ -14,9 +14,9 @@ use super::{
 };
 use crate::{
     api::Waiter,
-    command::{CommandHeader, WaiterToken},
+    command::{CommandHeader, StateMachine, WaiterToken},
     coordinator::group::state::GroupsState,
-    ids::{ImageVersion, NodeId, ReplicaId, Term},
+    ids::{FeatureLevel, ImageVersion, NodeId, ReplicaId, Term},
     limits::{GROUP_PROPOSED_BYTES_MAX, PROPOSAL_ENTRIES_MAX},
     log::segment::PartitionLog,
     metadata::{GroupCreation, MetadataState, Topic},
@@ -79,11 +79,11 @@ pub(crate) enum Machine {
 }
 
 impl Machine {
-    /// The lowest feature level that understands commands of a kind.
-    pub(super) fn level(&self, kind: u8) -> u16 {
+    pub(super) fn level(&self) -> FeatureLevel {
         match self {
-            Self::Metadata(_) | Self::Groups(_) => 1,
-            Self::Partition(_) => PartitionCommand::level(kind),
+            Self::Metadata(state) => state.level(),
+            Self::Groups(state) => state.level(),
+            Self::Partition(partition) => partition.state.level(),
         }
     }
 }
@@ -227,7 +227,13 @@ impl Replica {
     /// Puts what waits into the log, as far as the budget goes: one message to Raft for all of it. `producers_max`: what
     /// may be proposed and not applied for another batch of a producer to join it. `topic`: whose configuration the log
     /// has to hold ahead of a batch; a partition's.
-    pub(super) fn propose_queued(&mut self, wall: Wall, producers_max: usize, topic: Option<&Topic>) {
+    pub(super) fn propose_queued(
+        &mut self,
+        wall: Wall,
+        cluster_level: FeatureLevel,
+        producers_max: usize,
+        topic: Option<&Topic>,
+    ) {
         if producers_max < GROUP_PROPOSED_BYTES_MAX && self.queue.iter().any(is_batch) {
             // What keeps the group and the cluster going does not wait behind batches that are held back.
             self.queue.put_last(is_batch);
@@ -250,11 +256,9 @@ impl Replica {
                 return;
             }
             let first_token = self.next_token + 1;
-            let (machine, origin) = (&self.machine, self.group.replica());
-            let entry = |kind, token, correction: Option<_>, data| {
-                let correction_level = correction.map_or(0, |_| CommandHeader::CORRECTION_LEVEL);
-                let level = machine.level(kind).max(correction_level);
-                let header = CommandHeader { kind, level, origin, token, stamp: wall, correction };
+            let (level, origin) = (self.machine.level().max(cluster_level), self.group.replica());
+            let entry = |kind, token, correction, data| {
+                let header = CommandHeader { kind, level, origin, token, stamp: wall, correction, transaction: None };
                 (header.encode(), data)
             };
             let has_batch = self.queue.iter().take(count).any(is_batch);

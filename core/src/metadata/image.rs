@@ -14,10 +14,13 @@ use super::{
     node::Node,
     topic::{Partition, Topic, TopicName},
 };
-use crate::ids::{ClusterId, DirectoryId, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId, TopicId};
+use crate::ids::{
+    ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId, TopicId,
+};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetadataImage {
+    pub(super) level: FeatureLevel,
     pub(super) version: ImageVersion,
     pub(super) cluster: Option<ClusterId>,
     pub(super) nodes: Arc<BTreeMap<NodeId, Arc<Node>>>,
@@ -61,6 +64,11 @@ impl MetadataImage {
     /// The index of the entry that last changed what readers see. Zero: nothing yet.
     pub fn version(&self) -> ImageVersion {
         self.version
+    }
+
+    /// The level of the cluster: that of the metadata group. Leaders raise their groups to it.
+    pub fn level(&self) -> FeatureLevel {
+        self.level
     }
 
     /// `None` until the cluster is formed.

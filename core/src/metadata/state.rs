@@ -19,8 +19,8 @@ use super::{
 };
 use crate::{
     codec::{CodecError, Decoder, Encode},
-    command::{ApplyOutput, Entry, FEATURE_LEVEL, ImageError, StateMachine},
-    ids::{BootNumber, ClusterId, GroupId, ImageVersion, NodeId, ReplicaId, Term, TopicId},
+    command::{ApplyOutput, Entry, StateMachine},
+    ids::{BootNumber, ClusterId, FeatureLevel, GroupId, ImageVersion, NodeId, ReplicaId, Term, TopicId},
     limits::REPLICAS_MAX,
 };
 
@@ -34,7 +34,6 @@ pub struct MetadataState {
     pub(super) first_term: Term,
 }
 
-const VERSION: u8 = 3;
 /// More elections than a group can have had since the node that deletes its topic heard of the last one.
 const TERMS_SKIPPED: u64 = 16;
 /// Leader epochs have 31 bits.
@@ -76,13 +75,6 @@ impl MetadataState {
     pub(crate) fn skip_ids(&mut self) {
         self.next_replica = self.next_replica.saturating_add(IDS_SKIPPED);
         self.next_producer_id = self.next_producer_id.saturating_add(IDS_SKIPPED.cast_signed());
-    }
-
-    /// Equal on two replicas exactly if their states are (but for collisions). For checks, never for decisions.
-    pub fn state_hash(&self) -> u64 {
-        let mut image = Vec::new();
-        self.encode_image(&mut image);
-        crate::codec::hash(&image)
     }
 
     pub(super) fn member(&self, node: NodeId) -> Result<&Arc<Node>, Refusal> {
@@ -178,54 +170,13 @@ impl MetadataState {
             && self.image.nodes.values().all(|node| node.metadata_replica.0 < self.next_replica)
             && self.next_producer_id >= 0
     }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        from.version("an image of the metadata", VERSION)?;
-        let version = ImageVersion(from.u64()?);
-        let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
-        let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
-        let dynamic_configs = DynamicConfigs::decode(from)?;
-        let defaults = dynamic_configs.topic_defaults();
-        let mut topics = Topics::default();
-        for _ in 0..from.count(34)? {
-            let mut topic = Topic::decode(from)?;
-            topic.configs.inherit(&defaults);
-            let ascends = topic.partitions.is_sorted_by(|one, next| one.group < next.group);
-            let taken = topics.by_id.contains_key(&topic.id)
-                || topics.by_collision_key.contains_key(&topic.name.collision_key())
-                || topic.runs().iter().any(|run| topics.runs.contains_key(&run.first));
-            if topic.partitions.is_empty() || !ascends || taken {
-                return Err(CodecError::Value("a topic"));
-            }
-            topics.insert(Arc::new(topic));
-        }
-        let deleted = from.list(16, |from| Ok((GroupId(from.u64()?), GroupId(from.u64()?))))?;
-        let state = Self {
-            image: MetadataImage {
-                version,
-                cluster,
-                nodes: Arc::new(nodes.into_iter().collect()),
-                topics: Arc::new(topics),
-                dynamic_configs: Arc::new(dynamic_configs),
-                deleted: Arc::new(super::image::DeletedGroups(deleted.into_iter().collect())),
-            },
-            next_group: from.u64()?,
-            next_replica: from.u64()?,
-            next_producer_id: from.i64()?,
-            first_term: Term(from.u64()?),
-        };
-        if !state.is_consistent() {
-            return Err(CodecError::Value("the ids of an image of the metadata"));
-        }
-        Ok(state)
-    }
 }
 
 impl StateMachine for MetadataState {
     type Response = MetadataResponse;
 
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<MetadataResponse>) {
-        assert!(entry.header.level <= FEATURE_LEVEL, "a command above this replica's level halts the replica");
+        self.image.level = self.image.level.max(entry.header.level);
         let command = MetadataCommand::decode(entry.header.kind, &entry.data)
             .expect("committed commands were encoded by a leader of a level that this replica understands");
         let version = ImageVersion(entry.index.0);
@@ -233,8 +184,11 @@ impl StateMachine for MetadataState {
         out.respond(entry, MetadataResponse { version: self.image.version, result });
     }
 
-    fn encode_image(&self, out: &mut Vec<u8>) {
-        out.put_u8(VERSION);
+    fn level(&self) -> FeatureLevel {
+        self.image.level
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.image.version.0);
         out.put_bool(self.image.cluster.is_some());
         if let Some(cluster) = self.image.cluster {
@@ -260,10 +214,45 @@ impl StateMachine for MetadataState {
         out.put_u64(self.first_term.0);
     }
 
-    fn restore_image(image: &[u8]) -> Result<Self, ImageError> {
-        let mut from = Decoder::new(image);
-        let state = Self::decode(&mut from);
-        state.and_then(|state| from.finish().map(|()| state)).map_err(|error| error.into_image_error(&from, image))
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+        let version = ImageVersion(from.u64()?);
+        let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
+        let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
+        let dynamic_configs = DynamicConfigs::decode(from)?;
+        let defaults = dynamic_configs.topic_defaults();
+        let mut topics = Topics::default();
+        for _ in 0..from.count(34)? {
+            let mut topic = Topic::decode(from)?;
+            topic.configs.inherit(&defaults);
+            let ascends = topic.partitions.is_sorted_by(|one, next| one.group < next.group);
+            let taken = topics.by_id.contains_key(&topic.id)
+                || topics.by_collision_key.contains_key(&topic.name.collision_key())
+                || topic.runs().iter().any(|run| topics.runs.contains_key(&run.first));
+            if topic.partitions.is_empty() || !ascends || taken {
+                return Err(CodecError::Value("a topic"));
+            }
+            topics.insert(Arc::new(topic));
+        }
+        let deleted = from.list(16, |from| Ok((GroupId(from.u64()?), GroupId(from.u64()?))))?;
+        let state = Self {
+            image: MetadataImage {
+                level,
+                version,
+                cluster,
+                nodes: Arc::new(nodes.into_iter().collect()),
+                topics: Arc::new(topics),
+                dynamic_configs: Arc::new(dynamic_configs),
+                deleted: Arc::new(super::image::DeletedGroups(deleted.into_iter().collect())),
+            },
+            next_group: from.u64()?,
+            next_replica: from.u64()?,
+            next_producer_id: from.i64()?,
+            first_term: Term(from.u64()?),
+        };
+        if !state.is_consistent() {
+            return Err(CodecError::Value("the ids of an image of the metadata"));
+        }
+        Ok(state)
     }
 }
 

@@ -8,9 +8,9 @@ use kauri_protocol::{
 
 use super::{Compactions, LeaderEpochs, Producers, Verdict};
 use crate::{
-    codec::{self, CodecError, Decoder, Encode},
-    command::{ApplyOutput, Entry, ImageError, StateMachine},
-    ids::{ImageVersion, LeaderEpoch, Offset},
+    codec::{CodecError, Decoder, Encode},
+    command::{ApplyOutput, Entry, StateMachine},
+    ids::{FeatureLevel, ImageVersion, LeaderEpoch, Offset},
     log::segment::{AppliedBatch, Compaction},
     metadata::TopicConfigs,
     time::Wall,
@@ -51,6 +51,7 @@ pub struct AppendOutcome {
 /// See the module head.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionState {
+    level: FeatureLevel,
     configured: Option<(ImageVersion, ApplyConfig)>,
     log_start: Offset,
     next_offset: Offset,
@@ -59,7 +60,6 @@ pub struct PartitionState {
     compactions: Compactions,
 }
 
-const IMAGE_VERSION: u8 = 3;
 const COMMAND_VERSION: u8 = 1;
 
 mod kind {
@@ -80,11 +80,6 @@ impl PartitionCommand {
             Self::AdvanceLogStart { .. } => kind::ADVANCE_LOG_START,
             Self::Compact(_) => kind::COMPACT,
         }
-    }
-
-    /// The lowest feature level that understands commands of a kind.
-    pub fn level(kind: u8) -> u16 {
-        if kind == kind::COMPACT { 2 } else { 1 }
     }
 
     /// The payload of the entry. A batch stays the slice it is.
@@ -169,6 +164,7 @@ impl PartitionState {
     /// An empty partition, before its first Configure.
     pub fn new() -> Self {
         Self {
+            level: FeatureLevel::FIRST,
             configured: None,
             log_start: Offset(0),
             next_offset: Offset(0),
@@ -218,13 +214,6 @@ impl PartitionState {
     /// As above.
     pub(crate) fn without_log_start(&self) -> Self {
         Self { log_start: Offset(0), ..self.clone() }
-    }
-
-    /// Equal on two replicas exactly if their states are (but for collisions). For checks, never for decisions.
-    pub fn state_hash(&self) -> u64 {
-        let mut image = Vec::new();
-        self.encode_image(&mut image);
-        codec::hash(&image)
     }
 
     fn append(
@@ -278,39 +267,13 @@ impl PartitionState {
         });
         Ok(AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start })
     }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let (what, newest) = ("an image of a partition", IMAGE_VERSION);
-        let found = from.version(what, newest)?;
-        if found != newest {
-            return Err(CodecError::Version { what, found, newest });
-        }
-        let configured = if from.bool()? {
-            let version = ImageVersion(from.u64()?);
-            Some((version, ApplyConfig::decode(from)?))
-        } else {
-            None
-        };
-        let state = Self {
-            configured,
-            log_start: Offset(from.i64()?),
-            next_offset: Offset(from.i64()?),
-            epochs: LeaderEpochs::decode(from)?,
-            producers: Producers::decode(from)?,
-            compactions: Compactions::decode(from)?,
-        };
-        let ends = [state.log_start, state.compactions.newest().until];
-        if state.log_start < Offset(0) || ends.iter().any(|end| *end > state.next_offset) {
-            return Err(CodecError::Value("the offsets of a partition"));
-        }
-        Ok(state)
-    }
 }
 
 impl StateMachine for PartitionState {
     type Response = Result<AppendOutcome, ErrorCode>;
 
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response>) {
+        self.level = self.level.max(entry.header.level);
         let command = PartitionCommand::decode(entry.header.kind, &entry.data)
             .expect("committed commands were encoded by a leader of a level that this replica understands");
         match command {
@@ -342,8 +305,11 @@ impl StateMachine for PartitionState {
         }
     }
 
-    fn encode_image(&self, out: &mut Vec<u8>) {
-        out.put_u8(IMAGE_VERSION);
+    fn level(&self) -> FeatureLevel {
+        self.level
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.put_bool(self.configured.is_some());
         if let Some((version, config)) = self.configured {
             out.put_u64(version.0);
@@ -356,13 +322,27 @@ impl StateMachine for PartitionState {
         self.compactions.encode(out);
     }
 
-    fn restore_image(image: &[u8]) -> Result<Self, ImageError> {
-        let mut from = Decoder::new(image);
-        let state = Self::decode(&mut from);
-        let offset = image.len() - from.remaining();
-        state
-            .and_then(|state| from.finish().map(|()| state))
-            .map_err(|_| ImageError::Damaged { offset, what: "the state of a partition" })
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+        let configured = if from.bool()? {
+            let version = ImageVersion(from.u64()?);
+            Some((version, ApplyConfig::decode(from)?))
+        } else {
+            None
+        };
+        let state = Self {
+            level,
+            configured,
+            log_start: Offset(from.i64()?),
+            next_offset: Offset(from.i64()?),
+            epochs: LeaderEpochs::decode(from)?,
+            producers: Producers::decode(from)?,
+            compactions: Compactions::decode(from)?,
+        };
+        let ends = [state.log_start, state.compactions.newest().until];
+        if state.log_start < Offset(0) || ends.iter().any(|end| *end > state.next_offset) {
+            return Err(CodecError::Value("the offsets of a partition"));
+        }
+        Ok(state)
     }
 }
 
@@ -389,11 +369,10 @@ mod tests {
     fn entry(index: u64, term: u64, stamp: i64, command: PartitionCommand) -> Entry {
         let header = CommandHeader {
             kind: command.kind(),
-            level: 1,
             origin: ReplicaId(1),
             token: WaiterToken(index),
             stamp: Wall(stamp),
-            correction: None,
+            ..CommandHeader::default()
         };
         Entry { index: LogIndex(index), term: Term(term), header, data: command.into_data() }
     }

@@ -10,8 +10,8 @@ const LAYERS: &[&[&str]] = &[
     &["partition", "coordinator"],
     &["metadata"],
     &["replication"],
-    &["codec"],
     &["command"],
+    &["codec"],
     &["log"],
     &["config", "io", "limits", "marks", "metrics", "mutants", "rng", "time", "ids"],
 ];

@@ -149,6 +149,7 @@ impl Broker {
             slices
         });
         let section = GroupSection {
+            level: replica.machine.level(),
             group: id,
             replica: start.replica,
             // Everything up to the record that holds this section is reflected: whoever reads it knows its place.

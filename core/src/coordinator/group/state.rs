@@ -13,14 +13,15 @@ use super::{
     offsets::Committed,
 };
 use crate::{
-    codec::{self, CodecError, Decoder, Encode},
-    command::{Entry, FEATURE_LEVEL, ImageError, StateMachine},
-    ids::{GroupId, PartitionIndex},
+    codec::{CodecError, Decoder, Encode},
+    command::{Entry, StateMachine},
+    ids::{FeatureLevel, GroupId, PartitionIndex},
     time::Wall,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupsState {
+    level: FeatureLevel,
     groups: BTreeMap<GroupName, ClassicGroup>,
     /// The latest time that an entry was stamped with. Time does not go back here: what a leader with a slow clock lets
     /// members commit must not look old to the next one. A fast clock only makes offsets stay longer.
@@ -29,21 +30,12 @@ pub struct GroupsState {
     bytes: usize,
 }
 
-/// Images of version 1 know no time.
-const VERSION: u8 = 2;
 /// Offsets that one command takes out: each names its topic, and an entry has a limit.
 const EXPIRED_AT_ONCE: usize = 1000;
 
 impl GroupsState {
     pub fn get(&self, name: &GroupName) -> Option<&ClassicGroup> {
         self.groups.get(name)
-    }
-
-    /// Equal on two replicas exactly if their states are (but for collisions). For checks, never for decisions.
-    pub fn state_hash(&self) -> u64 {
-        let mut image = Vec::new();
-        self.encode_image(&mut image);
-        codec::hash(&image)
     }
 
     /// What all groups take in an image, which has to fit into a transfer.
@@ -114,23 +106,13 @@ impl GroupsState {
             self.groups.remove(name);
         }
     }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        from.version("an image of groups", VERSION)?;
-        let groups =
-            from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
-        let time = Wall(from.i64()?);
-        let mut state = Self { groups: groups.into_iter().collect(), time, bytes: 0 };
-        state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).sum();
-        Ok(state)
-    }
 }
 
 impl StateMachine for GroupsState {
     type Response = GroupResponse;
 
     fn apply(&mut self, entry: &Entry, out: &mut Answers) {
-        assert!(entry.header.level <= FEATURE_LEVEL, "a command above this replica's level halts the replica");
+        self.level = self.level.max(entry.header.level);
         assert_eq!(entry.header.kind, commands::ENTRY_KIND, "commands of groups are of one kind");
         let commands = commands::decode(&entry.data)
             .expect("committed commands were encoded by a leader of a level that this replica understands");
@@ -141,8 +123,11 @@ impl StateMachine for GroupsState {
         }
     }
 
-    fn encode_image(&self, out: &mut Vec<u8>) {
-        out.put_u8(VERSION);
+    fn level(&self) -> FeatureLevel {
+        self.level
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.put_count(self.groups.len());
         for (name, group) in &self.groups {
             name.encode(out);
@@ -151,9 +136,12 @@ impl StateMachine for GroupsState {
         out.put_i64(self.time.0);
     }
 
-    fn restore_image(image: &[u8]) -> Result<Self, ImageError> {
-        let mut from = Decoder::new(image);
-        let state = Self::decode(&mut from);
-        state.and_then(|state| from.finish().map(|()| state)).map_err(|error| error.into_image_error(&from, image))
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+        let groups =
+            from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
+        let time = Wall(from.i64()?);
+        let mut state = Self { level, groups: groups.into_iter().collect(), time, bytes: 0 };
+        state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).sum();
+        Ok(state)
     }
 }

@@ -11,19 +11,15 @@ use std::collections::BTreeSet;
 use bytes::{BufMut, Bytes};
 
 use crate::{
-    ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, ReplicaId, Term, WriteNumber},
+    ids::{CheckpointNumber, FeatureLevel, FileSequence, GroupId, LogIndex, ReplicaId, Term, WriteNumber},
     log::record::{EntryFile, EntryKind, EntryLocation},
 };
-
-const VERSION: u8 = 1;
-/// Written only for a section that names a lost entry, which version 1 does not know.
-const VERSION_WITH_LOST: u8 = 2;
-/// Written only for a replica that is held before an entry; entries may be lost, too.
-const VERSION_WITH_QUARANTINE: u8 = 3;
 
 /// One replica, complete: with the files that it names, its group is built from this as by a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSection {
+    /// Of the group's state. It decides the format of the section.
+    pub level: FeatureLevel,
     pub group: GroupId,
     pub replica: ReplicaId,
     /// All records of the group in WAL writes up to this one are reflected here; replay skips them. Some of later
@@ -179,7 +175,7 @@ impl GroupSection {
     pub fn encode(&self) -> EncodedSection {
         let mut out = Pieces { open: Vec::with_capacity(self.gathered_bytes()), ..Pieces::default() };
         out.write(|out| {
-            out.put_u8(self.version());
+            out.put_u8(self.level.0);
             out.put_u64_le(self.group.0);
             out.put_u64_le(self.replica.0);
             out.put_u64_le(self.write.0);
@@ -256,6 +252,7 @@ impl GroupSection {
                 }),
             }
         }
+        out.write(|out| out.put_u8(self.quarantine.is_some().into()));
         if let Some(Quarantine { index, build }) = &self.quarantine {
             out.write(|out| out.put_u64_le(index.0));
             out.put_counted(build);
@@ -277,26 +274,13 @@ impl GroupSection {
             + self.entries.len() * ENTRY_BYTES_MAX
     }
 
-    /// The oldest one that can say it: one section has one encoding.
-    fn version(&self) -> u8 {
-        if self.quarantine.is_some() {
-            VERSION_WITH_QUARANTINE
-        } else if self.entries.iter().any(|entry| matches!(entry.payload, SectionPayload::Lost(_))) {
-            VERSION_WITH_LOST
-        } else {
-            VERSION
-        }
-    }
-
     /// The section, and where the payload of each inline entry begins, as [`EncodedSection::payloads`] says it. What
     /// it holds shares the memory of `bytes`.
     pub fn decode(bytes: &Bytes) -> Result<(Self, Vec<(usize, u64)>), SectionError> {
         let mut from = Fields { bytes, at: 0 };
-        let version = from.u8()?;
-        if !(VERSION..=VERSION_WITH_QUARANTINE).contains(&version) {
-            return Err(SectionError::Version(version));
-        }
+        let level = from.u8()?;
         let mut section = Self {
+            level: FeatureLevel::supported(level).ok_or(SectionError::Version(level))?,
             group: GroupId(from.u64()?),
             replica: ReplicaId(from.u64()?),
             write: WriteNumber(from.u64()?),
@@ -322,7 +306,7 @@ impl GroupSection {
             let term = Term(from.u64()?);
             let kind = kind_of_number(from.u8()?)?;
             let place_kind = from.u8()?;
-            if place_kind > if version == VERSION { ELSEWHERE } else { LOST } {
+            if place_kind > LOST {
                 return Err(SectionError::Value("the place of an entry"));
             }
             let (context_length, data_length, crc) = (from.u32()?, from.u32()?, from.u32()?);
@@ -346,14 +330,11 @@ impl GroupSection {
             };
             section.entries.push(SectionEntry { term, kind, payload });
         }
-        if version == VERSION_WITH_QUARANTINE {
+        if from.flag("the presence of a quarantine")? {
             section.quarantine = Some(Quarantine { index: LogIndex(from.u64()?), build: from.counted()? });
         }
         if from.at != bytes.len() {
             return Err(SectionError::Trailing);
-        }
-        if section.version() != version {
-            return Err(SectionError::Value("the version"));
         }
         if section.applied < section.truncated {
             return Err(SectionError::Value("the applied index"));
@@ -482,6 +463,7 @@ mod tests {
         };
         let entry = |term, kind, payload| SectionEntry { term: Term(term), kind, payload };
         GroupSection {
+            level: FeatureLevel::FIRST,
             group: GroupId(1),
             replica: ReplicaId(2),
             write: WriteNumber(3),
@@ -527,6 +509,7 @@ mod tests {
             &eight(2), &[0, 1, 3, 0, 0, 0, 4, 0, 0, 0, 4, 3, 2, 1, 0], &eight(12), &eight(13),
             &eight(3), &[1, 1, 3, 0, 0, 0, 4, 0, 0, 0, 4, 3, 2, 1, 1], &eight(14), &eight(15),
             &eight(4), &[2, 0, 3, 0, 0, 0, 4, 0, 0, 0, 8, 7, 6, 5], b"ctxdata",
+            &[0],
         ]
         .concat();
         assert_eq!(bytes_of(&section()), golden);
@@ -534,7 +517,7 @@ mod tests {
         assert_eq!(decoded, section());
         assert_eq!(payloads, section().encode().payloads);
         let (place, at) = payloads[0];
-        assert_eq!((place, &golden[at as usize..]), (2, &b"ctxdata"[..]));
+        assert_eq!((place, &golden[at as usize..]), (2, &b"ctxdata\0"[..]));
 
         let file = ImageFile { checkpoint: CheckpointNumber(7), length: 8, crc: 9 };
         let large = GroupSection { image: MachineImage::File(file), log: None, ..section() };
@@ -557,36 +540,30 @@ mod tests {
     }
 
     #[test]
-    fn only_version_2_names_lost_entries() {
+    fn a_section_names_lost_entries() {
         let file = EntryFile::Wal(FileSequence(12));
         let lost = EntryLocation { file, offset: 13, context_length: 3, data_length: 4, crc: 0x0102_0304 };
         let entry = SectionEntry { term: Term(4), kind: EntryKind::Normal, payload: SectionPayload::Lost(lost) };
         let section = GroupSection { entries: vec![entry], ..section() };
         let bytes = bytes_of(&section);
         let golden =
-            [&[0, 2, 3, 0, 0, 0, 4, 0, 0, 0, 4, 3, 2, 1, 0][..], &12u64.to_le_bytes(), &13u64.to_le_bytes()].concat();
-        assert!(bytes[0] == 2 && bytes.ends_with(&golden));
+            [&[0, 2, 3, 0, 0, 0, 4, 0, 0, 0, 4, 3, 2, 1, 0][..], &12u64.to_le_bytes(), &13u64.to_le_bytes(), &[0]]
+                .concat();
+        assert!(bytes.ends_with(&golden));
         assert_eq!(GroupSection::decode(&bytes), Ok((section.clone(), Vec::new())));
-        let older = Bytes::from([&[1], &bytes[1..]].concat());
-        assert_eq!(GroupSection::decode(&older), Err(SectionError::Value("the place of an entry")));
-        let none = GroupSection { entries: Vec::new(), ..section };
-        let newer = Bytes::from([&[2], &bytes_of(&none)[1..]].concat());
-        assert_eq!(GroupSection::decode(&newer), Err(SectionError::Value("the version")));
     }
 
     #[test]
-    fn only_version_3_holds_a_replica() {
+    fn a_section_holds_a_quarantine() {
         let quarantine = Quarantine { index: LogIndex(8), build: Bytes::from_static(b"kauri") };
         let held = GroupSection { quarantine: Some(quarantine), ..section() };
         let bytes = bytes_of(&held);
         let golden = [&8u64.to_le_bytes()[..], &[5, 0, 0, 0], b"kauri"].concat();
-        assert_eq!(bytes, [&[3], &bytes_of(&section())[1..], &golden].concat());
+        assert_eq!(bytes, [bytes_of(&section()).strip_suffix(&[0]).unwrap(), &[1], &golden].concat());
         assert_eq!(GroupSection::decode(&bytes), Ok((held.clone(), held.encode().payloads)));
         for end in 0..bytes.len() {
             assert!(GroupSection::decode(&bytes.slice(..end)).is_err());
         }
-        let older = Bytes::from([&[1], &bytes[1..]].concat());
-        assert_eq!(GroupSection::decode(&older), Err(SectionError::Trailing));
         let applied = Quarantine { index: LogIndex(7), build: Bytes::new() };
         let bytes = bytes_of(&GroupSection { quarantine: Some(applied), ..section() });
         assert_eq!(GroupSection::decode(&bytes), Err(SectionError::Value("the index of a quarantine")));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Checkpoint, GroupSection, MachineImage, PlacedEntry, Read, Reader, SectionEntry, SectionPayload, Unusable, Writer,
-    format::FormatError, format::WalPosition,
+    format::{FormatError, WalPosition},
 };
 use crate::{
     ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, ReplicaId, Term, WriteNumber},
@@ -95,6 +95,7 @@ fn section(group: u64, payload: &Bytes) -> GroupSection {
     let crc = entry_crc(group, index, term, &context, payload);
     let payload = SectionPayload::Inline { context, data: payload.clone(), crc };
     GroupSection {
+        level: Default::default(),
         group,
         replica: ReplicaId(2),
         write: WriteNumber(6),

@@ -78,8 +78,6 @@ pub struct MetadataResponse {
     pub result: Result<MetadataOutcome, Refusal>,
 }
 
-/// The lowest feature level that understands the commands of this file's first version.
-const LEVEL: u16 = 1;
 const VERSION: u8 = 1;
 
 mod kind {
@@ -110,11 +108,6 @@ impl MetadataCommand {
             Self::AlterTopicConfigs(_) => kind::ALTER_TOPIC_CONFIGS,
             Self::AddPartitions(_) => kind::ADD_PARTITIONS,
         }
-    }
-
-    /// Goes into the header of the entry.
-    pub fn level(&self) -> u16 {
-        LEVEL
     }
 
     /// The payload of the entry.

@@ -16,7 +16,6 @@ use crate::{
 fn check(command: MetadataCommand, kind: u8, golden: &[&[u8]]) {
     let golden = golden.concat();
     assert_eq!(command.kind(), kind);
-    assert_eq!(command.level(), 1);
     assert_eq!(&command.encode()[..], &golden[..]);
     assert_eq!(MetadataCommand::decode(kind, &golden).as_ref(), Ok(&command));
     for end in 0..golden.len() {

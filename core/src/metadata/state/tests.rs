@@ -97,11 +97,10 @@ impl Replica {
             term: Term(1),
             header: CommandHeader {
                 kind: command.kind(),
-                level: command.level(),
                 origin: ReplicaId(1),
                 token: WaiterToken(self.index),
                 stamp: Wall(0),
-                correction: None,
+                ..CommandHeader::default()
             },
             data: command.encode(),
         };

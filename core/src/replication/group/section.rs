@@ -12,7 +12,7 @@ use super::{
     Group, GroupStart, HardState, LogView, Membership, MembershipDecodeError, Payload, ReplicationState, StartError,
 };
 use crate::{
-    ids::{FileSequence, LogIndex, ReplicaId, Term, WriteNumber},
+    ids::{FeatureLevel, FileSequence, LogIndex, ReplicaId, Term, WriteNumber},
     limits,
     log::{
         checkpoint::{FoundSection, GroupSection, MachineImage, Quarantine, SectionEntry, SectionPayload},
@@ -24,6 +24,7 @@ use crate::{
 /// What a group's caller adds to its section.
 #[derive(Clone, Debug)]
 pub struct SectionParts {
+    pub level: FeatureLevel,
     pub creation: Bytes,
     pub image: MachineImage,
     pub log: Option<Vec<Bytes>>,
@@ -76,6 +77,7 @@ impl Group {
         let entries = (truncated.0 + 1..=log.last_log_index().0).map(|index| self.section_entry(LogIndex(index)));
         let members = self.membership.members();
         GroupSection {
+            level: parts.level,
             group: self.group,
             replica: self.replica,
             write,

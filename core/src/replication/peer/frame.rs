@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
-    ids::{BootNumber, ClusterId, LinkId, NodeId, Uuid, WriteNumber},
+    ids::{BootNumber, ClusterId, FeatureLevel, LinkId, NodeId, Uuid, WriteNumber},
     limits,
     replication::peer::{
         detector::{Echo, Ping},
@@ -27,8 +27,6 @@ mod tests;
 
 /// "KAUR"
 pub const MAGIC: u32 = 0x4b41_5552;
-/// The one version there is. A node closes a link on which it meets another one.
-pub const VERSION: u16 = 1;
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 132;
 /// Bytes of the length in front of a frame, which a driver takes off again.
@@ -62,6 +60,8 @@ pub struct Received {
 /// What every frame says about its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
+    /// The format of the frame. A node closes a link on which it meets a level that it does not support.
+    pub level: FeatureLevel,
     pub lane: Lane,
     /// None until the sender's cluster is formed.
     pub cluster: Option<ClusterId>,
@@ -130,7 +130,7 @@ impl Header {
     fn put(&self, out: &mut [u8]) {
         let mut out: &mut [u8] = out;
         out.put_u32(MAGIC);
-        out.put_u16(VERSION);
+        out.put_u16(self.level.0.into());
         out.put_u8(self.lane.index() as u8);
         let flags =
             if self.cluster.is_some() { FLAG_CLUSTER } else { 0 } | if self.echo.is_some() { FLAG_ECHO } else { 0 };
@@ -170,9 +170,9 @@ impl Frame {
                 return Some(Err(FrameError::Magic(magic)));
             }
             let version = cursor.u16()?;
-            if version != VERSION {
+            let Some(level) = u8::try_from(version).ok().and_then(FeatureLevel::supported) else {
                 return Some(Err(FrameError::Version(version)));
-            }
+            };
             let (lane, flags, checksum) = (cursor.u8()?, cursor.u8()?, cursor.u32()?);
             let cluster = ClusterId(Uuid(cursor.array()?));
             let (from, to) = (NodeId(cursor.i32()?), NodeId(cursor.i32()?));
@@ -206,6 +206,7 @@ impl Frame {
                 return Some(Err(FrameError::Node(node.0)));
             }
             Some(Ok(Header {
+                level,
                 lane,
                 cluster: (flags & FLAG_CLUSTER != 0).then_some(cluster),
                 from,

@@ -21,15 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft::prelude::{Message, MessageType};
 
-use crate::{
-    config::Endpoint,
-    ids::{BootNumber, ClusterId, DirectoryId, GroupId, LinkId, NodeId, WriteNumber},
-    io::{Effects, Input, PeerDial, PeerSend, Urgency},
-    limits,
-    rng::Stream,
-    time::{Monotonic, Now, Wall, earliest},
-};
-
 use self::{
     clock::ClockSample,
     detector::{Detector, LinkChange, Verdict},
@@ -41,6 +32,14 @@ use self::{
 pub use self::{
     receive::Rejection,
     section::{ControlKind, Envelope, Hello, Seen, Spoken},
+};
+use crate::{
+    config::Endpoint,
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, LinkId, NodeId, WriteNumber},
+    io::{Effects, Input, PeerDial, PeerSend, Urgency},
+    limits,
+    rng::Stream,
+    time::{Monotonic, Now, Wall, earliest},
 };
 
 #[cfg(test)]
@@ -119,6 +118,7 @@ pub enum NotSent {
 pub struct Peers {
     own: Identity,
     durable: WriteNumber,
+    level: FeatureLevel,
     detector: Detector,
     peers: BTreeMap<NodeId, Peer>,
     /// Links that peers dialled.
@@ -191,6 +191,7 @@ impl Peers {
             detector: Detector::new(own.boot),
             own,
             durable,
+            level: FeatureLevel::FIRST,
             peers: BTreeMap::new(),
             incoming: BTreeMap::new(),
             ids: LinkIds::default(),
@@ -258,6 +259,11 @@ impl Peers {
     pub fn set_cluster(&mut self, cluster: ClusterId) {
         assert!(self.own.cluster.is_none_or(|known| known == cluster), "a node belongs to one cluster for ever");
         self.own.cluster = Some(cluster);
+    }
+
+    /// Frames are written at the cluster's level.
+    pub fn set_level(&mut self, level: FeatureLevel) {
+        self.level = level;
     }
 
     /// This node's WAL is durable up to here.
@@ -645,6 +651,7 @@ impl Peers {
                 }
                 let stamp = self.detector.stamp(now.monotonic, node);
                 let header = Header {
+                    level: self.level,
                     lane,
                     cluster: self.own.cluster,
                     from: self.own.node,

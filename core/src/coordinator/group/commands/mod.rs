@@ -73,8 +73,6 @@ type Verdict = Result<Option<GroupAnswer>, Refusal>;
 
 /// The kind of the entries, in their headers.
 pub const ENTRY_KIND: u8 = 1;
-/// The lowest feature level that understands the commands of this file's first version.
-pub const LEVEL: u16 = 1;
 const VERSION: u8 = 1;
 
 mod kind {

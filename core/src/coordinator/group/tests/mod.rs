@@ -44,11 +44,10 @@ impl Coordinator {
         batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), action });
         let header = CommandHeader {
             kind: ENTRY_KIND,
-            level: LEVEL,
             origin: ReplicaId(1),
             token: WaiterToken::NONE,
             stamp: Wall(self.index.cast_signed() * 1000),
-            correction: None,
+            ..CommandHeader::default()
         };
         let entry = Entry { index: LogIndex(self.index), term: Term(1), header, data: batch.encode() };
         let mut out = Default::default();

@@ -6,11 +6,13 @@ use bytes::Bytes;
 use raft::prelude::Message;
 use slog::{Discard, Logger};
 
-use super::super::{
-    Committed, Fetch, Group, GroupOutput, GroupStart, Membership, MembershipApplied, ReadToken, RoleChange,
-    SnapshotOffer,
+use super::{
+    super::{
+        Committed, Fetch, Group, GroupOutput, GroupStart, Membership, MembershipApplied, ReadToken, RoleChange,
+        SnapshotOffer,
+    },
+    disk::{Disk, Image},
 };
-use super::disk::{Disk, Image};
 use crate::{
     command::{CommandHeader, WaiterToken},
     ids::{GroupId, LogIndex, NodeId, ReplicaId, Term},
@@ -105,11 +107,10 @@ fn newcomer_image(introduced: BTreeSet<ReplicaId>) -> Image {
 pub(super) fn command(data: impl Into<Bytes>) -> (Bytes, Bytes) {
     let header = CommandHeader {
         kind: 1,
-        level: 1,
         origin: ReplicaId(1),
         token: WaiterToken::NONE,
         stamp: Wall(0),
-        correction: None,
+        ..CommandHeader::default()
     };
     (header.encode(), data.into())
 }

@@ -13,6 +13,7 @@ use crate::{
 
 fn header() -> Header {
     Header {
+        level: Default::default(),
         lane: Lane::Raft,
         cluster: Some(ClusterId(Uuid([0xc1; 16]))),
         from: NodeId(1),
@@ -319,6 +320,7 @@ fn any_header() -> impl Strategy<Value = Header> {
         (any::<i64>(), any::<u64>(), any::<u64>(), option::of(any::<[u64; 3]>()), any::<[u64; 5]>()),
     )
         .prop_map(|((bulk, cluster, from, to, boot), (wall, durable, ping, echo, received))| Header {
+            level: Default::default(),
             lane: if bulk { Lane::Bulk } else { Lane::Raft },
             cluster: cluster.map(|cluster| ClusterId(Uuid(cluster))),
             from: NodeId(from),

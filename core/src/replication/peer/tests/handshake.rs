@@ -74,6 +74,7 @@ impl Door {
 
 fn header(number: u64) -> Header {
     Header {
+        level: Default::default(),
         lane: Lane::Raft,
         cluster: Some(CLUSTER),
         from: B,
