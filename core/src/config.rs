@@ -142,6 +142,8 @@ pub enum ConfigError {
 pub struct EndpointError(pub String);
 
 impl NodeConfig {
+    /// The name of the one listener for clients.
+    pub const LISTENER: &'static str = "PLAINTEXT";
     /// What this build calls itself.
     pub const BUILD: &'static str = concat!("kauri ", env!("CARGO_PKG_VERSION"));
     /// All of them, because thousands of clients may share the address of a proxy.

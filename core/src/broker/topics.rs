@@ -243,14 +243,16 @@ impl Broker {
             return;
         }
         self.register_at = UNDER_WAY;
+        let own = self.config.peers.iter().find(|peer| peer.node == self.config.node);
         let registration = RegisterNode {
             node: self.config.node,
             directory: self.identity.directory,
-            registration: Registration {
-                boot: self.identity.boot,
-                advertised: self.config.advertised.clone(),
-                rack: self.config.rack.clone(),
-            },
+            registration: Registration::new(
+                self.identity.boot,
+                self.config.advertised.clone(),
+                self.config.rack.clone(),
+                own.map_or("", |peer| &peer.address),
+            ),
         };
         let command = if self.formation.is_replacement() {
             MetadataCommand::ReplaceNode(ReplaceNode(registration))

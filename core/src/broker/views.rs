@@ -4,7 +4,7 @@ use kauri_protocol::{error::ErrorCode, messages::leader::NodeEndpoint, wire::Str
 
 use super::{Broker, Refusal, Replica};
 use crate::{
-    config::Endpoint,
+    config::{Endpoint, NodeConfig},
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId},
     metadata::{Node, Topic},
     partition::Producers,
@@ -209,7 +209,7 @@ impl Broker {
         };
         self.image.nodes().filter(listed).filter_map(|node| {
             let registration = node.registration.as_ref()?;
-            Some((node.id, &registration.advertised, registration.rack.as_deref()))
+            Some((node.id, registration.advertised(NodeConfig::LISTENER)?, registration.rack.as_deref()))
         })
     }
 

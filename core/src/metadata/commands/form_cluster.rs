@@ -10,7 +10,12 @@ use crate::{
     codec::{CodecError, Decoder, Encode},
     ids::{ClusterId, ImageVersion},
     limits::{CLUSTER_NODES_MAX, METADATA_VOTERS_MAX},
-    metadata::{creation::GroupMember, node::Node, refusal::Refusal, state::MetadataState},
+    metadata::{
+        creation::GroupMember,
+        node::{Node, NodeIntent},
+        refusal::Refusal,
+        state::MetadataState,
+    },
 };
 
 /// Proposed by the first leader of group 0, from the record its formation left. Proposed again by a leader that does
@@ -55,6 +60,7 @@ impl FormCluster {
                 metadata_replica: member.replica,
                 registration: None,
                 up: false,
+                intent: NodeIntent::Active,
             };
             (member.node, Arc::new(node))
         });

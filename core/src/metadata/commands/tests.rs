@@ -35,11 +35,13 @@ fn golden_bytes() {
         1,
         &[&[1], &[9; 16], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 1], &[7; 16], &[1]],
     );
-    let registration = Registration {
-        boot: BootNumber(3),
-        advertised: Endpoint { host: "kauri".to_owned(), port: 9092 },
-        rack: Some("r1".to_owned()),
-    };
+    let registered = b"\0\0\0\x01\0\x09PLAINTEXT\0\x05kauri\x23\x84\0\x02r1\0\x03p:1";
+    let registration = Registration::new(
+        BootNumber(3),
+        Endpoint { host: "kauri".to_owned(), port: 9092 },
+        Some("r1".to_owned()),
+        "p:1",
+    );
     check(
         MetadataCommand::RegisterNode(RegisterNode {
             node: NodeId(1),
@@ -47,7 +49,7 @@ fn golden_bytes() {
             registration: registration.clone(),
         }),
         2,
-        &[&[1], &[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 5], b"kauri", &[0x23, 0x84], &[0, 2], b"r1"],
+        &[&[1], &[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1]],
     );
     check(
         MetadataCommand::ReplaceNode(ReplaceNode(RegisterNode {
@@ -56,7 +58,7 @@ fn golden_bytes() {
             registration,
         })),
         7,
-        &[&[1], &[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 5], b"kauri", &[0x23, 0x84], &[0, 2], b"r1"],
+        &[&[1], &[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1]],
     );
     check(
         MetadataCommand::CreateTopic(CreateTopic {

@@ -9,7 +9,7 @@ use crate::{
     config::Endpoint,
     ids::{BootNumber, DirectoryId, GroupId, ReplicaId, Term, TopicId, Uuid},
     metadata::{
-        node::Registration,
+        node::{NodeIntent, Registration},
         topic::{Partition, Replica, Topic, TopicName},
     },
 };
@@ -17,11 +17,12 @@ use crate::{
 /// A cluster of live nodes 1, 2, ... in these racks; no rack for the empty name.
 fn cluster(racks: &[&str]) -> MetadataImage {
     let node = |(rack, id): (&&str, i32)| {
-        let registration = Registration {
-            boot: BootNumber(1),
-            advertised: Endpoint { host: "host".to_owned(), port: 1 },
-            rack: (!rack.is_empty()).then(|| (*rack).to_owned()),
-        };
+        let registration = Registration::new(
+            BootNumber(1),
+            Endpoint { host: "host".to_owned(), port: 1 },
+            (!rack.is_empty()).then(|| (*rack).to_owned()),
+            "p:1",
+        );
         let node = Node {
             id: NodeId(id),
             voter: true,
@@ -30,6 +31,7 @@ fn cluster(racks: &[&str]) -> MetadataImage {
             metadata_replica: ReplicaId(id as u64),
             registration: Some(registration),
             up: true,
+            intent: NodeIntent::Active,
         };
         (node.id, Arc::new(node))
     };

@@ -40,7 +40,7 @@ fn form(nodes: i32) -> MetadataCommand {
 
 fn register(node: i32, boot: u64) -> MetadataCommand {
     let advertised = Endpoint { host: format!("node{node}"), port: 9092 };
-    let registration = Registration { boot: BootNumber(boot), advertised, rack: None };
+    let registration = Registration::new(BootNumber(boot), advertised, None, "p:1");
     MetadataCommand::RegisterNode(RegisterNode { node: NodeId(node), directory: directory(node), registration })
 }
 
