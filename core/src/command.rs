@@ -7,6 +7,8 @@
 //! Invariant: apply is a pure function of (state, entry). It knows no clock, configuration, metadata image or
 //! randomness; whatever it needs from outside was put into the command by the leader that proposed it.
 
+use std::convert::Infallible;
+
 use bytes::Bytes;
 
 use crate::{
@@ -125,10 +127,15 @@ pub struct Entry {
 pub trait StateMachine: Default {
     /// What a client's request is answered with.
     type Response;
+    /// Work that the state asks of the group's leader, such as running a timer or proposing another command.
+    type Intent;
 
     /// Applies the next entry. Replicas, followers and recovery included, all call this in the order of the log;
     /// whoever is not the proposer discards `out`.
-    fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response>);
+    fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response, Self::Intent>);
+
+    /// The intents that are still open. They follow from the state alone, so a new leader resumes them.
+    fn on_leader(&self) -> Vec<Self::Intent>;
 
     /// The highest level of any applied command.
     fn level(&self) -> FeatureLevel;
@@ -164,8 +171,9 @@ pub trait StateMachine: Default {
 
 /// What applying entries tells the outside.
 #[derive(Debug)]
-pub struct ApplyOutput<R> {
+pub struct ApplyOutput<R, I = Infallible> {
     pub responses: Vec<Response<R>>,
+    pub intents: Vec<I>,
     /// Batches that a partition accepted, in the order of their offsets.
     pub batches: Vec<AppliedBatch>,
 }
@@ -179,13 +187,13 @@ pub struct Response<R> {
     pub response: R,
 }
 
-impl<R> Default for ApplyOutput<R> {
+impl<R, I> Default for ApplyOutput<R, I> {
     fn default() -> Self {
-        Self { responses: Vec::new(), batches: Vec::new() }
+        Self { responses: Vec::new(), intents: Vec::new(), batches: Vec::new() }
     }
 }
 
-impl<R> ApplyOutput<R> {
+impl<R, I> ApplyOutput<R, I> {
     /// Answers the request that `entry` was proposed for, if anybody waits.
     pub fn respond(&mut self, entry: &Entry, response: R) {
         if entry.header.token != WaiterToken::NONE {
@@ -204,6 +212,8 @@ impl<R> ApplyOutput<R> {
 pub enum ImageError {
     #[error("images of feature level {0} are unknown to this build")]
     Version(u16),
+    #[error("state machines of kind {0} are unknown to this build")]
+    Kind(u8),
     #[error("the image is damaged at byte {offset}: {error}")]
     Damaged { offset: usize, error: CodecError },
 }
@@ -254,7 +264,7 @@ mod tests {
             header: CommandHeader { token, ..HEADER },
             data: Bytes::new(),
         };
-        let mut out = ApplyOutput::default();
+        let mut out = ApplyOutput::<_>::default();
         out.respond(&entry(WaiterToken::NONE), "nobody");
         out.respond(&entry(WaiterToken(9)), "somebody");
         assert_eq!(

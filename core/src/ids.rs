@@ -36,6 +36,31 @@ macro_rules! uuid {
     };
 }
 
+/// One request of one connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId {
+    pub connection: ConnectionId,
+    /// Counted from zero per connection.
+    pub sequence: u64,
+}
+
+/// One part of a request that waits, for example one partition of a produce request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Waiter {
+    pub request: RequestId,
+    pub part: u32,
+}
+
+/// The kind of state machine that a Raft group runs. Coordinators choose their own numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MachineKind(pub u8);
+
+impl MachineKind {
+    pub const METADATA: Self = Self(0);
+    /// A partition of records.
+    pub const PARTITION: Self = Self(1);
+}
+
 /// Says which formats are written: of commands, images, checkpoint sections and peer frames. Each group's state names its
 /// level, so replicas of different builds write the same bytes. See docs/design/formats.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

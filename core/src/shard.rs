@@ -10,10 +10,11 @@ use kauri_protocol::api::ApiKey;
 use slog::Logger;
 
 use crate::{
-    api::{self, Exchange, Pending, Progress},
+    api,
+    api::{Exchange, Pending, Progress},
     broker::{Broker, Depth, Inspection},
     config::NodeConfig,
-    ids::{ConnectionId, LinkId, OperationId},
+    ids::{ConnectionId, LinkId, OperationId, RequestId},
     io::{DiskError, DiskOutput, Effects, Exit, Input, Urgency},
     limits,
     metadata::MetadataImage,
@@ -22,7 +23,7 @@ use crate::{
         Kind::{Counter, Gauge},
         Requests,
     },
-    session::{Reply, RequestId, Sessions},
+    session::{Reply, Sessions},
     startup::Startup,
     time::{Monotonic, Now, earliest},
 };

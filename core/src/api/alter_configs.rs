@@ -19,13 +19,13 @@ use kauri_protocol::{
 };
 
 use super::{
-    CONFIRM_WAIT, Event, Exchange, Progress, Waiter,
+    CONFIRM_WAIT, Event, Exchange, Progress,
     describe_configs::{BROKER, TOPIC},
     done,
 };
 use crate::{
     broker::{Broker, controller::ControllerError},
-    ids::NodeId,
+    ids::{NodeId, Waiter},
     metadata::{
         MetadataCommand,
         commands::{AlterBrokerConfigs, AlterTopicConfigs},
@@ -129,7 +129,7 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
         | Event::Read { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. }
+        | Event::Coordinator { .. }
         | Event::Woken => unreachable!("changes of configurations wait for the metadata group only"),
     }
     answer(exchange, responses)

@@ -15,10 +15,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, Waiter, create_topics::LEADERS_WAIT_MAX, done};
+use super::{CONFIRM_WAIT, Event, Exchange, Progress, create_topics::LEADERS_WAIT_MAX, done};
 use crate::{
     broker::{Broker, controller::ControllerError},
-    ids::{GroupId, NodeId},
+    ids::{GroupId, NodeId, Waiter},
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{MetadataOutcome, placement::Placer},
     time::{Monotonic, Now},
@@ -177,7 +177,7 @@ fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Adding,
         | Event::Read { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. } => {
+        | Event::Coordinator { .. } => {
             unreachable!("CreatePartitions waits for the metadata group and for leaders only")
         }
     }

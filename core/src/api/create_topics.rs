@@ -15,10 +15,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, Waiter, done};
+use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
 use crate::{
     broker::{Broker, controller::ControllerError},
-    ids::GroupId,
+    ids::{GroupId, Waiter},
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{
         MetadataOutcome, TopicConfigs,
@@ -212,7 +212,7 @@ fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Creatin
         | Event::Read { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. } => {
+        | Event::Coordinator { .. } => {
             unreachable!("CreateTopics waits for the metadata group and for leaders only")
         }
     }

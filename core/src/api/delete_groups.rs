@@ -6,13 +6,15 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, done};
+use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
 use crate::{
     broker::Broker,
     coordinator::group::{
         commands::{Action, DeleteGroup},
         names::GroupName,
+        state::GroupsState,
     },
+    ids::Waiter,
 };
 
 #[derive(Debug)]
@@ -39,15 +41,13 @@ pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: DeleteGrou
 
 fn delete(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(), ErrorCode> {
     let group = GroupName::new(group);
-    let partition = broker.coordinated(&group)?;
-    broker.command_group(partition, &group, Action::DeleteGroup(DeleteGroup), waiter);
+    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
+    groups::submit(broker, partition, &group, Action::DeleteGroup(DeleteGroup), waiter);
     Ok(())
 }
 
 pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    let Event::Group { part, outcome } = event else {
-        unreachable!("DeleteGroups waits for its groups, not for {event:?}")
-    };
+    let GroupEvent { part, outcome } = GroupEvent::from(event);
     pending.open -= 1;
     pending.response.results[part as usize].error_code = outcome.err().unwrap_or(ErrorCode::None);
     go_on(exchange, pending)

@@ -12,8 +12,12 @@ use kauri_protocol::{
     },
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, Waiter, done};
-use crate::{broker::Broker, ids::Offset, time::Now};
+use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
+use crate::{
+    broker::Broker,
+    ids::{Offset, Waiter},
+    time::Now,
+};
 
 /// Everything that is committed is to go.
 const HIGH_WATERMARK: i64 = -1;
@@ -82,7 +86,7 @@ pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pendi
         | Event::Controller { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. }
+        | Event::Coordinator { .. }
         | Event::Woken => unreachable!("DeleteRecords waits for its commands only"),
     }
     if pending.open == 0 {

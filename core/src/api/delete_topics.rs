@@ -16,10 +16,10 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, Waiter, done};
+use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
 use crate::{
     broker::{Broker, controller::ControllerError},
-    ids::TopicId,
+    ids::{TopicId, Waiter},
     time::Now,
 };
 
@@ -136,7 +136,7 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
         | Event::Read { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. }
+        | Event::Coordinator { .. }
         | Event::Woken => {
             unreachable!("DeleteTopics waits for the metadata group only")
         }

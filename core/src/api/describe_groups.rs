@@ -11,11 +11,15 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, authorized_operations, done, groups};
+use super::{Event, Exchange, Progress, authorized_operations, done, groups};
 use crate::{
     broker::Broker,
-    coordinator::group::{classic::ClassicGroup, member::Member, names::GroupName, names::MemberId},
-    ids::GroupId,
+    coordinator::group::{
+        classic::ClassicGroup,
+        member::Member,
+        names::{GroupName, MemberId},
+    },
+    ids::{GroupId, Waiter},
     limits::GROUPS_DESCRIBED_BYTES_MAX,
 };
 
@@ -53,7 +57,7 @@ pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pendi
     };
     let (described, waits) = &mut pending.groups[part as usize];
     let (name, partition) = waits.take().expect("each is confirmed once");
-    match (result, broker.groups_in(partition).and_then(|groups| groups.get(&name))) {
+    match (result, groups::get(broker, partition, &name)) {
         (Err(_), _) => described.error_code = ErrorCode::NotCoordinator,
         (Ok(_), Some(group)) => {
             let of_member = |member: &Member| {

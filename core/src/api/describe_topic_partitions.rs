@@ -100,7 +100,7 @@ fn answer(
             error_code: ErrorCode::None,
             name: Some(name),
             topic_id: topic.id.0,
-            is_internal: topic.holds_groups(),
+            is_internal: topic.is_internal(),
             partitions,
             topic_authorized_operations: authorized_operations::TOPIC,
         });

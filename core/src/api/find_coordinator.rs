@@ -11,11 +11,11 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, done};
+use super::{Event, Exchange, Progress, done};
 use crate::{
     broker::Broker,
-    coordinator::group::names::GroupName,
-    metadata::topic::GROUPS_TOPIC,
+    coordinator::{Coordinator as _, group::state::GroupsState, partition_for},
+    ids::Waiter,
     time::{Monotonic, Now},
 };
 
@@ -41,9 +41,9 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
     if request.key_type != GROUP {
         return done(exchange, &answer(broker, exchange, request));
     }
-    if broker.image().topic_by_name(GROUPS_TOPIC).is_none() {
+    if broker.image().topic_by_name(GroupsState::TOPIC).is_none() {
         let waiter = Waiter { request: exchange.id, part: 0 };
-        if broker.create_groups_topic(now, waiter).is_err() {
+        if broker.create_internal_topic(now, GroupsState::TOPIC, broker.config.groups_partitions, waiter).is_err() {
             // Too few nodes are up for as many replicas as it shall have.
             return done(exchange, &answer(broker, exchange, request));
         }
@@ -64,11 +64,11 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
 
 fn wait_for_leaders(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending) -> Progress {
     let is_unled =
-        |key: &Str| broker.coordinators_partition(&GroupName::new(key)).filter(|partition| !broker.is_led(*partition));
+        |key: &Str| partition_for::<GroupsState>(broker.image(), key).filter(|partition| !broker.is_led(*partition));
     let request = &pending.request;
     let mut keys = request.coordinator_keys.iter().chain((exchange.version < 4).then_some(&request.key));
     let is_waiting = now.monotonic < pending.give_up && keys.any(|key| is_unled(key).is_some());
-    if let Some(topic) = broker.image().topic_by_name(GROUPS_TOPIC).map(|topic| topic.id).filter(|_| is_waiting) {
+    if let Some(topic) = broker.image().topic_by_name(GroupsState::TOPIC).map(|topic| topic.id).filter(|_| is_waiting) {
         broker.watch_topic(topic, exchange.id);
         broker.set_deadline(exchange.id, pending.give_up);
         return Progress::Waiting(super::Pending::FindCoordinator(pending));
@@ -115,8 +115,7 @@ const NO_TRANSACTIONS: Unfound = (
 
 fn group_coordinator(broker: &Broker, group: &Str) -> Result<Coordinator, Unfound> {
     let not_yet = |why| (ErrorCode::CoordinatorNotAvailable, why);
-    let partition = broker
-        .coordinators_partition(&GroupName::new(group))
+    let partition = partition_for::<GroupsState>(broker.image(), group)
         .ok_or(not_yet("the topic that holds groups cannot be created yet: too few nodes are up"))?;
     let leader = broker.leader_of(partition).filter(|known| broker.is_live(known.node) && broker.can_lead(known.node));
     let endpoint = leader.and_then(|leader| broker.node_endpoint(leader.node));

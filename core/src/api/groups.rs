@@ -2,18 +2,30 @@
 
 use kauri_protocol::{error::ErrorCode, wire::Str};
 
-use super::Waiter;
+use super::Event;
 use crate::{
     broker::Broker,
-    coordinator::group::names::{GroupName, InstanceId, MemberId},
-    ids::GroupId,
+    coordinator::{
+        AnyReply,
+        group::{
+            answer::GroupAnswer,
+            classic::ClassicGroup,
+            commands::{Action, GroupCommand},
+            names::{GroupName, InstanceId, MemberId},
+            state::GroupsState,
+            timers::Timers,
+        },
+    },
+    ids::{GroupId, Waiter},
+    limits::GROUPS_BYTES_MAX,
+    time::Now,
 };
 
 /// Has a majority confirm that this node coordinates a group; an [`Event::Confirmed`](super::Event::Confirmed) follows.
 /// Returns the group, and the partition that holds it.
 pub(super) fn confirm(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(GroupName, GroupId), ErrorCode> {
     let group = GroupName::new(group);
-    let partition = broker.coordinated(&group)?;
+    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
     broker.confirm(partition, waiter).map_err(|_| ErrorCode::NotCoordinator)?;
     Ok((group, partition))
 }
@@ -30,4 +42,57 @@ pub(super) fn member(id: &Str) -> Option<MemberId> {
 
 pub(super) fn instance(id: Option<&Str>) -> Option<InstanceId> {
     id.map(|id| InstanceId::new(id))
+}
+
+/// The group coordinator's reply to a command.
+#[derive(Debug)]
+pub(super) struct GroupEvent {
+    pub(super) part: u32,
+    pub(super) outcome: Result<GroupAnswer, ErrorCode>,
+}
+
+impl From<Event> for GroupEvent {
+    fn from(event: Event) -> Self {
+        let Event::Coordinator { part, outcome } = event else {
+            unreachable!("it waits for its group, not for {event:?}")
+        };
+        Self { part, outcome: outcome.map(AnyReply::of::<GroupsState>) }
+    }
+}
+
+/// Proposes a command about a group that this node coordinates. A [`GroupEvent`] follows.
+pub(super) fn submit(broker: &mut Broker, partition: GroupId, group: &GroupName, action: Action, waiter: Waiter) {
+    broker.submit::<GroupsState>(partition, &GroupCommand { group: group.clone(), action }, waiter);
+}
+
+/// A group as this node has applied it.
+pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName) -> Option<&'a ClassicGroup> {
+    broker.coordinator::<GroupsState>(partition)?.get(group)
+}
+
+/// Whether the groups of a partition are so large that they get no new members and offsets.
+pub(super) fn is_full(broker: &Broker, partition: GroupId) -> bool {
+    broker.coordinator::<GroupsState>(partition).is_some_and(|groups| groups.bytes() >= GROUPS_BYTES_MAX)
+}
+
+pub(super) fn timers(broker: &mut Broker, partition: GroupId) -> Option<&mut Timers> {
+    broker.coordinator_leader::<GroupsState>(partition).map(|leader| &mut leader.timers)
+}
+
+/// Renews the session of a member. A deposed coordinator may do so a little longer, but none of its commits count.
+pub(super) fn heard(broker: &mut Broker, now: Now, partition: GroupId, group: &GroupName, member: &MemberId) {
+    if let Some(timers) = timers(broker, partition) {
+        timers.heard(now.monotonic, group, member);
+    }
+}
+
+/// Releases the id of a client that got one and did not join. `false`: there is no such id.
+pub(super) fn take_id_back(
+    broker: &mut Broker,
+    now: Now,
+    partition: GroupId,
+    group: &GroupName,
+    member: &MemberId,
+) -> bool {
+    timers(broker, partition).is_some_and(|timers| timers.take_back(now.monotonic, group, member))
 }

@@ -6,7 +6,11 @@ use kauri_protocol::{
 };
 
 use super::{Exchange, Progress, done, groups};
-use crate::{broker::Broker, coordinator::group::answer::Refusal, time::Now};
+use crate::{
+    broker::Broker,
+    coordinator::group::{answer::Refusal, state::GroupsState},
+    time::Now,
+};
 
 pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: HeartbeatRequest) -> Progress {
     let error_code = beat(broker, now, &request).err().unwrap_or(ErrorCode::None);
@@ -15,13 +19,13 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
 
 fn beat(broker: &mut Broker, now: Now, request: &HeartbeatRequest) -> Result<(), ErrorCode> {
     let name = groups::group_with_members(&request.group_id)?;
-    let partition = broker.coordinated(&name)?;
+    let partition = broker.coordinated::<GroupsState>(name.as_str())?;
     let member = groups::member(&request.member_id).ok_or(ErrorCode::UnknownMemberId)?;
     let instance = groups::instance(request.group_instance_id.as_ref());
-    let group = broker.groups_in(partition).and_then(|groups| groups.get(&name)).ok_or(ErrorCode::UnknownMemberId)?;
+    let group = groups::get(broker, partition, &name).ok_or(ErrorCode::UnknownMemberId)?;
     let beat = group.heartbeat(request.generation_id, &member, instance.as_ref());
     if matches!(beat, Ok(()) | Err(Refusal::RebalanceInProgress)) {
-        broker.heard_member(now, partition, &name, &member);
+        groups::heard(broker, now, partition, &name, &member);
     }
     beat.map_err(Refusal::code)
 }

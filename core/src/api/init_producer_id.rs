@@ -48,7 +48,7 @@ pub(super) fn resume(broker: &mut Broker, exchange: Exchange, pending: Pending, 
         | Event::Read { .. }
         | Event::Controller { .. }
         | Event::MetadataConfirmed
-        | Event::Group { .. }
+        | Event::Coordinator { .. }
         | Event::Woken => unreachable!("InitProducerId waits for producer ids only"),
     }
 }

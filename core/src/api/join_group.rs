@@ -9,7 +9,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, done, groups};
+use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -17,8 +17,9 @@ use crate::{
         commands::{Action, Join},
         member::{Profile, Protocol},
         names::{GroupName, MemberId},
+        state::GroupsState,
     },
-    ids::GroupId,
+    ids::{GroupId, Waiter},
     limits::GROUP_PROTOCOLS_MAX,
     time::Now,
 };
@@ -26,6 +27,8 @@ use crate::{
 /// From this version on a client joins with an id that it was given before, so that a lost answer leaves no member behind
 /// (KIP-394).
 const NEEDS_ID_SINCE: i16 = 4;
+/// Of what a client calls itself, in the id of a member.
+const MEMBER_PREFIX_BYTES_MAX: usize = 200;
 
 /// The id that the client brought, for an answer that knows no better.
 #[derive(Debug)]
@@ -89,11 +92,11 @@ fn join(
     if request.protocols.len() > GROUP_PROTOCOLS_MAX {
         return Err(ErrorCode::InvalidRequest.into());
     }
-    let partition = broker.coordinated_with_room(&group)?;
+    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
     let instance = groups::instance(request.group_instance_id.as_ref());
-    if request.member_id.is_empty() && broker.are_groups_full(partition) {
+    if request.member_id.is_empty() && groups::is_full(broker, partition) {
         // A static member that starts again takes the place that it had.
-        let known = broker.groups_in(partition).and_then(|groups| groups.get(&group));
+        let known = groups::get(broker, partition, &group);
         let is_back = instance.is_some()
             && known.is_some_and(|known| known.members().values().any(|member| member.profile.instance == instance));
         if !is_back {
@@ -102,18 +105,20 @@ fn join(
     }
     let (member, is_new) = match groups::member(&request.member_id) {
         Some(member) => {
-            let is_new = broker.is_given(partition, &group, &member);
-            broker.heard_member(now, partition, &group, &member);
+            let is_new = groups::timers(broker, partition).is_some_and(|timers| timers.is_given(&group, &member));
+            groups::heard(broker, now, partition, &group, &member);
             (member, is_new)
         }
         None => {
-            let member = broker.mint_member(instance.as_ref().map_or(client, |instance| instance.as_str()));
+            let member = new_member_id(broker, instance.as_ref().map_or(client, |instance| instance.as_str()));
             if instance.is_none() && exchange.version >= NEEDS_ID_SINCE {
-                let known = broker.groups_in(partition).and_then(|groups| groups.get(&group));
+                let known = groups::get(broker, partition, &group);
                 if known.is_some_and(|known| !known.has_room_for(&member, broker.config.group_members_max)) {
                     return Err(ErrorCode::GroupMaxSizeReached.into());
                 }
-                return if broker.give_member_id(now, partition, &group, member.clone(), session) {
+                return if groups::timers(broker, partition)
+                    .is_some_and(|timers| timers.give_id(now.monotonic, &group, member.clone(), session))
+                {
                     Err(Refused { error: ErrorCode::MemberIdRequired, member: Some(member) })
                 } else {
                     Err(ErrorCode::GroupMaxSizeReached.into())
@@ -142,23 +147,23 @@ fn join(
     let protocol_type = request.protocol_type.as_str().into();
     let given = is_new.then(|| (partition, group.clone(), member.clone()));
     let join = Join { member, is_new, members_max: broker.config.group_members_max, protocol_type, profile };
-    broker.command_group(partition, &group, Action::Join(join), Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, Action::Join(join), Waiter { request: exchange.id, part: 0 });
     Ok(given)
 }
 
 pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    let response = match event {
-        Event::Group { outcome: Ok(GroupAnswer::Joined(joined)), .. } => answer(exchange, joined),
-        Event::Group { outcome: Err(error), .. } => {
+    let response = match GroupEvent::from(event).outcome {
+        Ok(GroupAnswer::Joined(joined)) => answer(exchange, joined),
+        Err(error) => {
             if let (ErrorCode::GroupMaxSizeReached | ErrorCode::InconsistentGroupProtocol, Some(given)) =
                 (error, pending.given)
             {
                 let (partition, group, member) = given;
-                broker.take_member_id_back(now, partition, &group, &member);
+                groups::take_id_back(broker, now, partition, &group, &member);
             }
             refused(exchange, error, pending.member)
         }
-        other => unreachable!("JoinGroup waits for its generation, not for {other:?}"),
+        Ok(other) => unreachable!("JoinGroup waits for its generation, not for {other:?}"),
     };
     done(exchange, &response)
 }
@@ -199,4 +204,10 @@ fn refused(exchange: Exchange, error_code: ErrorCode, member_id: Str) -> JoinGro
     // Without a protocol, in the words that the version has.
     let protocol_name = if exchange.version >= 7 { None } else { Some(Str::default()) };
     JoinGroupResponse { error_code, member_id, protocol_name, ..Default::default() }
+}
+
+/// A new id for a member, unique for ever: what the client calls itself, if that is not long, and 128 random bits.
+fn new_member_id(broker: &mut Broker, client: &str) -> MemberId {
+    let client = Some(client).filter(|client| client.len() <= MEMBER_PREFIX_BYTES_MAX).unwrap_or("member");
+    MemberId::new(&format!("{client}-{}", broker.random_uuid()))
 }

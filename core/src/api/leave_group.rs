@@ -8,13 +8,15 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, Waiter, done, groups};
+use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
 use crate::{
     broker::Broker,
     coordinator::group::{
         answer::{GroupAnswer, Refusal},
         commands::{Action, Leave, Leaving},
+        state::GroupsState,
     },
+    ids::Waiter,
     time::Now,
 };
 
@@ -37,13 +39,13 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut reque
 
 fn leave(broker: &mut Broker, now: Now, exchange: Exchange, request: &LeaveGroupRequest) -> Result<Pending, ErrorCode> {
     let group = groups::group_with_members(&request.group_id)?;
-    let partition = broker.coordinated(&group)?;
+    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
     let mut members = Vec::with_capacity(request.members.len());
     let mut leaving = Vec::new();
     for identity in &request.members {
         let member = groups::member(&identity.member_id);
         let had_id_only =
-            member.as_ref().is_some_and(|member| broker.take_member_id_back(now, partition, &group, member));
+            member.as_ref().is_some_and(|member| groups::take_id_back(broker, now, partition, &group, member));
         if !had_id_only {
             leaving.push(Leaving { member, instance: groups::instance(identity.group_instance_id.as_ref()) });
         }
@@ -51,23 +53,23 @@ fn leave(broker: &mut Broker, now: Now, exchange: Exchange, request: &LeaveGroup
     }
     if !leaving.is_empty() {
         let leave = Action::Leave(Leave { members: leaving });
-        broker.command_group(partition, &group, leave, Waiter { request: exchange.id, part: 0 });
+        groups::submit(broker, partition, &group, leave, Waiter { request: exchange.id, part: 0 });
     }
     Ok(Pending { members })
 }
 
 pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    match event {
-        Event::Group { outcome: Ok(GroupAnswer::Each(results)), .. } => {
+    match GroupEvent::from(event).outcome {
+        Ok(GroupAnswer::Each(results)) => {
             let open = pending.members.iter_mut().filter(|(_, result)| result.is_none());
             for ((_, open), result) in open.zip(results) {
                 *open = Some(result.map_or_else(Refusal::code, |()| ErrorCode::None));
             }
         }
-        Event::Group { outcome: Err(error_code), .. } => {
+        Err(error_code) => {
             return done(exchange, &LeaveGroupResponse { error_code, ..Default::default() });
         }
-        other => unreachable!("LeaveGroup waits for its members, not for {other:?}"),
+        Ok(other) => unreachable!("LeaveGroup waits for its members, not for {other:?}"),
     }
     finish(exchange, pending)
 }

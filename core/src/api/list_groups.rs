@@ -6,7 +6,7 @@ use kauri_protocol::{
 };
 
 use super::{Exchange, Progress, done};
-use crate::broker::Broker;
+use crate::{broker::Broker, coordinator::group::state::GroupsState};
 
 /// The one type of group that there is.
 const CLASSIC: &str = "classic";
@@ -15,7 +15,7 @@ pub(super) fn start(broker: &Broker, exchange: Exchange, request: ListGroupsRequ
     let passes = |filter: &[Str], value: &str| {
         filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
     };
-    let all = broker.coordinated_groups().flat_map(|groups| groups.iter());
+    let all = broker.led_coordinators::<GroupsState>().flat_map(|groups| groups.iter());
     let wanted = all.filter(|(_, group)| {
         passes(&request.states_filter, group.phase().name()) && passes(&request.types_filter, CLASSIC)
     });

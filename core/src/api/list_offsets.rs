@@ -18,13 +18,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, done};
+use super::{Event, Exchange, Progress, done};
 use crate::{
     broker::{
         Broker,
         reads::{Found, ReadOutcome, SearchStart, TimeQuery},
     },
-    ids::{GroupId, LeaderEpoch, Offset},
+    ids::{GroupId, LeaderEpoch, Offset, Waiter},
     time::{Monotonic, Now, Wall},
 };
 
@@ -161,7 +161,7 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
         | Event::Controller { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. } => {
+        | Event::Coordinator { .. } => {
             unreachable!("ListOffsets waits for confirmations and reads only")
         }
     }

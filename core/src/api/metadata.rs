@@ -17,16 +17,13 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, Waiter, authorized_operations, done};
+use super::{CONFIRM_WAIT, Event, Exchange, Progress, authorized_operations, done};
 use crate::{
     broker::Broker,
-    ids::{NodeId, TopicId},
+    coordinator::kind_for_topic,
+    ids::{MachineKind, NodeId, TopicId, Waiter},
     limits::AUTO_CREATED_TOPICS_MAX,
-    metadata::{
-        Topic, TopicName,
-        placement::Placer,
-        topic::{GROUPS_TOPIC, Partition},
-    },
+    metadata::{Topic, TopicName, placement::Placer, topic::Partition},
     time::Now,
 };
 
@@ -64,7 +61,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut reque
             .filter_map(|topic| topic.name.as_ref())
             .filter(|name| broker.image().topic_by_name(name).is_none() && TopicName::new(name).is_ok())
             // That one comes to be with the first group.
-            .filter(|name| name.as_str() != GROUPS_TOPIC)
+            .filter(|name| kind_for_topic(name) == MachineKind::PARTITION)
             .collect();
         // Most requests name only what exists.
         let mut placer = (!missing.is_empty()).then(|| Placer::new(broker.image()));
@@ -113,7 +110,7 @@ pub(super) fn resume(
         | Event::Confirmed { .. }
         | Event::Read { .. }
         | Event::ProducerIds
-        | Event::Group { .. } => {
+        | Event::Coordinator { .. } => {
             unreachable!("Metadata waits for the metadata group and for leaders only")
         }
     };
@@ -240,7 +237,7 @@ fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {
         error_code: if shown == 0 { ErrorCode::LeaderNotAvailable } else { ErrorCode::None },
         name: Some(Str::from(topic.name.as_str())),
         topic_id: topic.id.0,
-        is_internal: topic.holds_groups(),
+        is_internal: topic.is_internal(),
         partitions: partitions.collect(),
         ..Default::default()
     }

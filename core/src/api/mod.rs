@@ -47,6 +47,7 @@ mod sync_group;
 
 use std::time::Duration;
 
+pub use fetch::FetchSessions;
 use kauri_protocol::{
     api::ApiKey,
     error::ErrorCode,
@@ -58,18 +59,16 @@ use kauri_protocol::{
     wire::{Reader, Writer},
 };
 
-pub use fetch::FetchSessions;
-
 use crate::{
     broker::{
         Broker,
         controller::{ControllerError, ControllerOutcome},
         reads::ReadOutcome,
     },
-    coordinator::group::answer::GroupAnswer,
-    ids::{NodeId, Offset},
+    coordinator::AnyReply,
+    ids::{NodeId, Offset, RequestId},
     partition::AppendOutcome,
-    session::{CloseReason, Reply, Request, RequestId},
+    session::{CloseReason, Reply, Request},
     time::Now,
 };
 
@@ -85,13 +84,6 @@ pub struct Exchange {
     pub correlation: i32,
     /// Of the whole request, whose slices its fields are.
     pub frame_bytes: usize,
-}
-
-/// One part of a request that waits, for example one partition of a produce request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Waiter {
-    pub request: RequestId,
-    pub part: u32,
 }
 
 /// Where a handler stands.
@@ -145,8 +137,8 @@ pub enum Event {
     MetadataConfirmed,
     /// Producer ids arrived.
     ProducerIds,
-    /// What a group of consumers says to a command, or why this node cannot tell.
-    Group { part: u32, outcome: Result<GroupAnswer, ErrorCode> },
+    /// A coordinator's reply to a command, or why this node cannot tell.
+    Coordinator { part: u32, outcome: Result<AnyReply, ErrorCode> },
     /// The high watermark of a partition it waits for has moved, or the partition is led elsewhere now.
     Woken,
     /// The time the client gave is over.

@@ -8,15 +8,16 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, Waiter, done, groups};
+use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
 use crate::{
     broker::Broker,
     coordinator::group::{
         commands::{Action, CommitOffsets},
         names::GroupName,
         offsets::{Position, Positions},
+        state::GroupsState,
     },
-    ids::{LeaderEpoch, Offset, PartitionIndex},
+    ids::{LeaderEpoch, Offset, PartitionIndex, Waiter},
     limits::OFFSET_METADATA_BYTES_MAX,
     metadata::Topic,
     time::Now,
@@ -82,9 +83,9 @@ fn commit(
     topics: Positions,
 ) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
-    let partition = broker.coordinated_with_room(&group)?;
-    if broker.are_groups_full(partition) {
-        let known = broker.groups_in(partition).and_then(|groups| groups.get(&group)).map(|group| group.offsets());
+    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
+    if groups::is_full(broker, partition) {
+        let known = groups::get(broker, partition, &group).map(|group| group.offsets());
         let is_known = |topic: &str, index| known.is_some_and(|offsets| offsets.get(topic, index).is_some());
         if !topics.iter().all(|(topic, partitions)| partitions.iter().all(|(index, _)| is_known(topic, *index))) {
             return Err(ErrorCode::InvalidCommitOffsetSize);
@@ -92,19 +93,18 @@ fn commit(
     }
     let member = groups::member(&request.member_id);
     if let Some(member) = &member {
-        broker.heard_member(now, partition, &group, member);
+        groups::heard(broker, now, partition, &group, member);
     }
     let instance = groups::instance(request.group_instance_id.as_ref());
     let commit = CommitOffsets { generation: request.generation_id_or_member_epoch, member, instance, topics };
-    broker.command_group(partition, &group, Action::CommitOffsets(commit), Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, Action::CommitOffsets(commit), Waiter { request: exchange.id, part: 0 });
     Ok(())
 }
 
 pub(super) fn resume(exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    match event {
-        Event::Group { outcome: Ok(_), .. } => done(exchange, &pending.response),
-        Event::Group { outcome: Err(error), .. } => done(exchange, &pending.refused(error)),
-        other => unreachable!("OffsetCommit waits for its group, not for {other:?}"),
+    match GroupEvent::from(event).outcome {
+        Ok(_) => done(exchange, &pending.response),
+        Err(error) => done(exchange, &pending.refused(error)),
     }
 }
 

@@ -8,15 +8,16 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, Waiter, done};
+use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
 use crate::{
     broker::Broker,
     coordinator::group::{
         answer::{GroupAnswer, Refusal},
         commands::{Action, DeleteOffsets},
         names::GroupName,
+        state::GroupsState,
     },
-    ids::PartitionIndex,
+    ids::{PartitionIndex, Waiter},
 };
 
 #[derive(Debug)]
@@ -42,28 +43,28 @@ pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: OffsetDele
 
 fn delete(broker: &mut Broker, exchange: Exchange, request: &OffsetDeleteRequest) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
-    let partition = broker.coordinated(&group)?;
+    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| PartitionIndex(partition.partition_index));
         (topic.name.as_str().into(), partitions.collect())
     });
     let delete = Action::DeleteOffsets(DeleteOffsets { topics: topics.collect() });
-    broker.command_group(partition, &group, delete, Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, delete, Waiter { request: exchange.id, part: 0 });
     Ok(())
 }
 
 pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    match event {
-        Event::Group { outcome: Ok(GroupAnswer::Each(results)), .. } => {
+    match GroupEvent::from(event).outcome {
+        Ok(GroupAnswer::Each(results)) => {
             let partitions = pending.response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             for (partition, result) in partitions.zip(results) {
                 partition.error_code = result.map_or_else(Refusal::code, |()| ErrorCode::None);
             }
         }
-        Event::Group { outcome: Err(error_code), .. } => {
+        Err(error_code) => {
             pending.response = OffsetDeleteResponse { error_code, ..Default::default() };
         }
-        other => unreachable!("OffsetDelete waits for its group, not for {other:?}"),
+        Ok(other) => unreachable!("OffsetDelete waits for its group, not for {other:?}"),
     }
     done(exchange, &pending.response)
 }

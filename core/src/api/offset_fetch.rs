@@ -15,11 +15,11 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, done, groups};
+use super::{Event, Exchange, Progress, done, groups};
 use crate::{
     broker::Broker,
     coordinator::group::{names::GroupName, offsets::Committed},
-    ids::{GroupId, PartitionIndex},
+    ids::{GroupId, PartitionIndex, Waiter},
 };
 
 /// The first version that knows UNSTABLE_OFFSET_COMMIT.
@@ -115,13 +115,14 @@ impl Asked {
     }
 
     fn fill(&mut self, broker: &Broker, group: &GroupName, partition: GroupId) {
-        let offsets = broker.groups_in(partition).and_then(|groups| groups.get(group)).map(|group| group.offsets());
+        let offsets = groups::get(broker, partition, group).map(|group| group.offsets());
         let topics = match self.request.topics.take() {
             Some(topics) => topics,
             None => {
                 let mut all: Vec<OffsetFetchRequestTopic> = Vec::new();
                 let committed = offsets.into_iter().flat_map(|offsets| offsets.iter());
-                for (topic, partition, _) in committed.filter(|(topic, index, it)| broker.has_log_of(topic, *index, it))
+                for (topic, partition, _) in
+                    committed.filter(|(topic, index, it)| it.is_current(broker.image(), topic, *index))
                 {
                     if all.last().is_none_or(|last| last.name.as_str() != topic) {
                         all.push(OffsetFetchRequestTopic { name: Str::from(topic), ..Default::default() });
@@ -134,7 +135,7 @@ impl Asked {
         let describe = |asked: OffsetFetchRequestTopic| {
             let name = asked.name.clone();
             describe(asked, |index| {
-                offsets?.get(&name, index).filter(|committed| broker.has_log_of(&name, index, committed))
+                offsets?.get(&name, index).filter(|committed| committed.is_current(broker.image(), &name, index))
             })
         };
         self.response.topics = topics.into_iter().map(describe).collect();

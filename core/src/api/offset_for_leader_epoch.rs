@@ -14,10 +14,10 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, Waiter, done};
+use super::{Event, Exchange, Progress, done};
 use crate::{
     broker::Broker,
-    ids::{GroupId, LeaderEpoch},
+    ids::{GroupId, LeaderEpoch, Waiter},
     time::Now,
 };
 
@@ -99,7 +99,7 @@ pub(super) fn resume(broker: &Broker, exchange: Exchange, mut pending: Pending, 
         | Event::Controller { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. }
+        | Event::Coordinator { .. }
         | Event::Woken => unreachable!("OffsetForLeaderEpoch waits for confirmations only"),
     }
     if pending.open == 0 {

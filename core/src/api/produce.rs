@@ -14,10 +14,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, done, tell_endpoint};
+use super::{Event, Exchange, Progress, done, tell_endpoint};
 use crate::{
     broker::{Broker, Leader, Refusal},
-    ids::LeaderEpoch,
+    ids::{LeaderEpoch, Waiter},
     limits::RECORD_ERRORS_MAX,
     partition::AppendOutcome,
     session::{CloseReason, Reply},
@@ -112,7 +112,7 @@ pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pendi
         | Event::Controller { .. }
         | Event::MetadataConfirmed
         | Event::ProducerIds
-        | Event::Group { .. }
+        | Event::Coordinator { .. }
         | Event::Woken => {
             unreachable!("Produce waits for its batches only")
         }

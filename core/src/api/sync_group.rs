@@ -6,13 +6,15 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, Waiter, done, groups};
+use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
 use crate::{
     broker::Broker,
     coordinator::group::{
         answer::{Assigned, GroupAnswer},
         commands::{Action, Sync},
+        state::GroupsState,
     },
+    ids::Waiter,
     time::Now,
 };
 
@@ -25,9 +27,9 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
 
 fn sync(broker: &mut Broker, now: Now, exchange: Exchange, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
     let group = groups::group_with_members(&request.group_id)?;
-    let partition = broker.coordinated_with_room(&group)?;
+    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
     let member = groups::member(&request.member_id).ok_or(ErrorCode::UnknownMemberId)?;
-    broker.heard_member(now, partition, &group, &member);
+    groups::heard(broker, now, partition, &group, &member);
     let text = |text: &Option<Str>| text.as_ref().map(|text| text.as_str().into());
     let mut assignments = Vec::with_capacity(request.assignments.len());
     for assignment in &request.assignments {
@@ -43,13 +45,13 @@ fn sync(broker: &mut Broker, now: Now, exchange: Exchange, request: &SyncGroupRe
         protocol: text(&request.protocol_name),
         assignments,
     };
-    broker.command_group(partition, &group, Action::Sync(sync), Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, Action::Sync(sync), Waiter { request: exchange.id, part: 0 });
     Ok(())
 }
 
 pub(super) fn resume(exchange: Exchange, event: Event) -> Progress {
-    let response = match event {
-        Event::Group { outcome: Ok(GroupAnswer::Assigned(assigned)), .. } => {
+    let response = match GroupEvent::from(event).outcome {
+        Ok(GroupAnswer::Assigned(assigned)) => {
             let Assigned { protocol_type, protocol, assignment } = assigned;
             SyncGroupResponse {
                 protocol_type: Some(Str::from(&*protocol_type)),
@@ -58,8 +60,8 @@ pub(super) fn resume(exchange: Exchange, event: Event) -> Progress {
                 ..Default::default()
             }
         }
-        Event::Group { outcome: Err(error_code), .. } => SyncGroupResponse { error_code, ..Default::default() },
-        other => unreachable!("SyncGroup waits for its assignment, not for {other:?}"),
+        Err(error_code) => SyncGroupResponse { error_code, ..Default::default() },
+        Ok(other) => unreachable!("SyncGroup waits for its assignment, not for {other:?}"),
     };
     done(exchange, &response)
 }

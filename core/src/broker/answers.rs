@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
+    ids::RequestId,
     limits::{ANSWER_BYTES_MAX, ANSWER_RESERVE_BYTES, ANSWER_SMALL_BYTES},
-    session::RequestId,
 };
 
 #[derive(Debug, Default)]

@@ -5,11 +5,10 @@ use kauri_protocol::{error::ErrorCode, messages::produce::BatchIndexAndErrorMess
 
 use super::{Broker, Replica, proposals::Proposal, replica::Owner, views::Leader};
 use crate::{
-    api::{Exchange, Waiter},
-    ids::{GroupId, LeaderEpoch},
+    api::Exchange,
+    ids::{GroupId, LeaderEpoch, RequestId, Waiter},
     limits::BATCH_SHARED_BYTES_MIN,
     partition::{Invalid, PartitionCommand, Rules, Valid, validate},
-    session::RequestId,
     time::Now,
 };
 
@@ -43,9 +42,9 @@ impl Broker {
     ) -> Result<(), Refusal> {
         let group = self.group_to_append(topic, index)?;
         let topic = self.image.topic_by_name(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        if topic.holds_groups() {
+        if topic.is_internal() {
             return Err(Refusal {
-                message: Some("this topic holds groups of consumers, and takes no records".to_owned()),
+                message: Some("this is an internal topic, which takes no records".to_owned()),
                 ..ErrorCode::InvalidTopicException.into()
             });
         }
@@ -127,7 +126,7 @@ impl Broker {
                 | Owner::Call(_)
                 | Owner::Liveness(_)
                 | Owner::Forwarded { .. }
-                | Owner::Members { .. } => true,
+                | Owner::Coordinator(_) => true,
             });
             self.proposed_bytes.report(*group, replica.proposed_bytes());
         }

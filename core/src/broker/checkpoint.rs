@@ -630,15 +630,13 @@ fn is_released(file: EntryFile, wal: FileSequence, checkpoint: CheckpointNumber)
 pub(super) fn encode_image(machine: &Machine) -> Bytes {
     let mut image = Vec::new();
     match machine {
-        Machine::Metadata(state) => state.encode_image(&mut image),
-        Machine::Groups(state) => state.encode_image(&mut image),
         Machine::Partition(partition) if planted!(CheckpointWithoutProducers) => {
             partition.state.without_producers().encode_image(&mut image);
         }
         Machine::Partition(partition) if planted!(LogStartForgotten) => {
             partition.state.without_log_start().encode_image(&mut image);
         }
-        Machine::Partition(partition) => partition.state.encode_image(&mut image),
+        _ => image = machine.image(),
     }
     image.into()
 }

@@ -9,11 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use slog::{debug, info};
 
-use super::{
-    Broker,
-    proposals::Proposal,
-    replica::{Machine, Owner, Partition},
-};
+use super::{Broker, Machine, Partition, proposals::Proposal, replica::Owner};
 use crate::{
     ids::{GroupId, Offset},
     io::{DiskError, DiskOutput},

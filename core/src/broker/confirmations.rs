@@ -21,9 +21,8 @@ use super::{Broker, controller::first_number};
 use crate::{
     api::Event,
     codec::{CodecError, Decoder, Encode},
-    ids::{BootNumber, DirectoryId, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId, Term},
+    ids::{BootNumber, DirectoryId, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId, RequestId, Term},
     replication::{group::ReadToken, peer::ControlKind},
-    session::RequestId,
     time::{Monotonic, Now},
 };
 

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use kauri_protocol::error::ErrorCode;
 
 use crate::{
-    api::Waiter,
-    codec::{self, CodecError, Decoder, Encode},
-    ids::{BootNumber, DirectoryId, ImageVersion, NodeId},
+    codec,
+    codec::{CodecError, Decoder, Encode},
+    ids::{BootNumber, DirectoryId, ImageVersion, NodeId, Waiter},
     limits::CALLS_MAX,
     metadata::{MetadataCommand, MetadataOutcome, MetadataResponse, Refusal},
     replication::peer::ControlKind,
@@ -396,9 +396,8 @@ impl Forwarded {
 mod tests {
     use super::*;
     use crate::{
-        ids::{ConnectionId, ProducerId, Term, TopicId, Uuid},
+        ids::{ConnectionId, ProducerId, RequestId, Term, TopicId, Uuid},
         metadata::commands::DeleteTopic,
-        session::RequestId,
     };
 
     const NOW: Monotonic = Monotonic(1);

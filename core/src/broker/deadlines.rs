@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{session::RequestId, time::Monotonic};
+use crate::{ids::RequestId, time::Monotonic};
 
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {

@@ -9,13 +9,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use slog::{error, info};
 
-use super::{Broker, Machine, Partition, Replica, places::Places};
+use super::{Broker, Machine, Replica, State, places::Places};
 use crate::{
-    coordinator::group::state::GroupsState,
     ids::{GroupId, ImageVersion, ReplicaId},
+    io::Exit,
     log::{record::WalRecord, segment::PartitionLog},
-    metadata::{GroupCreation, MetadataState},
-    partition::PartitionState,
+    metadata::GroupCreation,
     replication::group::Group,
     rng::Stream,
     startup::{first_start, segment_bytes, settings},
@@ -83,6 +82,13 @@ impl Broker {
     /// A replica of this node begins to exist: one that the creation of its group names, or one that joins later.
     pub(super) fn create_group(&mut self, now: Now, creation: GroupCreation, replica: ReplicaId) {
         let id = creation.group;
+        let state = match State::empty(creation.machine) {
+            Ok(state) => state,
+            Err(error) => {
+                self.exit.get_or_insert(Exit::Refused(format!("group {id}: {error}; start a newer build")));
+                return;
+            }
+        };
         self.wal.append([WalRecord::Create { group: id, replica, creation: Bytes::from(creation.encode()) }]);
         self.checkpoints.changed = true;
         let start = first_start(&creation, replica);
@@ -95,14 +101,8 @@ impl Broker {
                 return;
             }
         };
-        let machine = if creation.has_log() {
-            let log = PartitionLog::new(settings(&creation, replica, &self.config));
-            Machine::Partition(Box::new(Partition { state: PartitionState::new(), log }))
-        } else if creation.holds_groups {
-            Machine::Groups(GroupsState::default())
-        } else {
-            Machine::Metadata(MetadataState::new())
-        };
+        let machine =
+            state.with_log(creation.has_log().then(|| PartitionLog::new(settings(&creation, replica, &self.config))));
         self.replicas.insert(id, Replica::new(self.config.node, group, creation, machine));
         self.look_for_leftovers(id);
         self.miss_leader(now, id, false);
@@ -125,7 +125,7 @@ impl Broker {
             let result = Err(kauri_protocol::error::ErrorCode::UnknownTopicOrPartition);
             self.events.push_back((waiter.request, crate::api::Event::Confirmed { part: waiter.part, result }));
         }
-        self.stop_coordinating(id);
+        self.tell_coordinators(|runtime| runtime.resign(id));
         self.watch.wake(id);
         self.report_proposed(id);
         self.dirty.remove(&id);

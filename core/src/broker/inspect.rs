@@ -1,6 +1,6 @@
 //! A running node seen from the inside: for the simulator's checks, metrics and tools. Never for decisions.
 
-use super::{Broker, RepairCounts, ScrubCounts, replica::Machine};
+use super::{Broker, RepairCounts, ScrubCounts};
 use crate::{
     command::StateMachine,
     ids::{BootNumber, CheckpointNumber, GroupId, LogIndex, NodeId, Offset, PartitionIndex, ReplicaId, Term, TopicId},
@@ -116,11 +116,10 @@ impl Broker {
             let is_rebuilding = replica.is_rebuilding();
             let deep = depth == Depth::Deep;
             let of_state = deep && !is_rebuilding;
-            let (state_hash, log_start, next_offset, content) = match &replica.machine {
-                Machine::Metadata(state) => (of_state.then(|| state.state_hash()), Offset(0), Offset(0), None),
-                Machine::Groups(state) => (of_state.then(|| state.state_hash()), Offset(0), Offset(0), None),
-                Machine::Partition(partition) => (
-                    of_state.then(|| partition.state.state_hash()),
+            let state_hash = of_state.then(|| crate::codec::hash(&replica.machine.image()));
+            let (log_start, next_offset, content) = match replica.partition() {
+                None => (Offset(0), Offset(0), None),
+                Some(partition) => (
                     partition.state.log_start(),
                     if is_rebuilding { partition.log.applied_offset() } else { partition.state.next_offset() },
                     deep.then(|| partition.log.content()),
@@ -176,7 +175,7 @@ impl Broker {
                     + self.confirmations.len(),
                 reads: self.reads.len(),
                 producer_ids: self.producer_ids.waiting(),
-                members: self.coordinators.len(),
+                members: self.coordinators.waiting(),
             },
         }
     }

@@ -4,11 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Broker, Replica, replica::Machine};
+use super::{Broker, Machine, Replica};
 use crate::{
+    command::StateMachine,
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
     limits::{self, PEER_GROUP_WINDOW_BYTES, PREFERRED_LEADER_AFTER_MAX},
-    metadata::{MetadataCommand, commands::SetNodeLiveness},
+    metadata::{
+        MetadataCommand,
+        commands::{FormCluster, SetNodeLiveness},
+        state::MetadataIntent,
+    },
     replication::{
         group::{ReplicaProgress, ReplicationState},
         peer::{
@@ -294,7 +299,7 @@ impl Broker {
     fn move_leaders(&mut self, now: Now) {
         for (id, replica) in &mut self.replicas {
             // A coordinator that never leads for longer than a session can call nobody silent.
-            let is_needed = replica.groups().is_some()
+            let is_needed = replica.machine.coordinator().is_some()
                 && replica.led_since.is_none_or(|since| now.monotonic.since(since) < COORDINATES_MIN);
             if replica.is_serving() && !is_needed && rare!(LeadershipMoves) {
                 let progress = replica.group.progress();
@@ -453,14 +458,19 @@ impl Broker {
         match &replica.machine {
             Machine::Metadata(state) => {
                 let Some(cluster) = self.identity.cluster else { return false };
-                let Some(command) = state.on_leader(cluster, &replica.creation) else { return true };
+                let Some(intent) = state.on_leader().pop() else { return true };
+                let command = match intent {
+                    MetadataIntent::FormCluster => {
+                        MetadataCommand::FormCluster(FormCluster { cluster, members: replica.creation.members.clone() })
+                    }
+                };
                 if replica.configured.is_none() {
                     replica.configured = Some(crate::ids::ImageVersion(0));
                     self.propose_first(now, id, command.kind(), command.encode());
                 }
                 false
             }
-            Machine::Groups(_) => true,
+            Machine::Coordinator(_) => true,
             // Its configuration goes into the log ahead of the first batch.
             Machine::Partition(_) => self.image.topic_of_group(id).is_some(),
         }

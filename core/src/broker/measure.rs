@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use super::{Broker, leadership::in_sync, replica::Replica};
 use crate::{
-    coordinator::group::classic::ClassicGroup,
+    coordinator::group::{classic::ClassicGroup, state::GroupsState},
     ids::GroupId,
     limits::GROUP_SAMPLES_MAX,
     metrics::{
@@ -122,7 +122,7 @@ impl Broker {
         // Names are whatever clients call their groups, and stay for a week. Those that run come first.
         let has_members = |(_, group): &(_, &ClassicGroup)| !group.members().is_empty();
         let (running, others): (Vec<_>, Vec<_>) =
-            self.coordinated_groups().flat_map(|groups| groups.iter()).partition(has_members);
+            self.led_coordinators::<GroupsState>().flat_map(|groups| groups.iter()).partition(has_members);
         let (mut told, mut untold) = (0, 0);
         for (name, group) in running.into_iter().chain(others) {
             let samples = 2 + group.offsets().iter().count();
@@ -150,7 +150,8 @@ impl Broker {
     }
 
     fn add_offsets(&self, offsets: &mut Family, name: &str, group: &ClassicGroup) {
-        let there = group.offsets().iter().filter(|(topic, partition, it)| self.has_log_of(topic, *partition, it));
+        let there =
+            group.offsets().iter().filter(|(topic, partition, it)| it.is_current(&self.image, topic, *partition));
         for (topic, partition, committed) in there {
             let labels = [
                 ("group", Cow::Owned(name.to_owned())),

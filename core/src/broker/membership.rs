@@ -37,7 +37,7 @@ impl Target {
                 let of = |voter| members.iter().filter(move |member| member.voter == voter).map(|m| m.replica);
                 Some(Self { voters: of(true).collect(), learners: of(false).collect() })
             }
-            Machine::Partition(_) | Machine::Groups(_) => {
+            Machine::Partition(_) | Machine::Coordinator(_) => {
                 let (topic, index) = image.topic_of_group(id)?;
                 let replicas = &topic.partition(index)?.replicas;
                 Some(Self { voters: replicas.iter().map(|replica| replica.id).collect(), learners: BTreeSet::new() })

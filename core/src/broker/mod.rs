@@ -31,6 +31,7 @@ mod leadership;
 mod leftovers;
 mod live_logs;
 mod lost_majority;
+mod machine;
 mod measure;
 mod membership;
 mod new_partitions;
@@ -68,15 +69,15 @@ use std::{
 
 pub(crate) use answers::Room;
 pub use append::Refusal;
-pub(crate) use apply::{ApplyFailure, apply_entry, entry_of};
 use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use confirmations::Quorum;
 pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
+pub(crate) use machine::{ApplyFailure, Machine, Partition, State, entry_of};
 pub(crate) use quarantine::{Hold, Met, Transferred};
 pub use rebuild::{NotRebuilt, Rebuilt};
 pub(crate) use rebuild::{Rebuild, RebuildOrder, RebuildStep};
-pub(crate) use replica::{Machine, Partition, Replica};
+pub(crate) use replica::Replica;
 pub use scrub::ScrubCounts;
 pub use segment_repair::RepairCounts;
 use slog::{Logger, error, info, warn};
@@ -89,7 +90,6 @@ use self::{
     compaction::Compactions,
     confirmations::Confirmations,
     controller::{Calls, Forwarded},
-    coordinators::Coordinators,
     creations::Creations,
     deadlines::Deadlines,
     frames::Frames,
@@ -120,9 +120,13 @@ use self::{
 use crate::{
     api::{Event, FetchSessions},
     config::NodeConfig,
-    ids::{ClusterId, ConnectionId, GroupId, ImageVersion, NodeId, OperationId, ReplicaId, WriteNumber},
+    coordinator::runtime::Runtime,
+    ids::{
+        ClusterId, ConnectionId, GroupId, ImageVersion, NodeId, OperationId, ReplicaId, RequestId, Uuid, WriteNumber,
+    },
     io::{DiskError, DiskOutput, Effects, Exit, FileName, Input, Notice, OperationIds, Urgency},
-    limits::{self, CLOCK_ERROR_MAX},
+    limits,
+    limits::CLOCK_ERROR_MAX,
     log::{
         identity::{Identity, IdentityKeeper},
         record::WalEvent,
@@ -133,10 +137,11 @@ use crate::{
     replication::{
         RaftMessage,
         group::GroupOutput,
-        peer::{self, PeerEvent, Peers},
+        peer,
+        peer::{PeerEvent, Peers},
     },
     rng::Stream,
-    session::{CloseReason, Crowd, RequestId},
+    session::{CloseReason, Crowd},
     time::{Monotonic, Now, Wall, earliest},
 };
 
@@ -206,7 +211,7 @@ pub struct Broker {
     register_at: Monotonic,
     knowledge: Knowledge,
     confirmations: Confirmations,
-    coordinators: Coordinators,
+    coordinators: Runtime,
     producer_ids: ProducerIds,
     deadlines: Deadlines,
     watch: Watch,
@@ -333,7 +338,7 @@ impl Broker {
             register_at: now.monotonic,
             knowledge,
             confirmations: Confirmations::new(identity.directory, identity.boot),
-            coordinators: Coordinators::default(),
+            coordinators: Runtime::default(),
             producer_ids: ProducerIds::default(),
             deadlines: Deadlines::default(),
             watch: Watch::default(),
@@ -633,6 +638,11 @@ impl Broker {
     /// topics that there are.
     pub(crate) fn takes_requests(&self) -> bool {
         self.distrusted.is_none() && self.checkpoints.has_begun() && self.may_tell_of_topics()
+    }
+
+    /// 128 random bits, for ids that must never repeat.
+    pub(crate) fn random_uuid(&mut self) -> Uuid {
+        Uuid(self.mint.bytes16())
     }
 
     pub(crate) fn image(&self) -> &MetadataImage {

@@ -9,11 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    Broker,
-    proposals::Proposal,
-    replica::{Machine, Owner},
-};
+use super::{Broker, Machine, proposals::Proposal, replica::Owner};
 use crate::{
     ids::GroupId,
     limits::{PRODUCER_EXPIRY_PARTITIONS, PRODUCER_EXPIRY_PAUSE, PRODUCERS_MAX},

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use crate::{ids::ProducerId, session::RequestId, time::Monotonic};
+use crate::{
+    ids::{ProducerId, RequestId},
+    time::Monotonic,
+};
 
 /// Ids asked for at once.
 pub(super) const BLOCK: u32 = 1000;

@@ -19,25 +19,20 @@ use kauri_protocol::error::ErrorCode;
 use slog::{error, info, warn};
 
 use super::{
-    Broker, Machine,
-    apply::{Poisonous, apply_to_state, entry_of},
+    Broker, State,
+    machine::{Poisonous, entry_of},
     reads::Reads,
     runs::Run,
-    transfer::State,
 };
 use crate::{
     api::Event,
-    command::Entry,
-    coordinator::group::state::GroupsState,
-    ids::{CheckpointNumber, GroupId, LogIndex, OperationId, ReplicaId, Term, WriteNumber},
+    ids::{CheckpointNumber, GroupId, LogIndex, MachineKind, OperationId, ReplicaId, Term, WriteNumber},
     io::{DiskError, DiskOperation, DiskOutput, Effects, Exit, OperationIds},
     log::{
         checkpoint::{Checkpoint, FoundSection, Quarantine, Read, Reader, SectionPayload},
         read::EntryRead,
         record::{EntryKind, WalRecord},
     },
-    metadata::MetadataState,
-    partition::PartitionState,
     replication::group::{Group, Payload, Stored},
     time::Now,
 };
@@ -226,25 +221,6 @@ enum Next {
     Read(Vec<EntryRead>),
 }
 
-impl State {
-    fn empty(machine: &Machine) -> Self {
-        match machine {
-            Machine::Metadata(_) => Self::Metadata(MetadataState::new()),
-            Machine::Partition(_) => Self::Partition(PartitionState::new()),
-            Machine::Groups(_) => Self::Groups(GroupsState::default()),
-        }
-    }
-
-    /// What comes of it was told when it was applied first.
-    fn apply_again(&mut self, entry: &Entry) -> Result<(), Poisonous> {
-        match self {
-            Self::Metadata(state) => apply_to_state(state, entry, None).map(drop),
-            Self::Partition(state) => apply_to_state(state, entry, None).map(drop),
-            Self::Groups(state) => apply_to_state(state, entry, None).map(drop),
-        }
-    }
-}
-
 impl Broker {
     /// Takes up what the start found: replicas that are held, by a record or because the replay met the entry again.
     pub(super) fn take_up_holds(&mut self, now: Now) {
@@ -338,7 +314,7 @@ impl Broker {
         let stage = if is_intact {
             Stage::Entries(Box::new(Entries::behind(replica.group.applied())))
         } else if let Some(Transferred { index, image, .. }) = &replica.transferred {
-            let state = State::restore(&replica.machine, image).expect("it was restored before");
+            let state = State::restore(replica.creation.machine, image).expect("it was restored before");
             Stage::Entries(Box::new(Entries::from(state, *index)))
         } else if let Some(reader) = self.checkpoints.reader_of_newest() {
             Stage::Checkpoint(Box::new(reader))
@@ -351,7 +327,10 @@ impl Broker {
     /// No checkpoint has the group yet.
     fn created_entries(&self, id: GroupId) -> Entries {
         let replica = &self.replicas[&id];
-        Entries::from(State::empty(&replica.machine), LogIndex::TRUNCATED_AT_CREATION)
+        Entries::from(
+            State::empty(replica.creation.machine).expect("the replica runs such a machine"),
+            LogIndex::TRUNCATED_AT_CREATION,
+        )
     }
 
     /// True when it is over.
@@ -365,7 +344,8 @@ impl Broker {
                     Read::Unusable(why) => return Err(why.to_string()),
                     Read::Whole(checkpoint) => {
                         let replica = &self.replicas[&id];
-                        let found = from_checkpoint(*checkpoint, id, replica.group.replica(), &replica.machine)?;
+                        let found =
+                            from_checkpoint(*checkpoint, id, replica.group.replica(), replica.creation.machine)?;
                         let entries = found.unwrap_or_else(|| self.created_entries(id));
                         rebuild.stage = Stage::Entries(Box::new(entries));
                     }
@@ -387,7 +367,7 @@ impl Broker {
                     Next::Command(term, Payload { context, data }) => {
                         let index = entries.applied.next();
                         entry_of(index, term, &context, data)
-                            .and_then(|entry| state.apply_again(&entry))
+                            .and_then(|entry| state.apply_to_state(&entry, None))
                             .map_err(|poisonous| format!("entry {index}: {}", poisonous.what))?;
                     }
                     Next::Read(wanted) => {
@@ -398,20 +378,13 @@ impl Broker {
                 }
                 entries.applied = entries.applied.next();
             }
-            match (&mut replica.machine, state) {
-                (Machine::Metadata(metadata), State::Metadata(state)) => *metadata = state,
-                (Machine::Groups(groups), State::Groups(state)) => *groups = state,
-                (Machine::Partition(partition), State::Partition(state)) => {
-                    let (made, stored) = (state.next_offset(), partition.log.applied_offset());
-                    if made != stored {
-                        return Err(format!("it ends at offset {made}, and what is stored at {stored}"));
-                    }
-                    partition.state = state;
-                }
-                (Machine::Metadata(_) | Machine::Partition(_) | Machine::Groups(_), _) => {
-                    unreachable!("a state is restored for the machine that it replaces")
+            if let (Some(partition), State::Partition(state)) = (replica.partition(), &state) {
+                let (made, stored) = (state.next_offset(), partition.log.applied_offset());
+                if made != stored {
+                    return Err(format!("it ends at offset {made}, and what is stored at {stored}"));
                 }
             }
+            replica.machine.replace_state(state);
         }
         // What lies behind comes into memory, and so into every checkpoint.
         for (index, payload) in std::mem::take(&mut entries.payloads) {
@@ -472,7 +445,7 @@ fn from_checkpoint(
     checkpoint: Checkpoint,
     group: GroupId,
     own: ReplicaId,
-    machine: &Machine,
+    machine: MachineKind,
 ) -> Result<Option<Entries>, String> {
     let of_replica = |found: &FoundSection| found.section.group == group && found.section.replica == own;
     let Some(FoundSection { section, image, .. }) = checkpoint.sections.into_iter().find(of_replica) else {

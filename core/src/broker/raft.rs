@@ -6,14 +6,14 @@ use slog::{debug, warn};
 
 use super::{
     Broker,
-    apply::Poisonous,
+    machine::Poisonous,
     replica::{Owner, Replica},
     slowdown,
 };
 use crate::{
     api::Event,
     command::CommandHeader,
-    ids::{GroupId, NodeId, Offset, ReplicaId, WriteNumber},
+    ids::{GroupId, NodeId, Offset, ReplicaId, Waiter, WriteNumber},
     io::Effects,
     limits,
     log::{record::WalEvent, wal::ENTRY_ITEM_BYTES},
@@ -292,7 +292,7 @@ impl Broker {
         replica.led_since = leads.then_some(now.monotonic);
         let leader = change.leader.and_then(|leader| replica.node_of(leader));
         self.watch.wake(id);
-        self.stop_coordinating(id);
+        self.tell_coordinators(|runtime| runtime.resign(id));
         self.follow_leader(now, id, leader, leads);
     }
 
@@ -319,17 +319,13 @@ impl Broker {
             Owner::Call(call) => self.calls.lost(call),
             Owner::Liveness(_) if planted!(LivenessProposedOnce) => {}
             Owner::Liveness(node) => self.liveness_settled(node),
-            Owner::Members { first, last } => self.members_failed(first, last),
+            Owner::Coordinator(ticket) => self.tell_coordinators(|runtime| runtime.fail(ticket)),
             Owner::Forwarded { node, call } => self.answer_forwarded_failure(node, call, never_proposed),
         }
     }
 
     /// Asks a majority whether this node still leads; the waiter gets the high watermark of then or later.
-    pub(crate) fn confirm(
-        &mut self,
-        group: GroupId,
-        waiter: crate::api::Waiter,
-    ) -> Result<(), kauri_protocol::error::ErrorCode> {
+    pub(crate) fn confirm(&mut self, group: GroupId, waiter: Waiter) -> Result<(), kauri_protocol::error::ErrorCode> {
         use kauri_protocol::error::ErrorCode;
         let replica = self.replicas.get_mut(&group).ok_or(ErrorCode::NotLeaderOrFollower)?;
         if planted!(StaleLeaderAnswers)
@@ -339,7 +335,7 @@ impl Broker {
             self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result }));
             return Ok(());
         }
-        if planted!(StaleCoordinatorAnswers) && replica.groups().is_some() {
+        if planted!(StaleCoordinatorAnswers) && replica.machine.coordinator().is_some() {
             self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result: Ok(Offset(0)) }));
             return Ok(());
         }

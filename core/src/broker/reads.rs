@@ -13,8 +13,8 @@ use kauri_protocol::{
 
 use super::{Broker, repair::AskedFor, runs::Run, transfer::PendingAnswer};
 use crate::{
-    api::{Event, Waiter},
-    ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId},
+    api::Event,
+    ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit},
     limits::SEARCH_RECORDS_BYTES_MAX,
     log::{

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::{ApplyFailure, Machine, Replica, Start, apply_entry, checkpoint::encode_image};
+use super::{ApplyFailure, Machine, Replica, Start, checkpoint::encode_image};
 use crate::{
     command::{CommandHeader, Entry, HeaderError},
     ids::{GroupId, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
@@ -284,7 +284,7 @@ impl Rebuild {
                 state.skip_ids();
                 None
             }
-            Machine::Groups(_) => None,
+            Machine::Coordinator(_) => None,
             Machine::Partition(partition) => {
                 let (stored, applied) = (partition.log.next_offset(), partition.state.next_offset());
                 if stored != applied {
@@ -334,7 +334,7 @@ impl Rebuild {
 fn apply(replica: &mut Replica, now: Now, read: &EntryRead, context: &[u8], data: Bytes) -> Result<(), NotRebuilt> {
     let EntryRead { index, term, .. } = *read;
     let header = CommandHeader::decode(context).map_err(|error| NotRebuilt::Command { index, error })?;
-    match apply_entry(&mut replica.machine, now, &Entry { index, term, header, data }, None) {
+    match replica.machine.apply(now, &Entry { index, term, header, data }, None) {
         Ok(_) => Ok(()),
         Err(ApplyFailure::Exit(exit)) => Err(NotRebuilt::Apply(exit)),
         Err(ApplyFailure::Poisonous(poisonous)) => Err(NotRebuilt::Poisonous { index, what: poisonous.what }),

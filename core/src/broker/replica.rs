@@ -7,20 +7,19 @@
 use std::collections::BTreeMap;
 
 use super::{
+    Machine, Partition,
     full_disks::Stuck,
     places::Places,
     proposals::{Proposal, ProposalQueue},
     quarantine::{Hold, Transferred},
 };
 use crate::{
-    api::Waiter,
     command::{CommandHeader, StateMachine, WaiterToken},
-    coordinator::group::state::GroupsState,
-    ids::{FeatureLevel, ImageVersion, NodeId, ReplicaId, Term},
+    coordinator::runtime::Ticket,
+    ids::{FeatureLevel, ImageVersion, NodeId, ReplicaId, Term, Waiter},
     limits::{GROUP_PROPOSED_BYTES_MAX, PROPOSAL_ENTRIES_MAX},
-    log::segment::PartitionLog,
-    metadata::{GroupCreation, MetadataState, Topic},
-    partition::{PartitionCommand, PartitionState, RefusedBatches},
+    metadata::{GroupCreation, Topic},
+    partition::{PartitionCommand, RefusedBatches},
     replication::{
         group::{Group, ProposeError, ReadToken},
         peer::campaign::Campaign,
@@ -72,27 +71,6 @@ pub(crate) struct Replica {
     pub(super) campaigns_from: Monotonic,
 }
 
-pub(crate) enum Machine {
-    Metadata(MetadataState),
-    Partition(Box<Partition>),
-    Groups(GroupsState),
-}
-
-impl Machine {
-    pub(super) fn level(&self) -> FeatureLevel {
-        match self {
-            Self::Metadata(state) => state.level(),
-            Self::Groups(state) => state.level(),
-            Self::Partition(partition) => partition.state.level(),
-        }
-    }
-}
-
-pub(crate) struct Partition {
-    pub(crate) state: PartitionState,
-    pub(crate) log: PartitionLog,
-}
-
 /// A command that is in the log of this term.
 #[derive(Debug)]
 pub(super) struct Proposed {
@@ -110,11 +88,8 @@ pub(super) enum Owner {
     Call(u64),
     /// What the leader of the metadata group says about a node being up.
     Liveness(NodeId),
-    /// Commands about groups of consumers, by the first and the last of their own tokens.
-    Members {
-        first: WaiterToken,
-        last: WaiterToken,
-    },
+    /// A batch of commands of a coordinator.
+    Coordinator(Ticket),
     /// A call that another node forwarded to us.
     Forwarded {
         node: NodeId,
@@ -205,22 +180,14 @@ impl Replica {
     pub(super) fn partition(&self) -> Option<&Partition> {
         match &self.machine {
             Machine::Partition(partition) => Some(partition),
-            Machine::Metadata(_) | Machine::Groups(_) => None,
-        }
-    }
-
-    /// The groups of consumers, if that is what this replica holds.
-    pub(super) fn groups(&self) -> Option<&GroupsState> {
-        match &self.machine {
-            Machine::Groups(groups) => Some(groups),
-            Machine::Metadata(_) | Machine::Partition(_) => None,
+            Machine::Metadata(_) | Machine::Coordinator(_) => None,
         }
     }
 
     pub(super) fn partition_mut(&mut self) -> Option<&mut Partition> {
         match &mut self.machine {
             Machine::Partition(partition) => Some(partition),
-            Machine::Metadata(_) | Machine::Groups(_) => None,
+            Machine::Metadata(_) | Machine::Coordinator(_) => None,
         }
     }
 

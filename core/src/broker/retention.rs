@@ -8,14 +8,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use kauri_protocol::error::ErrorCode;
 
-use super::{
-    Broker, Refusal,
-    proposals::Proposal,
-    replica::{Machine, Owner},
-};
+use super::{Broker, Machine, Refusal, proposals::Proposal, replica::Owner};
 use crate::{
-    api::Waiter,
-    ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, ReplicaId, WriteNumber},
+    ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, ReplicaId, Waiter, WriteNumber},
     log::{
         record::WalRecord,
         segment::{PartitionLog, Retention},

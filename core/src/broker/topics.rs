@@ -6,15 +6,16 @@ use kauri_protocol::error::ErrorCode;
 use slog::warn;
 
 use super::{
-    Broker,
+    Broker, Machine,
     controller::{Caller, ControllerError, Ended, Forwarded, Step},
     producer_ids,
     proposals::Proposal,
-    replica::{Machine, Owner, Replica},
+    replica::{Owner, Replica},
 };
 use crate::{
-    api::{Event, Waiter},
-    ids::{GroupId, NodeId, ProducerId, TopicId},
+    api::Event,
+    coordinator::kind_for_topic,
+    ids::{GroupId, NodeId, ProducerId, RequestId, TopicId, Waiter},
     io::Effects,
     metadata::{
         MetadataCommand, MetadataOutcome, MetadataResponse, Topic, TopicName,
@@ -22,9 +23,7 @@ use crate::{
         node::Registration,
         placement::{Demand, Placer},
         refusal::Refusal,
-        topic::GROUPS_TOPIC,
     },
-    session::RequestId,
     time::{Monotonic, Now},
 };
 
@@ -48,8 +47,8 @@ impl Broker {
             return Err(Refusal::TopicExists.into());
         }
         let partitions = placer.place(demand, self.mint.next_u64())?;
-        let topic = TopicId(crate::ids::Uuid(self.mint.bytes16()));
-        Ok(CreateTopic { name: name.to_owned(), topic, partitions, configs })
+        let topic = TopicId(self.random_uuid());
+        Ok(CreateTopic { name: name.to_owned(), topic, machine: kind_for_topic(name), partitions, configs })
     }
 
     /// Whether the topic could be created, as far as this node knows.
@@ -113,11 +112,16 @@ impl Broker {
         self.call(now, MetadataCommand::AddPartitions(command), waiter)
     }
 
-    /// Creates the topic that holds groups of consumers.
-    pub(crate) fn create_groups_topic(&mut self, now: Now, waiter: Waiter) -> Result<(), ControllerError> {
-        let demand = Demand::numbers(self.config.groups_partitions, self.config.default_replication_factor);
-        let mut placer = Placer::new(&self.image);
-        let command = self.plan_topic(&mut placer, GROUPS_TOPIC, &demand, Vec::new())?;
+    /// Creates the internal topic of a coordinator.
+    pub(crate) fn create_internal_topic(
+        &mut self,
+        now: Now,
+        name: &str,
+        partitions: i32,
+        waiter: Waiter,
+    ) -> Result<(), ControllerError> {
+        let demand = Demand::numbers(partitions, self.config.default_replication_factor);
+        let command = self.plan_topic(&mut Placer::new(&self.image), name, &demand, Vec::new())?;
         self.create_topic(now, command, waiter)
     }
 
@@ -349,7 +353,7 @@ impl Broker {
         // One that could not apply an entry has no state until it is made again; this node goes on with the image it has.
         match &self.replicas.get(&GroupId::METADATA).filter(|replica| !replica.is_rebuilding())?.machine {
             Machine::Metadata(state) => Some(state.image()),
-            Machine::Partition(_) | Machine::Groups(_) => None,
+            Machine::Partition(_) | Machine::Coordinator(_) => None,
         }
     }
 }

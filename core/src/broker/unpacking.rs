@@ -6,8 +6,8 @@
 
 use crate::{
     api::Exchange,
+    ids::RequestId,
     limits::{UNPACKED_BYTES_FREE, UNPACKED_BYTES_MAX, UNPACKED_RATIO_MAX, UNPACKED_TURN_BYTES},
-    session::RequestId,
 };
 
 #[derive(Debug, Default)]

@@ -5,10 +5,9 @@ use kauri_protocol::{error::ErrorCode, messages::leader::NodeEndpoint, wire::Str
 use super::{Broker, Refusal, Replica};
 use crate::{
     config::{Endpoint, NodeConfig},
-    ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId},
+    ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, RequestId, TopicId},
     metadata::{Node, Topic},
     partition::Producers,
-    session::RequestId,
 };
 
 /// Who leads a partition.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{ids::GroupId, session::RequestId};
+use crate::ids::{GroupId, RequestId};
 
 #[derive(Debug, Default)]
 pub(super) struct Watch {

@@ -7,7 +7,7 @@
 use super::topic_config::TopicConfigs;
 use crate::{
     codec::{CodecError, Decoder, Encode},
-    ids::{DirectoryId, GroupId, NodeId, PartitionIndex, ReplicaId, Term, TopicId},
+    ids::{DirectoryId, GroupId, MachineKind, NodeId, PartitionIndex, ReplicaId, Term, TopicId},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,8 +15,7 @@ pub struct GroupCreation {
     pub group: GroupId,
     /// `None` for the metadata group.
     pub topic: Option<(TopicId, PartitionIndex)>,
-    /// The partition holds groups of consumers instead of records.
-    pub holds_groups: bool,
+    pub machine: MachineKind,
     /// The term that its first members start in. Higher than the leader epochs of topics that were deleted before:
     /// clients that know a topic of the same name do not go back to lower ones.
     pub first_term: Term,
@@ -37,13 +36,11 @@ pub struct GroupMember {
 }
 
 const VERSION: u8 = 1;
-/// The same fields, of a partition that holds groups of consumers.
-const VERSION_OF_COORDINATORS: u8 = 2;
 
 impl GroupCreation {
     /// Whether its replicas store record batches.
     pub fn has_log(&self) -> bool {
-        self.topic.is_some() && !self.holds_groups
+        self.machine == MachineKind::PARTITION
     }
 
     /// This node's replica, if the record names it with this data directory.
@@ -62,7 +59,7 @@ impl GroupCreation {
 
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        out.put_u8(if self.holds_groups { VERSION_OF_COORDINATORS } else { VERSION });
+        out.put(&[VERSION, self.machine.0]);
         out.put_u64(self.group.0);
         out.put_bool(self.topic.is_some());
         if let Some((topic, partition)) = self.topic {
@@ -80,14 +77,15 @@ impl GroupCreation {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        let holds_groups = from.version("a creation record", VERSION_OF_COORDINATORS)? == VERSION_OF_COORDINATORS;
+        from.version("a creation record", VERSION)?;
+        let machine = MachineKind(from.u8()?);
         let group = GroupId(from.u64()?);
         let topic = if from.bool()? { Some((TopicId(from.uuid()?), PartitionIndex(from.i32()?))) } else { None };
         let first_term = Term(from.u64()?);
         let members = from.list(GroupMember::BYTES, GroupMember::decode)?;
         let configs = TopicConfigs::decode(&mut from)?;
         from.finish()?;
-        Ok(Self { group, topic, holds_groups, first_term, members, configs })
+        Ok(Self { group, topic, machine, first_term, members, configs })
     }
 }
 
@@ -127,7 +125,7 @@ mod tests {
         GroupCreation {
             group: GroupId(7),
             topic: Some((TopicId(Uuid([9; 16])), PartitionIndex(3))),
-            holds_groups: false,
+            machine: MachineKind::PARTITION,
             first_term: Term(17),
             members: vec![member(2, false), member(1, true)],
             configs: TopicConfigs::new([("segment.bytes", "1048576")]).unwrap(),
@@ -139,7 +137,7 @@ mod tests {
     fn golden_bytes() {
         #[rustfmt::skip]
         let golden = [
-            &[1][..], &[0, 0, 0, 0, 0, 0, 0, 7], &[1], &[9; 16], &[0, 0, 0, 3],
+            &[1, 1][..], &[0, 0, 0, 0, 0, 0, 0, 7], &[1], &[9; 16], &[0, 0, 0, 3],
             &[0, 0, 0, 0, 0, 0, 0, 17], &[0, 0, 0, 2],
             &[0, 0, 0, 0, 0, 0, 0, 12], &[0, 0, 0, 2], &[2; 16], &[0],
             &[0, 0, 0, 0, 0, 0, 0, 11], &[0, 0, 0, 1], &[1; 16], &[1],
@@ -148,9 +146,9 @@ mod tests {
         .concat();
         assert_eq!(creation().encode(), golden);
         assert_eq!(GroupCreation::decode(&golden), Ok(creation()));
-        let coordinator = [&[2], &golden[1..]].concat();
-        assert_eq!(GroupCreation::decode(&coordinator), Ok(GroupCreation { holds_groups: true, ..creation() }));
-        assert_eq!(GroupCreation { holds_groups: true, ..creation() }.encode(), coordinator);
+        let coordinator = [&[1, 2], &golden[2..]].concat();
+        assert_eq!(GroupCreation::decode(&coordinator), Ok(GroupCreation { machine: MachineKind(2), ..creation() }));
+        assert_eq!(GroupCreation { machine: MachineKind(2), ..creation() }.encode(), coordinator);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use super::creation::{GroupCreation, GroupMember};
 use crate::{
     codec::{self, CodecError, Decoder, Encode},
     config::NodeConfig,
-    ids::{ClusterId, DirectoryId, GroupId, NodeId, ReplicaId, Term, Uuid},
+    ids::{ClusterId, DirectoryId, GroupId, MachineKind, NodeId, ReplicaId, Term, Uuid},
     log::identity::Identity,
     metadata::TopicConfigs,
     rng::Stream,
@@ -149,7 +149,7 @@ impl FormationRecord {
         GroupCreation {
             group: GroupId::METADATA,
             topic: None,
-            holds_groups: false,
+            machine: MachineKind::METADATA,
             first_term: Term::default(),
             members: self.members.clone(),
             configs: TopicConfigs::default(),

@@ -228,7 +228,7 @@ impl Topic {
         Some(GroupCreation {
             group: partition.group,
             topic: Some((self.id, index)),
-            holds_groups: self.holds_groups(),
+            machine: self.machine,
             first_term: partition.first_term,
             members: partition.created_with().iter().map(member).collect(),
             configs: self.configs.flattened(),

@@ -57,7 +57,7 @@ pub enum Refusal {
     InvalidPartitions,
     #[error("the topic has {0} partitions already")]
     HasPartitions(i32),
-    #[error("groups of consumers are found by the number of partitions of this topic, so it stays as it is")]
+    #[error("the number of partitions of an internal topic cannot change: clients find their coordinator by it")]
     FixedPartitions,
     #[error("a cluster has at most {} partitions", crate::limits::CLUSTER_PARTITIONS_MAX)]
     TooManyPartitions,

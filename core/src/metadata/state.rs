@@ -9,8 +9,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    commands::{FormCluster, MetadataCommand, MetadataOutcome, MetadataResponse},
-    creation::GroupCreation,
+    commands::{MetadataCommand, MetadataOutcome, MetadataResponse},
     dynamic_config::DynamicConfigs,
     image::{MetadataImage, Topics},
     node::Node,
@@ -32,6 +31,12 @@ pub struct MetadataState {
     pub(super) next_producer_id: i64,
     /// New groups start in this term.
     pub(super) first_term: Term,
+}
+
+/// What the leader of the metadata group has to propose before it serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetadataIntent {
+    FormCluster,
 }
 
 /// More elections than a group can have had since the node that deletes its topic heard of the last one.
@@ -62,13 +67,6 @@ impl MetadataState {
     /// The present image, as cheap to clone as a few pointers.
     pub fn image(&self) -> &MetadataImage {
         &self.image
-    }
-
-    /// What a new leader of the group has to propose before anything else: the forming of the cluster, unless that
-    /// was applied already. `creation` is the record that this replica of group 0 was created from.
-    pub fn on_leader(&self, cluster: ClusterId, creation: &GroupCreation) -> Option<MetadataCommand> {
-        let command = FormCluster { cluster, members: creation.members.clone() };
-        self.image.cluster.is_none().then_some(MetadataCommand::FormCluster(command))
     }
 
     /// The log behind this state is lost, and with it who got which ids: none of those is given out again.
@@ -174,8 +172,13 @@ impl MetadataState {
 
 impl StateMachine for MetadataState {
     type Response = MetadataResponse;
+    type Intent = MetadataIntent;
 
-    fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<MetadataResponse>) {
+    fn on_leader(&self) -> Vec<MetadataIntent> {
+        if self.image.cluster.is_none() { vec![MetadataIntent::FormCluster] } else { Vec::new() }
+    }
+
+    fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<MetadataResponse, MetadataIntent>) {
         self.image.level = self.image.level.max(entry.header.level);
         let command = MetadataCommand::decode(entry.header.kind, &entry.data)
             .expect("committed commands were encoded by a leader of a level that this replica understands");

@@ -8,12 +8,9 @@ use std::{borrow::Borrow, fmt, sync::Arc};
 use super::{refusal::Refusal, topic_config::TopicConfigs};
 use crate::{
     codec::{CodecError, Decoder, Encode},
-    ids::{DirectoryId, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId, Term, TopicId},
+    ids::{DirectoryId, GroupId, ImageVersion, MachineKind, NodeId, PartitionIndex, ReplicaId, Term, TopicId},
     limits::TOPIC_NAME_BYTES_MAX,
 };
-
-/// The topic whose partitions hold groups of consumers and what they have read, instead of records. Kafka's name.
-pub const GROUPS_TOPIC: &str = "__consumer_offsets";
 
 /// A legal topic name. Cloning shares the text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,6 +20,8 @@ pub struct TopicName(Arc<str>);
 pub struct Topic {
     pub id: TopicId,
     pub name: TopicName,
+    /// Of all its partitions.
+    pub machine: MachineKind,
     /// The image in which `configs` last changed: the version that the partitions' groups compare with their own.
     pub configs_version: ImageVersion,
     pub configs: TopicConfigs,
@@ -120,9 +119,9 @@ impl fmt::Debug for TopicName {
 }
 
 impl Topic {
-    /// Whether its partitions are those of coordinators (see [`GROUPS_TOPIC`]).
-    pub fn holds_groups(&self) -> bool {
-        self.name.as_str() == GROUPS_TOPIC
+    /// Whether its partitions hold the state of a coordinator instead of records.
+    pub fn is_internal(&self) -> bool {
+        self.machine != MachineKind::PARTITION
     }
 
     pub fn partition(&self, index: PartitionIndex) -> Option<&Partition> {
@@ -132,6 +131,7 @@ impl Topic {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_uuid(self.id.0);
         out.put_text(self.name.as_str());
+        out.put_u8(self.machine.0);
         out.put_u64(self.configs_version.0);
         self.configs.encode(out);
         out.put_count(self.partitions.len());
@@ -152,6 +152,7 @@ impl Topic {
     pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let id = TopicId(from.uuid()?);
         let name = TopicName::new(from.text()?).map_err(|_| CodecError::Value("a topic name"))?;
+        let machine = MachineKind(from.u8()?);
         let configs_version = ImageVersion(from.u64()?);
         let configs = TopicConfigs::decode(from)?;
         let replica = |from: &mut Decoder<'_>| {
@@ -161,7 +162,7 @@ impl Topic {
             let (group, first_term) = (GroupId(from.u64()?), Term(from.u64()?));
             Ok(Partition { group, first_term, replicas: from.list(28, replica)?, created: from.list(28, replica)? })
         })?;
-        Ok(Self { id, name, configs_version, configs, partitions })
+        Ok(Self { id, name, machine, configs_version, configs, partitions })
     }
 }
 

@@ -1,5 +1,7 @@
 //! The replicated state of a partition, and what its commands do.
 
+use std::convert::Infallible;
+
 use bytes::Bytes;
 use kauri_protocol::{
     error::ErrorCode,
@@ -271,6 +273,11 @@ impl PartitionState {
 
 impl StateMachine for PartitionState {
     type Response = Result<AppendOutcome, ErrorCode>;
+    type Intent = Infallible;
+
+    fn on_leader(&self) -> Vec<Infallible> {
+        Vec::new()
+    }
 
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response>) {
         self.level = self.level.max(entry.header.level);

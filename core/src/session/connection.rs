@@ -10,9 +10,9 @@ use kauri_protocol::{
     wire::{DecodeError, Reader},
 };
 
-use super::{Request, RequestId, unsent::Unsent};
+use super::{Request, unsent::Unsent};
 use crate::{
-    ids::ConnectionId,
+    ids::{ConnectionId, RequestId},
     limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX},
     time::Monotonic,
 };

@@ -27,7 +27,7 @@ use kauri_protocol::api::ApiKey;
 use stalls::Stalls;
 
 use crate::{
-    ids::ConnectionId,
+    ids::{ConnectionId, RequestId},
     io::{ClientSend, Effects},
     limits::{
         ANSWER_BYTES_MAX, ANSWER_RESERVE_BYTES, CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX,
@@ -38,14 +38,6 @@ use crate::{
 
 /// While all connections are taken and busy, they are looked at once in this time.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
-
-/// One request of one connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RequestId {
-    pub connection: ConnectionId,
-    /// Counted from zero per connection.
-    pub sequence: u64,
-}
 
 /// A request whose header was understood; `body` starts behind the header.
 #[derive(Debug)]

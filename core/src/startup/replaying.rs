@@ -11,7 +11,7 @@ use slog::Logger;
 
 use super::found::FoundGroup;
 use crate::{
-    broker::{ApplyFailure, Hold, Machine, Met, Partition, Replica, apply_entry, entry_of},
+    broker::{ApplyFailure, Hold, Machine, Met, Partition, Replica, State, entry_of},
     command::{ImageError, StateMachine},
     config::NodeConfig,
     ids::{GroupId, OperationId, ReplicaId},
@@ -23,7 +23,6 @@ use crate::{
         segment::{PartitionLog, fewest_to_write},
         wal::Wal,
     },
-    partition::PartitionState,
     replication::group::{Group, InlineEntry, Payload},
     rng::Stream,
     time::{Monotonic, Now, earliest},
@@ -63,7 +62,7 @@ pub(super) struct Replayed {
 
 impl Replaying {
     pub(super) fn add_partition(&mut self, group: FoundGroup, mut log: PartitionLog) -> Result<(), Exit> {
-        let state: PartitionState = restore(&group)?.unwrap_or_default();
+        let State::Partition(state) = restore(&group)? else { unreachable!("only partitions have logs") };
         if state.next_offset() != log.applied_offset() {
             let what = format!("the state ends at offset {}, the log at {}", state.next_offset(), log.applied_offset());
             return Err(contradiction(&group, &what));
@@ -78,11 +77,7 @@ impl Replaying {
 
     /// A group without a log of records.
     pub(super) fn add_state(&mut self, group: FoundGroup) -> Result<(), Exit> {
-        let machine = if group.creation.holds_groups {
-            Machine::Groups(restore(&group)?.unwrap_or_default())
-        } else {
-            Machine::Metadata(restore(&group)?.unwrap_or_default())
-        };
+        let machine = restore(&group)?.with_log(None);
         self.groups.insert(group.creation.group, (group, machine));
         Ok(())
     }
@@ -216,7 +211,7 @@ impl Replaying {
     fn log(&self, id: GroupId) -> Option<&PartitionLog> {
         match self.groups.get(&id) {
             Some((_, Machine::Partition(partition))) => Some(&partition.log),
-            Some((_, Machine::Metadata(_) | Machine::Groups(_))) | None => None,
+            Some((_, Machine::Metadata(_) | Machine::Coordinator(_))) | None => None,
         }
     }
 
@@ -268,7 +263,7 @@ fn apply(
             let (index, term) = (record.index, record.term);
             if !(record.context.is_empty() && record.data.is_empty()) {
                 let met = match entry_of(index, term, &record.context, record.data.clone()) {
-                    Ok(entry) => match apply_entry(machine, now, &entry, poison) {
+                    Ok(entry) => match machine.apply(now, &entry, poison) {
                         Ok(_) => None,
                         Err(ApplyFailure::Poisonous(poisonous)) => Some(Met { poisonous, is_intact: false }),
                         Err(ApplyFailure::Exit(exit)) => return Err(exit),
@@ -295,13 +290,15 @@ fn apply(
     Ok(())
 }
 
-/// The state that a checkpoint or a transfer brought, if one did.
-fn restore<M: StateMachine>(group: &FoundGroup) -> Result<Option<M>, Exit> {
-    let Some(restored) = &group.restored else { return Ok(None) };
-    M::restore_image(&restored.machine).map(Some).map_err(|error| match error {
-        ImageError::Version(_) => Exit::Refused(format!(
+/// The state from a checkpoint or a snapshot, or else the empty one.
+fn restore(group: &FoundGroup) -> Result<State, Exit> {
+    let kind = group.creation.machine;
+    let state =
+        group.restored.as_ref().map_or_else(|| State::empty(kind), |restored| State::restore(kind, &restored.machine));
+    state.map_err(|error| match error {
+        ImageError::Version(_) | ImageError::Kind(_) => Exit::Refused(format!(
             "{}: group {}: {error}; start a build that understands it",
-            restored.file.path(),
+            file_of(group),
             group.creation.group
         )),
         ImageError::Damaged { .. } => contradiction(group, &error.to_string()),
@@ -309,6 +306,9 @@ fn restore<M: StateMachine>(group: &FoundGroup) -> Result<Option<M>, Exit> {
 }
 
 fn contradiction(group: &FoundGroup, what: &str) -> Exit {
-    let file = group.restored.as_ref().map_or("wal".to_owned(), |restored| restored.file.path());
-    Exit::Damaged { file, offset: 0, what: format!("group {}: {what}", group.creation.group) }
+    Exit::Damaged { file: file_of(group), offset: 0, what: format!("group {}: {what}", group.creation.group) }
+}
+
+fn file_of(group: &FoundGroup) -> String {
+    group.restored.as_ref().map_or("wal".to_owned(), |restored| restored.file.path())
 }

@@ -24,7 +24,6 @@ use super::{
 use crate::{
     ids::{ConnectionId, GroupId, NodeId},
     io::FileName,
-    metadata::topic::GROUPS_TOPIC,
 };
 
 const NAME: Str = Str::from_static("readers");
@@ -466,13 +465,13 @@ fn the_topic_of_groups_holds_no_records() {
     let mut world = world(1);
     let node = coordinator(&mut world);
     let connection = world.connect(node);
-    let metadata = world.metadata(node, &[GROUPS_TOPIC]);
+    let metadata = world.metadata(node, &["__consumer_offsets"]);
     assert!(metadata.topics[0].is_internal);
     let mut produce = produce_request(-1, batch(&["a"]));
-    produce.topic_data[0].name = Str::from(GROUPS_TOPIC);
+    produce.topic_data[0].name = Str::from("__consumer_offsets");
     assert_eq!(only_part(world.call(connection, &produce, 9)).error_code, ErrorCode::InvalidTopicException);
     let mut fetch = fetch_request(0, 0, 0);
-    fetch.topics[0].topic = Str::from(GROUPS_TOPIC);
+    fetch.topics[0].topic = Str::from("__consumer_offsets");
     let answer = world.call(connection, &fetch, 12);
     let data = &answer.responses[0].partitions[0];
     assert_eq!((data.error_code, data.high_watermark), (ErrorCode::None, 0));

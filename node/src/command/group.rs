@@ -11,7 +11,7 @@ use kauri_client::{
     offsets::OffsetAt,
     tokio::admin,
 };
-use kauri_core::metadata::topic::GROUPS_TOPIC;
+use kauri_core::coordinator::group::GROUPS_TOPIC;
 use kauri_protocol::{error::ErrorCode, wire::Str};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;

@@ -6,8 +6,9 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
+    coordinator::group::GROUPS_TOPIC,
     limits::{METADATA_VOTERS_MAX, SEGMENT_CHUNK_BYTES, WAL_BLOCK_BYTES, WAL_FILES_MIN},
-    metadata::topic::{GROUPS_TOPIC, TopicName},
+    metadata::topic::TopicName,
 };
 
 use super::{

@@ -27,13 +27,13 @@ pub use sessions::FetchSessions;
 use sessions::{Failure, Session, Target};
 use topic::TopicKey;
 
-use super::{Event, Exchange, Progress, Waiter, done, respond_with_records, tell_endpoint};
+use super::{Event, Exchange, Progress, done, respond_with_records, tell_endpoint};
 use crate::{
     broker::{
         Broker, Refusal, Room,
         reads::{ReadOutcome, ReadStart},
     },
-    ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset},
+    ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
     limits::FETCH_BYTES_MAX,
     time::{Monotonic, Now},
 };
@@ -166,7 +166,7 @@ pub(super) fn resume(
             | Event::Controller { .. }
             | Event::MetadataConfirmed
             | Event::ProducerIds
-            | Event::Group { .. },
+            | Event::Coordinator { .. },
             _,
         ) => {
             unreachable!("a fetch waits for records, its reads, confirmations and its deadline only")

@@ -5,7 +5,7 @@ use slog::{debug, error, info, warn};
 
 use super::ANSWER;
 use crate::{
-    broker::{Broker, Machine},
+    broker::{Broker, Replica},
     command::StateMachine,
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{TRANSFER_ANSWER_BYTES_MAX, TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX},
@@ -33,10 +33,7 @@ impl Broker {
     /// A member needs a state instead of entries: that starts the transfer, and nothing else.
     pub(in crate::broker) fn announce_state(&mut self, id: GroupId, to: ReplicaId) {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
-        let (log_start, end) = match &replica.machine {
-            Machine::Metadata(_) | Machine::Groups(_) => (Offset(0), LogEnd::default()),
-            Machine::Partition(partition) => (partition.state.log_start(), end_of(&partition.log, &partition.state)),
-        };
+        let (log_start, end) = log_bounds(replica);
         let data = Announcement { log_start, end }.encode();
         if let Err(error) = replica.group.provide_snapshot(to, data) {
             // The role changed since, or the members did: Raft asks again if it has to.
@@ -217,21 +214,8 @@ impl Broker {
     fn snapshot_for(&mut self, now: Monotonic, id: GroupId, asking: ReplicaId) -> Reply {
         let kept: usize = self.transfers.senders.values().map(|sender| sender.image_bytes()).sum();
         let replica = self.replicas.get(&id).expect("the caller looked it up");
-        let mut image = Vec::new();
-        let (log_start, end) = match &replica.machine {
-            Machine::Metadata(state) => {
-                state.encode_image(&mut image);
-                (Offset(0), LogEnd::default())
-            }
-            Machine::Groups(state) => {
-                state.encode_image(&mut image);
-                (Offset(0), LogEnd::default())
-            }
-            Machine::Partition(partition) => {
-                partition.state.encode_image(&mut image);
-                (partition.state.log_start(), end_of(&partition.log, &partition.state))
-            }
-        };
+        let image = replica.machine.image();
+        let (log_start, end) = log_bounds(replica);
         if image.len() > TRANSFER_IMAGE_BYTES_MAX {
             error!(self.logger, "a state is too large to be transferred"; "group" => id.0, "bytes" => image.len());
             return Reply::Refused(Refusal::TooLarge);
@@ -271,4 +255,12 @@ impl Broker {
 /// The end of what is applied.
 fn end_of(log: &crate::log::segment::PartitionLog, state: &crate::partition::PartitionState) -> LogEnd {
     LogEnd { next_offset: state.next_offset(), bytes: log.applied_bytes() }
+}
+
+/// Where the log of a replica starts and ends. Only partitions of records have one.
+fn log_bounds(replica: &Replica) -> (Offset, LogEnd) {
+    replica
+        .partition()
+        .map(|partition| (partition.state.log_start(), end_of(&partition.log, &partition.state)))
+        .unwrap_or_default()
 }

@@ -9,9 +9,8 @@ use bytes::Bytes;
 use slog::{info, warn};
 
 use crate::{
-    broker::{Broker, Machine, checkpoint::encode_image, quarantine::Transferred},
-    command::{ImageError, StateMachine},
-    coordinator::group::state::GroupsState,
+    broker::{Broker, Machine, State, checkpoint::encode_image, quarantine::Transferred},
+    command::StateMachine,
     ids::{GroupId, ReplicaId, WriteNumber},
     io::Exit,
     limits::{PARTITION_BYTES_MAX, SEGMENT_FLUSH_BYTES},
@@ -19,8 +18,6 @@ use crate::{
         checkpoint::{GroupSection, MachineImage},
         record::WalRecord,
     },
-    metadata::MetadataState,
-    partition::PartitionState,
     replication::{
         group::{Group, GroupStart, SnapshotPosition},
         transfer::{message::LogEnd, receiver::Complete},
@@ -44,24 +41,6 @@ pub(super) struct Switching {
     is_transferred: bool,
 }
 
-/// The state machine that was transferred.
-#[derive(Debug)]
-pub(in crate::broker) enum State {
-    Metadata(MetadataState),
-    Partition(PartitionState),
-    Groups(GroupsState),
-}
-
-impl State {
-    pub(in crate::broker) fn restore(machine: &Machine, image: &[u8]) -> Result<Self, ImageError> {
-        Ok(match machine {
-            Machine::Metadata(_) => Self::Metadata(MetadataState::restore_image(image)?),
-            Machine::Partition(_) => Self::Partition(PartitionState::restore_image(image)?),
-            Machine::Groups(_) => Self::Groups(GroupsState::restore_image(image)?),
-        })
-    }
-}
-
 impl Broker {
     /// Appends the record of the switch once everything of the snapshot is on the disk, but for as much as the record may
     /// carry, and Raft's state allows it.
@@ -82,7 +61,7 @@ impl Broker {
             return;
         }
         let Complete { head, image } = receiver.complete();
-        let state = match State::restore(&replica.machine, &image) {
+        let state = match State::restore(replica.creation.machine, &image) {
             Ok(state) => state,
             Err(error) => {
                 warn!(self.logger, "a transferred state cannot be read"; "group" => id.0, "reason" => %error);
@@ -128,7 +107,7 @@ impl Broker {
         // They may have compacted what they let go.
         self.compacted_copies.want(id);
         let image = encode_image(&replica.machine);
-        let state = State::restore(&replica.machine, &image).expect("it was just encoded");
+        let state = State::restore(replica.creation.machine, &image).expect("it was just encoded");
         self.live_logs.wake(id);
         self.append_switch(id, position, start, (state, image), false);
     }
@@ -149,7 +128,7 @@ impl Broker {
             slices
         });
         let section = GroupSection {
-            level: replica.machine.level(),
+            level: state.level(),
             group: id,
             replica: start.replica,
             // Everything up to the record that holds this section is reflected: whoever reads it knows its place.
@@ -221,23 +200,14 @@ impl Broker {
         replica.group = group;
         replica.suspended = false;
         replica.transferred = Some(Transferred { index: position.index, image, captured: None });
-        match (&mut replica.machine, state) {
-            (Machine::Metadata(metadata), State::Metadata(state)) => {
-                *metadata = state;
-                self.image_moved = true;
-            }
-            (Machine::Groups(groups), State::Groups(state)) => *groups = state,
-            (Machine::Partition(partition), State::Partition(state)) => {
-                partition.state = state;
-                assert!(
-                    partition.state.next_offset() == partition.log.applied_offset() || planted!(TransferLosesLastChunk),
-                    "checked before the switch"
-                );
-                partition.log.advance_log_start(partition.state.log_start());
-            }
-            (Machine::Metadata(_) | Machine::Partition(_) | Machine::Groups(_), _) => {
-                unreachable!("a state is restored for the machine that it replaces")
-            }
+        replica.machine.replace_state(state);
+        self.image_moved |= id == GroupId::METADATA;
+        if let Some(partition) = replica.partition_mut() {
+            assert!(
+                partition.state.next_offset() == partition.log.applied_offset() || planted!(TransferLosesLastChunk),
+                "checked before the switch"
+            );
+            partition.log.advance_log_start(partition.state.log_start());
         }
         if let Some(receiver) = self.transfers.receivers.get_mut(&id).filter(|_| is_transferred) {
             receiver.installed(now.monotonic, position);

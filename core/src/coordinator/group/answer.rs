@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use kauri_protocol::error::ErrorCode;
 
-use super::names::{InstanceId, MemberId};
+use super::{
+    names::{InstanceId, MemberId},
+    state::WatchGroup,
+};
 use crate::{
     codec::{CodecError, Decoder, Encode},
     command::{ApplyOutput, Response, WaiterToken},
@@ -94,6 +97,12 @@ impl Refusal {
     }
 }
 
+impl From<Refusal> for ErrorCode {
+    fn from(refusal: Refusal) -> Self {
+        refusal.code()
+    }
+}
+
 /// A request that is answered by a later command. Only the replica that proposed it, in the term in which it did, has
 /// anybody to tell: after a failover the client asks again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +113,7 @@ pub struct Waiter {
 }
 
 /// Where answers go.
-pub(super) type Answers = ApplyOutput<GroupResponse>;
+pub(super) type Answers = ApplyOutput<GroupResponse, WatchGroup>;
 
 impl Waiter {
     pub(super) fn answer(self, response: GroupResponse, out: &mut Answers) {

@@ -13,6 +13,7 @@
 pub mod answer;
 pub mod classic;
 pub mod commands;
+pub mod leader;
 pub mod member;
 pub mod names;
 pub mod offsets;
@@ -21,3 +22,6 @@ mod subscription;
 #[cfg(test)]
 mod tests;
 pub mod timers;
+
+/// The internal topic of consumer groups.
+pub const GROUPS_TOPIC: &str = "__consumer_offsets";

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use crate::{
     codec::{CodecError, Decoder, Encode},
     ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex},
+    metadata::MetadataImage,
     time::Wall,
 };
 
@@ -39,6 +40,17 @@ pub struct Position {
     pub leader_epoch: LeaderEpoch,
     /// Whatever the client likes to remember.
     pub metadata: Box<str>,
+}
+
+impl Committed {
+    /// Whether the log that an offset was committed for is there, as far as this node knows. A topic of the same name may
+    /// have taken the place of the one that was read. Ids of groups only grow, and this node may be the last to hear of the
+    /// newer one.
+    pub fn is_current(&self, image: &MetadataImage, topic: &str, partition: PartitionIndex) -> bool {
+        let now = image.topic_by_name(topic).and_then(|topic| topic.partition(partition));
+        let log = self.position.log;
+        now.map_or(!image.is_deleted(log), |now| now.group <= log)
+    }
 }
 
 impl Offsets {

@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use super::{
     answer::{Answers, GroupResponse, Waiter},
     classic::ClassicGroup,
-    commands::{self, Action, Circumstances, ExpireOffsets, GroupCommand, Seen, Unchanged},
+    commands::{Action, Circumstances, ExpireOffsets, GroupCommand, Seen, Unchanged},
     names::GroupName,
     offsets::Committed,
 };
 use crate::{
     codec::{CodecError, Decoder, Encode},
     command::{Entry, StateMachine},
+    coordinator::batch,
     ids::{FeatureLevel, GroupId, PartitionIndex},
     time::Wall,
 };
@@ -29,6 +30,10 @@ pub struct GroupsState {
     /// What the groups take in an image.
     bytes: usize,
 }
+
+/// The leader has to run the session and rebalance timers of this group.
+#[derive(Debug)]
+pub struct WatchGroup(pub GroupName);
 
 /// Offsets that one command takes out: each names its topic, and an entry has a limit.
 const EXPIRED_AT_ONCE: usize = 1000;
@@ -110,14 +115,16 @@ impl GroupsState {
 
 impl StateMachine for GroupsState {
     type Response = GroupResponse;
+    type Intent = WatchGroup;
+
+    fn on_leader(&self) -> Vec<WatchGroup> {
+        self.groups.keys().cloned().map(WatchGroup).collect()
+    }
 
     fn apply(&mut self, entry: &Entry, out: &mut Answers) {
         self.level = self.level.max(entry.header.level);
-        assert_eq!(entry.header.kind, commands::ENTRY_KIND, "commands of groups are of one kind");
-        let commands = commands::decode(&entry.data)
-            .expect("committed commands were encoded by a leader of a level that this replica understands");
         self.time = self.time.max(entry.header.stamp);
-        for (token, command) in commands {
+        for (token, command) in batch::commands::<GroupCommand>(entry) {
             let waiter = Waiter { origin: entry.header.origin, term: entry.term, token };
             command.apply(self, Circumstances { index: entry.index, now: self.time, waiter }, out);
         }

@@ -50,13 +50,8 @@ struct Timer {
 }
 
 impl Timers {
-    /// This node leads since now.
-    pub fn new(now: Monotonic, state: &GroupsState, initial_delay: Duration) -> Self {
-        let mut timers = Self { initial_delay, groups: BTreeMap::new(), due: BTreeSet::new() };
-        for (name, _) in state.iter() {
-            timers.set(name, now, Timer::default());
-        }
-        timers
+    pub fn new(initial_delay: Duration) -> Self {
+        Self { initial_delay, groups: BTreeMap::new(), due: BTreeSet::new() }
     }
 
     pub fn next_deadline(&self) -> Option<Monotonic> {

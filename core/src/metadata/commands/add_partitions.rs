@@ -38,7 +38,7 @@ impl AddPartitions {
     pub fn check(&self, state: &MetadataState) -> Result<(), Refusal> {
         let image = &state.image;
         let topic = image.topic(self.topic).ok_or(Refusal::UnknownTopic(self.topic))?;
-        if topic.holds_groups() {
+        if topic.is_internal() {
             return Err(Refusal::FixedPartitions);
         }
         let count = topic.partitions.len();

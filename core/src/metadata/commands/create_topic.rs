@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::MetadataOutcome;
 use crate::{
     codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, NodeId, TopicId},
+    ids::{ImageVersion, MachineKind, NodeId, TopicId},
     limits::{CLUSTER_PARTITIONS_MAX, TOPIC_PARTITIONS_MAX},
     metadata::{
         refusal::Refusal,
@@ -21,6 +21,7 @@ use crate::{
 pub struct CreateTopic {
     pub name: String,
     pub topic: TopicId,
+    pub machine: MachineKind,
     /// The nodes of each partition's replicas, the preferred leader first.
     pub partitions: Vec<Vec<NodeId>>,
     pub configs: Vec<(String, String)>,
@@ -30,6 +31,7 @@ impl CreateTopic {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_text(&self.name);
         out.put_uuid(self.topic.0);
+        out.put_u8(self.machine.0);
         encode_nodes(&self.partitions, out);
         out.put_count(self.configs.len());
         for (name, value) in &self.configs {
@@ -41,9 +43,10 @@ impl CreateTopic {
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let name = from.text()?.to_owned();
         let topic = TopicId(from.uuid()?);
+        let machine = MachineKind(from.u8()?);
         let partitions = decode_nodes(from)?;
         let configs = from.list(4, |from| Ok((from.text()?.to_owned(), from.text()?.to_owned())))?;
-        Ok(Self { name, topic, partitions, configs })
+        Ok(Self { name, topic, machine, partitions, configs })
     }
 
     /// Everything that the state of the cluster says about this command, in Kafka's order: the name, then the
@@ -78,7 +81,8 @@ impl CreateTopic {
         let (name, mut configs) = self.check(state)?;
         configs.inherit(&state.image.dynamic_configs.topic_defaults());
         let partitions = state.new_partitions(&self.partitions);
-        let topic = Topic { id: self.topic, name, configs_version: version, configs, partitions };
+        let topic =
+            Topic { id: self.topic, name, machine: self.machine, configs_version: version, configs, partitions };
         state.insert_topic(Arc::new(topic));
         state.image.version = version;
         Ok(MetadataOutcome::TopicCreated(self.topic))

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     config::Endpoint,
-    ids::{BootNumber, ClusterId, DirectoryId, NodeId, ReplicaId, Term, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, MachineKind, NodeId, ReplicaId, Term, Uuid},
     metadata::{
         config_change::{ConfigChange, ConfigOperation},
         creation::GroupMember,
@@ -62,6 +62,7 @@ fn golden_bytes() {
     );
     check(
         MetadataCommand::CreateTopic(CreateTopic {
+            machine: MachineKind::PARTITION,
             name: "t".to_owned(),
             topic: TopicId(Uuid([5; 16])),
             partitions: vec![vec![NodeId(2), NodeId(1)]],
@@ -73,6 +74,7 @@ fn golden_bytes() {
             &[0, 1],
             b"t",
             &[5; 16],
+            &[1],
             &[0, 0, 0, 1],
             &[0, 0, 0, 2],
             &[0, 0, 0, 2],

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     config::Endpoint,
-    ids::{BootNumber, DirectoryId, GroupId, ReplicaId, Term, TopicId, Uuid},
+    ids::{BootNumber, DirectoryId, GroupId, MachineKind, ReplicaId, Term, TopicId, Uuid},
     metadata::{
         node::{NodeIntent, Registration},
         topic::{Partition, Replica, Topic, TopicName},
@@ -47,6 +47,7 @@ fn add_topic(image: &mut MetadataImage, number: u8, assignment: &[Vec<NodeId>]) 
         Partition { group: GroupId(group), first_term: Term::default(), replicas, created: Vec::new() }
     };
     let topic = Topic {
+        machine: MachineKind::PARTITION,
         id: TopicId(Uuid([number; 16])),
         name: TopicName::new(&format!("topic-{number}")).unwrap(),
         configs_version: Default::default(),

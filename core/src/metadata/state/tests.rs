@@ -6,11 +6,12 @@ use super::{super::image::MetadataDelta, *};
 use crate::{
     command::{CommandHeader, Response, WaiterToken},
     config::Endpoint,
-    ids::{DirectoryId, LogIndex, PartitionIndex, ProducerId, ReplicaId, Term, Uuid},
+    ids::{DirectoryId, LogIndex, MachineKind, PartitionIndex, ProducerId, ReplicaId, Term, Uuid},
     metadata::{
+        GroupCreation,
         commands::{
-            AddPartitions, AllocateProducerIds, CreateTopic, DeleteTopic, MetadataOutcome, RegisterNode, ReplaceNode,
-            SetNodeLiveness,
+            AddPartitions, AllocateProducerIds, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome, RegisterNode,
+            ReplaceNode, SetNodeLiveness,
         },
         creation::GroupMember,
         node::Registration,
@@ -56,6 +57,7 @@ fn down(node: i32, boot: u64) -> MetadataCommand {
 
 fn create(name: &str, id: u8, partitions: &[&[i32]]) -> MetadataCommand {
     MetadataCommand::CreateTopic(CreateTopic {
+        machine: MachineKind::PARTITION,
         name: name.to_owned(),
         topic: topic_id(id),
         partitions: partitions.iter().map(|nodes| nodes.iter().map(|node| NodeId(*node)).collect()).collect(),
@@ -380,15 +382,16 @@ fn a_new_leader_forms_the_cluster_unless_it_is_formed() {
     let creation = GroupCreation {
         group: GroupId::METADATA,
         topic: None,
-        holds_groups: false,
+        machine: MachineKind::METADATA,
         first_term: Term::default(),
         members: vec![member],
         configs: Default::default(),
     };
     let mut replica = Replica::new();
-    let command = replica.state.on_leader(CLUSTER, &creation).expect("nothing is formed yet");
+    assert_eq!(replica.state.on_leader(), [MetadataIntent::FormCluster]);
+    let command = MetadataCommand::FormCluster(FormCluster { cluster: CLUSTER, members: creation.members });
     replica.apply(command).unwrap();
-    assert_eq!(replica.state.on_leader(CLUSTER, &creation), None);
+    assert_eq!(replica.state.on_leader(), []);
 }
 
 /// The image is in checkpoints: a change of the format needs a new version.

@@ -14,7 +14,6 @@ mod join;
 mod leave;
 mod sync;
 
-use bytes::Bytes;
 pub use commit_offsets::CommitOffsets;
 pub use complete_join::CompleteJoin;
 pub use delete_group::DeleteGroup;
@@ -30,11 +29,11 @@ use super::{
     answer::{Answers, GroupAnswer, Refusal, Waiter},
     classic::ClassicGroup,
     names::GroupName,
-    state::GroupsState,
+    state::{GroupsState, WatchGroup},
 };
 use crate::{
     codec::{CodecError, Decoder, Encode},
-    command::WaiterToken,
+    coordinator::batch::Command,
     ids::LogIndex,
     time::Wall,
 };
@@ -71,10 +70,6 @@ pub(super) struct Circumstances {
 /// What is said at once; `None` if a later command answers.
 type Verdict = Result<Option<GroupAnswer>, Refusal>;
 
-/// The kind of the entries, in their headers.
-pub const ENTRY_KIND: u8 = 1;
-const VERSION: u8 = 1;
-
 mod kind {
     pub(super) const JOIN: u8 = 1;
     pub(super) const COMPLETE_JOIN: u8 = 2;
@@ -88,48 +83,7 @@ mod kind {
     pub(super) const DELETE_GROUP: u8 = 10;
 }
 
-/// The payload of an entry that grows while a turn lasts.
-#[derive(Debug, Default)]
-pub struct Batch {
-    commands: usize,
-    bytes: Vec<u8>,
-}
-
-impl Batch {
-    /// Adds a command, and whom to answer.
-    pub fn push(&mut self, token: WaiterToken, command: &GroupCommand) {
-        self.commands += 1;
-        self.bytes.put_u64(token.0);
-        command.encode(&mut self.bytes);
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.commands == 0
-    }
-
-    /// Of what was added.
-    pub fn bytes(&self) -> usize {
-        self.bytes.len()
-    }
-
-    pub fn encode(self) -> Bytes {
-        let mut out = vec![VERSION];
-        out.put_count(self.commands);
-        out.put(&self.bytes);
-        Bytes::from(out)
-    }
-}
-
-/// Reads what [`Batch::encode`] wrote.
-pub fn decode(data: &[u8]) -> Result<Vec<(WaiterToken, GroupCommand)>, CodecError> {
-    let mut from = Decoder::new(data);
-    from.version("the commands of groups", VERSION)?;
-    let commands = from.list(11, |from| Ok((WaiterToken(from.u64()?), GroupCommand::decode(from)?)))?;
-    from.finish()?;
-    Ok(commands)
-}
-
-impl GroupCommand {
+impl Command for GroupCommand {
     fn encode(&self, out: &mut Vec<u8>) {
         self.group.encode(out);
         match &self.action {
@@ -190,9 +144,14 @@ impl GroupCommand {
         };
         Ok(Self { group, action })
     }
+}
 
+impl GroupCommand {
     pub(super) fn apply(self, state: &mut GroupsState, at: Circumstances, out: &mut Answers) {
         let group = self.group;
+        if !matches!(self.action, Action::CommitOffsets(_)) {
+            out.intents.push(WatchGroup(group.clone()));
+        }
         let is_expiry = matches!(self.action, Action::ExpireOffsets(_));
         // A commit, the most frequent command by far, leaves everything else of a group as large as it was.
         let stays = |group: &ClassicGroup| !(group.members.is_empty() && group.offsets.is_empty());

@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     command::{CommandHeader, Entry, StateMachine, WaiterToken},
+    coordinator::batch::{Batch, ENTRY_KIND, decode},
     ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term},
     time::Wall,
 };
@@ -452,13 +453,13 @@ fn the_encoding_of_version_1_is_this_for_ever() {
     batch.push(WaiterToken(5), &GroupCommand { group: GroupName::new("g"), action: Action::ExpireMember(expire) });
     #[rustfmt::skip]
     let golden = [
-        &[1][..], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 5],
+        &[0, 0, 0, 1][..], &[0, 0, 0, 0, 0, 0, 0, 5],
         &[0, 1], b"g", &[6], &[0, 1], b"m", &[0, 0, 0, 0, 0, 0, 0, 9],
     ]
     .concat();
     assert_eq!(batch.encode(), golden);
     for end in 0..golden.len() {
-        assert!(decode(&golden[..end]).is_err());
+        assert!(decode::<GroupCommand>(&golden[..end]).is_err());
     }
 }
 

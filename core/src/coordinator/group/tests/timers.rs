@@ -2,10 +2,12 @@ use std::time::Duration;
 
 use super::{Coordinator, commit, id, join, join_as, leave, sync};
 use crate::{
+    command::StateMachine,
     coordinator::group::{
         answer::Refusal,
         classic::Phase,
         commands::{Action, GroupCommand},
+        state::GroupsState,
         timers::Timers,
     },
     time::Monotonic,
@@ -23,7 +25,7 @@ struct Timed {
 impl Timed {
     fn new(coordinator: Coordinator) -> Self {
         let now = Monotonic(7);
-        Self { timers: Timers::new(now, &coordinator.state, DELAY), coordinator, now }
+        Self { timers: new_leader(now, &coordinator.state), coordinator, now }
     }
 
     fn ask(&mut self, action: Action) -> u64 {
@@ -193,7 +195,7 @@ fn a_new_coordinator_gives_everybody_a_whole_session() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
     group.apply_due();
     group.pass(40);
-    group.timers = Timers::new(group.now, &group.coordinator.state, DELAY);
+    group.timers = new_leader(group.now, &group.coordinator.state);
     group.apply_due();
     group.pass(40);
     assert_eq!(group.phase(), Phase::Stable);
@@ -208,11 +210,11 @@ fn a_new_coordinator_gives_everybody_a_whole_session() {
 fn a_rebalance_goes_on_at_the_next_coordinator() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
     group.ask(join("a", false));
-    group.timers = Timers::new(group.now, &group.coordinator.state, DELAY);
+    group.timers = new_leader(group.now, &group.coordinator.state);
     group.apply_due();
     group.ask(join("b", false));
     let lost = group.ask(Action::Sync(sync("b", 2, &["a", "b"])));
-    group.timers = Timers::new(group.now, &group.coordinator.state, DELAY);
+    group.timers = new_leader(group.now, &group.coordinator.state);
     group.coordinator.answers.clear();
     let a = group.ask(join("a", false));
     assert_eq!(group.coordinator.joined(a).generation, 2, "it joined before");
@@ -221,4 +223,10 @@ fn a_rebalance_goes_on_at_the_next_coordinator() {
     assert_eq!(group.coordinator.assigned(again), "b");
     assert!(group.coordinator.answers.contains_key(&lost));
     assert_eq!(group.coordinator.group().generation(), 2);
+}
+
+fn new_leader(now: Monotonic, state: &GroupsState) -> Timers {
+    let mut timers = Timers::new(DELAY);
+    state.on_leader().iter().for_each(|watch| timers.changed(now, &watch.0));
+    timers
 }
