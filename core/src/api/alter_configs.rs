@@ -24,7 +24,7 @@ use super::{
     done,
 };
 use crate::{
-    broker::{Broker, controller::ControllerError},
+    broker::{Broker, controller_client::ControllerError},
     ids::{NodeId, Waiter},
     metadata::{
         MetadataCommand,
@@ -91,7 +91,7 @@ pub(super) fn start_incremental(
 }
 
 fn confirm(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, validate_only: bool) -> Progress {
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
     Progress::Waiting(super::Pending::AlterConfigs(Pending::Confirming { asked, validate_only }))
 }
@@ -150,7 +150,7 @@ fn change(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, 
                 if validate_only {
                     return Ok(());
                 }
-                broker.call(now, command, Waiter { request: exchange.id, part })?;
+                broker.controller_client.call(now.monotonic, command, Waiter { request: exchange.id, part })?;
                 open.insert(part);
                 Ok(())
             })

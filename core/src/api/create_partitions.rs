@@ -17,7 +17,7 @@ use kauri_protocol::{
 
 use super::{CONFIRM_WAIT, Event, Exchange, Progress, create_topics::LEADERS_WAIT_MAX, done};
 use crate::{
-    broker::{Broker, controller::ControllerError},
+    broker::{Broker, controller_client::ControllerError},
     ids::{GroupId, NodeId, Waiter},
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{MetadataOutcome, placement::Placer},
@@ -47,7 +47,7 @@ pub struct Adding {
 pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: CreatePartitionsRequest) -> Progress {
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
     let give_up = now.monotonic + timeout;
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     // Who does not want to wait for the partitions waits for this all the same.
     broker.set_deadline(exchange.id, give_up.max(now.monotonic + CONFIRM_WAIT));
     Progress::Waiting(super::Pending::CreatePartitions(Pending::Confirming { request, give_up }))

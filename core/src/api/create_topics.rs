@@ -17,7 +17,7 @@ use kauri_protocol::{
 
 use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
 use crate::{
-    broker::{Broker, controller::ControllerError},
+    broker::{Broker, controller_client::ControllerError},
     ids::{GroupId, Waiter},
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{
@@ -76,7 +76,7 @@ fn start_in_time(
         return Progress::Waiting(super::Pending::CreateTopics(Pending::Early(Early { request, give_up })));
     }
     if request.topics.iter().any(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
-        broker.confirm_metadata(exchange.id);
+        broker.controller_client.confirm_metadata(exchange.id);
         // Who does not want to wait for the topic waits for this all the same.
         broker.set_deadline(exchange.id, give_up.max(now.monotonic + CONFIRM_WAIT));
         return Progress::Waiting(super::Pending::CreateTopics(Pending::Confirming(Early { request, give_up })));

@@ -18,7 +18,7 @@ use kauri_protocol::{
 
 use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
 use crate::{
-    broker::{Broker, controller::ControllerError},
+    broker::{Broker, controller_client::ControllerError},
     ids::{TopicId, Waiter},
     time::Now,
 };
@@ -49,7 +49,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut reque
         let by_name = |name| DeleteTopicState { name: Some(name), ..Default::default() };
         request.topics = std::mem::take(&mut request.topic_names).into_iter().map(by_name).collect();
     }
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     // Who does not want to wait for the deletion waits for this all the same.
     broker.set_deadline(exchange.id, now.monotonic + timeout(&request).max(CONFIRM_WAIT));
     Progress::Waiting(super::Pending::DeleteTopics(Pending::Confirming(request)))

@@ -38,7 +38,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
     if !request.resources.iter().any(is_unknown) {
         return answer(broker, exchange, &request, true);
     }
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
     Progress::Waiting(super::Pending::DescribeConfigs(Pending(request)))
 }

@@ -31,13 +31,13 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
         let message = format!("only {TOPIC} has a quorum, with partition 0");
         return done(exchange, &failed(ErrorCode::InvalidRequest, &message));
     }
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
     Progress::Waiting(super::Pending::DescribeQuorum)
 }
 
 pub(super) fn resume(broker: &Broker, exchange: Exchange, event: Event) -> Progress {
-    let quorum = broker.quorum().filter(|_| matches!(event, Event::MetadataConfirmed));
+    let quorum = broker.controller_client.quorum().filter(|_| matches!(event, Event::MetadataConfirmed));
     let Some(quorum) = quorum else {
         let message = "the metadata group has no leader that a majority confirms";
         return done(exchange, &failed(ErrorCode::RequestTimedOut, message));

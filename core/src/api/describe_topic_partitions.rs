@@ -31,7 +31,7 @@ pub(super) fn start(
     if request.topics.iter().all(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
         return done(exchange, &answer(broker, request, true));
     }
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
     Progress::Waiting(super::Pending::DescribeTopicPartitions(Pending(request)))
 }

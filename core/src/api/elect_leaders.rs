@@ -57,7 +57,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
     }
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)).min(ELECTION_MAX);
     let give_up = now.monotonic + timeout;
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     broker.set_deadline(exchange.id, give_up.max(now.monotonic + CONFIRM_WAIT));
     Progress::Waiting(super::Pending::ElectLeaders(Pending::Confirming { request, give_up }))
 }

@@ -23,10 +23,9 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
         // Of all codes this is the one that every client treats as fatal at once.
         return refuse(exchange, ErrorCode::TransactionalIdAuthorizationFailed);
     }
-    match broker.take_producer_id() {
+    match broker.controller_client.take_producer_id(exchange.id) {
         Some(id) => accept(exchange, id),
         None => {
-            broker.wait_for_producer_ids(exchange.id);
             broker.set_deadline(exchange.id, now.monotonic + WAIT_MAX);
             Progress::Waiting(super::Pending::InitProducerId(Pending))
         }
@@ -35,12 +34,9 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
 
 pub(super) fn resume(broker: &mut Broker, exchange: Exchange, pending: Pending, event: Event) -> Progress {
     match event {
-        Event::ProducerIds => match broker.take_producer_id() {
+        Event::ProducerIds => match broker.controller_client.take_producer_id(exchange.id) {
             Some(id) => accept(exchange, id),
-            None => {
-                broker.wait_for_producer_ids(exchange.id);
-                Progress::Waiting(super::Pending::InitProducerId(pending))
-            }
+            None => Progress::Waiting(super::Pending::InitProducerId(pending)),
         },
         Event::Deadline => refuse(exchange, ErrorCode::CoordinatorNotAvailable),
         Event::Appended { .. }

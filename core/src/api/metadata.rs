@@ -144,7 +144,7 @@ fn confirm(broker: &mut Broker, now: Now, exchange: Exchange, request: MetadataR
     if is_confirmed {
         return done(exchange, &answer(broker, exchange, request, true));
     }
-    broker.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(exchange.id);
     broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
     Progress::Waiting(super::Pending::Metadata(Pending { request, awaits: Awaited::Confirmation }))
 }

@@ -60,13 +60,10 @@ use kauri_protocol::{
 };
 
 use crate::{
-    broker::{
-        Broker,
-        controller::{ControllerError, ControllerOutcome},
-        reads::ReadOutcome,
-    },
+    broker::{Broker, controller_client::ControllerError, reads::ReadOutcome},
     coordinator::AnyReply,
     ids::{NodeId, Offset, RequestId},
+    metadata::MetadataOutcome,
     partition::AppendOutcome,
     session::{CloseReason, Reply, Request},
     time::Now,
@@ -132,7 +129,7 @@ pub enum Event {
     /// Bytes came from the disk.
     Read { part: u32, outcome: ReadOutcome },
     /// The metadata group's leader answered, and this node's image shows what it answered.
-    Controller { part: u32, outcome: Result<ControllerOutcome, ControllerError> },
+    Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
     /// This node's image holds everything that was decided before it was asked for.
     MetadataConfirmed,
     /// Producer ids arrived.

@@ -4,12 +4,13 @@ use slog::error;
 
 use super::{
     Broker,
+    controller_client::calls::Forwarded,
     machine::{Applied, ApplyFailure, Poisonous},
     replica::Owner,
 };
 use crate::{
     api::Event,
-    command::{Entry, StateMachine},
+    command::Entry,
     ids::{GroupId, Term},
     time::Now,
 };
@@ -38,9 +39,11 @@ impl Broker {
                         Some(Owner::Call(call)) => {
                             // The image that callers see is the state's own from the next step of this turn on.
                             let version = response.response.version;
-                            self.calls.answered(call, response.response, version);
+                            self.controller_client.on_result(call, Forwarded::Applied(response.response), version);
                         }
-                        Some(Owner::Forwarded { node, call }) => self.answer_forwarded(node, call, response.response),
+                        Some(Owner::Forwarded { node, call }) => {
+                            self.controller.respond(node, call, Forwarded::Applied(response.response))
+                        }
                         Some(Owner::Liveness(node)) => self.liveness_settled(node),
                         Some(Owner::Produce(_) | Owner::Coordinator(_) | Owner::Nobody) | None => {}
                     }

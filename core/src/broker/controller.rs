@@ -1,484 +1,229 @@
-//! Commands to the metadata group from any node.
+//! The controller's side of commands and linearizable reads, and the transport between it and each node's client.
 //!
-//! A command is proposed here if this node leads the metadata group, and is otherwise forwarded to the node that does.
-//! The outcome is handed on only when this node's own image is as new as the one the command was applied to: whoever
-//! got an answer from this node sees the change on this node.
-//!
-//! Invariant: every call ends exactly once: with what was decided, or with an error that says whether it may still be
-//! decided. A call is forwarded again only if the node it went to said that it did not propose it.
+//! The controller is the leader of the metadata group. Invariant: a node that is not the controller says so, so that the
+//! caller may retry. What a node asks, and when, is in [`super::controller_client`].
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
+use std::collections::BTreeMap;
+
+use slog::warn;
+
+use super::{
+    Broker, Machine, Quorum, Replica,
+    controller_client::{
+        Action,
+        calls::{self, Forwarded},
+        read_index,
+    },
+    proposals::Proposal,
+    replica::Owner,
 };
-
-use bytes::Bytes;
-use kauri_protocol::error::ErrorCode;
-
 use crate::{
-    codec,
-    codec::{CodecError, Decoder, Encode},
-    ids::{BootNumber, DirectoryId, ImageVersion, NodeId, Waiter},
-    limits::CALLS_MAX,
-    metadata::{MetadataCommand, MetadataOutcome, MetadataResponse, Refusal},
-    replication::peer::ControlKind,
-    time::Monotonic,
+    ids::{GroupId, ImageVersion, NodeId},
+    io::{Effects, Exit, Notice},
+    metadata::{MetadataCommand, MetadataOutcome},
+    replication::group::ReadToken,
+    time::Now,
 };
 
-/// Control messages of this module.
-pub(super) const FORWARD: ControlKind = ControlKind(16);
-pub(super) const FORWARDED: ControlKind = ControlKind(17);
+/// The node that asks, and its own number of the call or read.
+type Origin = (NodeId, u64);
 
-/// How long a call may take in all.
-const CALL_MAX: Duration = Duration::from_secs(20);
-/// A node that says it does not lead is not asked again before: it may not serve yet, and says so at once.
-const RETRY: Duration = Duration::from_millis(20);
-/// A call to a leader that does not answer is given up after this; what became of it is then unknown.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-
-/// Why a command was refused, for the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ControllerError {
-    pub code: ErrorCode,
-    pub message: String,
-}
-
-pub type ControllerOutcome = MetadataOutcome;
-
-impl ControllerError {
-    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
-    }
-
-    /// Whether this node's metadata are as new as the request could not be found out in time.
-    pub fn not_confirmed() -> Self {
-        Self::new(ErrorCode::RequestTimedOut, "the metadata group did not answer; nothing was done")
-    }
-}
-
-impl From<ErrorCode> for ControllerError {
-    fn from(code: ErrorCode) -> Self {
-        Self { code, message: code.message().to_owned() }
-    }
-}
-
-impl From<Refusal> for ControllerError {
-    fn from(refusal: Refusal) -> Self {
-        Self { code: refusal.code(), message: refusal.to_string() }
-    }
-}
-
-/// Who made a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Caller {
-    /// A client's request.
-    Request(Waiter),
-    /// This node registers itself.
-    Registration,
-    /// This node wants a block of producer ids.
-    ProducerIds,
-}
-
-/// A call that ended.
-#[derive(Debug)]
-pub(super) struct Ended {
-    pub(super) caller: Caller,
-    pub(super) outcome: Result<MetadataOutcome, ControllerError>,
-}
-
-/// What the broker shall do with a call.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    /// Propose it here; report with `proposed_here`, `answered` or `not_proposed`.
-    Propose { call: u64 },
-    /// Send these bytes as [`FORWARD`].
-    Forward { to: NodeId, bytes: Bytes },
-}
-
-/// The calls of this node.
+/// What this node owes to clients of the controller.
 #[derive(Debug, Default)]
-pub(super) struct Calls {
-    next: u64,
-    open: BTreeMap<u64, Call>,
-    /// Not proposed anywhere so far.
-    unsent: BTreeSet<u64>,
-    /// Decided, but this node's image is older.
-    behind: BTreeMap<(ImageVersion, u64), (Caller, Result<MetadataOutcome, Refusal>)>,
-    ended: Vec<Ended>,
+pub(super) struct Controller {
+    /// Reads that wait for a majority.
+    reading: BTreeMap<ReadToken, Origin>,
+    read_results: Vec<(Origin, Option<ImageVersion>)>,
+    command_results: Vec<(Origin, Forwarded)>,
 }
 
-#[derive(Debug)]
-struct Call {
-    caller: Caller,
-    command: MetadataCommand,
-    give_up: Monotonic,
-    /// Where it was sent and until when an answer is awaited.
-    sent: Option<(NodeId, Monotonic)>,
-    retry: Retry,
+impl Controller {
+    pub(super) fn respond(&mut self, node: NodeId, call: u64, result: Forwarded) {
+        self.command_results.push(((node, call), result));
+    }
+
+    /// This node's replica of the metadata group is paused. The callers retry.
+    pub(super) fn fail_reads(&mut self) {
+        self.read_results.extend(std::mem::take(&mut self.reading).into_values().map(|origin| (origin, None)));
+    }
+
+    pub(super) fn open_reads(&self) -> usize {
+        self.reading.len() + self.read_results.len()
+    }
 }
 
-/// When a call may be sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Retry {
-    AtOnce,
-    /// It was turned down since the last poll.
-    Paused,
-    At(Monotonic),
-}
-
-/// Numbers of what is asked of others do not repeat over starts of this node, whose disk may have been replaced between
-/// two: an answer to an earlier process is nobody's.
-pub(super) fn first_number(directory: DirectoryId, boot: BootNumber) -> u64 {
-    codec::hash(&directory.0.0).wrapping_add(boot.0) << 32
-}
-
-impl Calls {
-    pub(super) fn new(directory: DirectoryId, boot: BootNumber) -> Self {
-        Self { next: first_number(directory, boot), ..Self::default() }
-    }
-
-    /// No more calls for clients.
-    pub(super) fn is_full(&self) -> bool {
-        self.open.len() >= CALLS_MAX
-    }
-
-    /// Whether the call waits for an answer of this node.
-    pub(super) fn is_at(&self, call: u64, node: NodeId) -> bool {
-        self.open.get(&call).is_some_and(|call| call.sent.is_some_and(|(to, _)| to == node))
-    }
-
-    pub(super) fn start(&mut self, now: Monotonic, command: MetadataCommand, caller: Caller) {
-        let id = self.next;
-        self.next += 1;
-        self.open.insert(id, Call { caller, command, give_up: now + CALL_MAX, sent: None, retry: Retry::AtOnce });
-        self.unsent.insert(id);
-    }
-
-    /// Sends what is not sent. `leader` is the node that leads the metadata group and can be reached.
-    pub(super) fn poll(&mut self, now: Monotonic, own: NodeId, leader: Option<NodeId>, steps: &mut Vec<Step>) {
-        let late: Vec<u64> = self
-            .open
-            .iter()
-            .filter(|(_, call)| call.give_up <= now || call.sent.is_some_and(|(_, until)| until <= now))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in late {
-            let sent = !self.unsent.contains(&id);
-            let error = if sent {
-                ControllerError::new(
-                    ErrorCode::RequestTimedOut,
-                    "the metadata group did not answer in time; the request may still be carried out",
-                )
-            } else {
-                ControllerError::new(ErrorCode::NotController, "the metadata group has no leader that can be reached")
-            };
-            self.end(id, Err(error));
+impl Broker {
+    /// Everything about the metadata group that the groups' progress made possible.
+    pub(super) fn advance_metadata(&mut self, now: Now, effects: &mut Effects) {
+        self.advance_formation(now, effects);
+        if std::mem::take(&mut self.image_moved) {
+            self.follow_image(now);
+            // Fetches wait for topics that did not exist.
+            self.watch.wake(GroupId::METADATA);
         }
-        for id in &self.unsent {
-            let call = self.open.get_mut(id).expect("an unsent call is open");
-            call.retry = match call.retry {
-                Retry::Paused => Retry::At(now + RETRY),
-                Retry::At(at) if at > now => Retry::At(at),
-                Retry::At(_) | Retry::AtOnce => Retry::AtOnce,
-            };
-        }
-        let Some(leader) = leader else { return };
-        for id in std::mem::take(&mut self.unsent) {
-            let call = self.open.get_mut(&id).expect("an unsent call is open");
-            if call.retry != Retry::AtOnce {
-                self.unsent.insert(id);
-                continue;
+        for bytes in self.leaders.take_delta() {
+            let others: Vec<NodeId> = self.other_nodes().collect();
+            for node in others {
+                // A node that is not connected gets all leaders when it connects.
+                self.outbox.send(now, &mut self.peers, node, super::peering::GOSSIP, bytes.clone());
             }
-            call.sent = Some((leader, now + ANSWER_MAX));
-            steps.push(if leader == own {
-                Step::Propose { call: id }
-            } else {
-                Step::Forward { to: leader, bytes: encode_forward(id, &call.command) }
-            });
         }
-    }
-
-    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
-        let next = |call: &Call| match (call.sent, call.retry) {
-            (Some((_, until)), _) => until.min(call.give_up),
-            // Without a leader it waits for one, and the leader's coming is an event.
-            (None, Retry::At(at)) => at.min(call.give_up),
-            (None, Retry::AtOnce | Retry::Paused) => call.give_up,
-        };
-        self.open.values().map(next).min()
-    }
-
-    /// Whether [`Calls::poll`] has anything to look at.
-    pub(super) fn are_open(&self) -> bool {
-        !self.open.is_empty()
-    }
-
-    pub(super) fn command(&self, call: u64) -> Option<&MetadataCommand> {
-        self.open.get(&call).map(|call| &call.command)
-    }
-
-    /// The command was applied.
-    pub(super) fn answered(&mut self, id: u64, response: MetadataResponse, image: ImageVersion) {
-        let Some(call) = self.open.remove(&id) else { return };
-        self.unsent.remove(&id);
-        if let Ok(outcome) = &response.result
-            && !fits(&call.command, outcome)
-        {
-            // Another node said so; what it decided is not known.
-            let error = ControllerError::new(ErrorCode::UnknownServerError, "the answer does not fit the request");
-            self.ended.push(Ended { caller: call.caller, outcome: Err(error) });
-            return;
-        }
-        // A node that is not taken in has no image that could catch up.
-        let is_final = call.caller == Caller::Registration && response.result.is_err();
-        if response.version <= image || is_final {
-            let outcome = response.result.map_err(ControllerError::from);
-            self.ended.push(Ended { caller: call.caller, outcome });
-        } else {
-            self.behind.insert((response.version, id), (call.caller, response.result));
-        }
-    }
-
-    /// The node it went to did not propose it: another attempt is safe.
-    pub(super) fn not_proposed(&mut self, id: u64) {
-        if let Some(call) = self.open.get_mut(&id) {
-            call.sent = None;
-            call.retry = Retry::Paused;
-            self.unsent.insert(id);
-        }
-    }
-
-    /// It was proposed, and then leadership moved: it may or may not be applied.
-    pub(super) fn lost(&mut self, id: u64) {
-        self.end(
-            id,
-            Err(ControllerError::new(
-                ErrorCode::RequestTimedOut,
-                "the leader of the metadata group changed; the request may still be carried out",
-            )),
+        self.send_controller_responses(now);
+        let is_busy = self.controller_client.start_due(
+            now.monotonic,
+            self.identity.cluster.is_some(),
+            self.formation.is_replacement(),
         );
-    }
-
-    /// Links to the node broke: answers of it are lost.
-    pub(super) fn peer_lost(&mut self, node: NodeId) {
-        let lost: Vec<u64> = self
-            .open
-            .iter()
-            .filter(|(_, call)| call.sent.is_some_and(|(to, _)| to == node))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in lost {
-            self.lost(id);
+        let controller = if is_busy { self.metadata_leader() } else { None };
+        for action in self.controller_client.poll(now.monotonic, controller, self.image.version()) {
+            self.act_for_client(now, action);
         }
     }
 
-    /// This node's image moved on.
-    pub(super) fn image_moved(&mut self, image: ImageVersion) {
-        while let Some(entry) = self.behind.first_entry() {
-            if entry.key().0 > image {
-                break;
+    fn act_for_client(&mut self, now: Now, action: Action) {
+        match action {
+            Action::Propose { call, command } => self.propose_metadata(command, Owner::Call(call)),
+            Action::Forward { to, call, bytes } => {
+                if self.peers.send_control(now, to, calls::FORWARD, bytes).is_err() {
+                    self.controller_client.on_result(call, Forwarded::NotProposed, self.image.version());
+                }
             }
-            let (caller, result) = entry.remove();
-            self.ended.push(Ended { caller, outcome: result.map_err(ControllerError::from) });
-        }
-    }
-
-    /// Calls that have not ended.
-    pub(super) fn len(&self) -> usize {
-        self.open.len() + self.behind.len() + self.ended.len()
-    }
-
-    pub(super) fn take_ended(&mut self) -> Vec<Ended> {
-        std::mem::take(&mut self.ended)
-    }
-
-    fn end(&mut self, id: u64, outcome: Result<MetadataOutcome, ControllerError>) {
-        if let Some(call) = self.open.remove(&id) {
-            self.unsent.remove(&id);
-            self.ended.push(Ended { caller: call.caller, outcome });
-        }
-    }
-}
-
-/// Whether an outcome is one of this command's.
-fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
-    match (command, outcome) {
-        (MetadataCommand::CreateTopic(command), MetadataOutcome::TopicCreated(topic)) => command.topic == *topic,
-        (MetadataCommand::DeleteTopic(command), MetadataOutcome::TopicDeleted(topic)) => command.topic == *topic,
-        (MetadataCommand::AddPartitions(command), MetadataOutcome::PartitionsAdded(topic)) => command.topic == *topic,
-        (MetadataCommand::FormCluster(_), MetadataOutcome::ClusterFormed)
-        | (
-            MetadataCommand::RegisterNode(_) | MetadataCommand::ReplaceNode(_),
-            MetadataOutcome::NodeRegistered { .. },
-        )
-        | (MetadataCommand::AllocateProducerIds(_), MetadataOutcome::ProducerIds { .. })
-        | (MetadataCommand::SetNodeLiveness(_), MetadataOutcome::LivenessSet)
-        | (
-            MetadataCommand::AlterTopicConfigs(_) | MetadataCommand::AlterBrokerConfigs(_),
-            MetadataOutcome::ConfigsAltered,
-        ) => true,
-        (
-            _,
-            MetadataOutcome::ClusterFormed
-            | MetadataOutcome::NodeRegistered { .. }
-            | MetadataOutcome::TopicCreated(_)
-            | MetadataOutcome::TopicDeleted(_)
-            | MetadataOutcome::ProducerIds { .. }
-            | MetadataOutcome::LivenessSet
-            | MetadataOutcome::ConfigsAltered
-            | MetadataOutcome::PartitionsAdded(_),
-        ) => false,
-    }
-}
-
-const VERSION: u8 = 1;
-
-fn encode_forward(call: u64, command: &MetadataCommand) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_u64(call);
-    out.put_u8(command.kind());
-    out.put_counted(&command.encode());
-    Bytes::from(out)
-}
-
-/// A forwarded command: the sender's number of the call, and the command.
-pub(super) fn decode_forward(bytes: &[u8]) -> Result<(u64, MetadataCommand), CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a forwarded command", VERSION)?;
-    let call = from.u64()?;
-    let kind = from.u8()?;
-    let command = MetadataCommand::decode(kind, from.counted()?)?;
-    from.finish()?;
-    Ok((call, command))
-}
-
-/// What became of a forwarded command at the node it was forwarded to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Forwarded {
-    Applied(MetadataResponse),
-    /// This node does not lead; nothing was proposed.
-    NotProposed,
-    /// Proposed, and leadership moved.
-    Lost,
-}
-
-impl Forwarded {
-    pub(super) fn encode(&self, call: u64) -> Bytes {
-        let mut out = vec![VERSION];
-        out.put_u64(call);
-        match self {
-            Self::NotProposed => out.put_u8(0),
-            Self::Lost => out.put_u8(1),
-            Self::Applied(response) => {
-                out.put_u8(2);
-                out.put_counted(&response.encode());
+            Action::ReadIndex { at, number } => {
+                let is_started = if at == self.config.node {
+                    self.start_metadata_read((at, number))
+                } else {
+                    self.peers.send_control(now, at, read_index::REQUEST, read_index::encode_request(number)).is_ok()
+                };
+                if !is_started {
+                    self.controller_client.on_read_index(now.monotonic, at, number, None);
+                }
+            }
+            Action::Wake(request, event) => self.events.push_back((request, event)),
+            Action::Registered => self.notices.push(Notice::Serving),
+            Action::Rejected(reason) => {
+                self.exit.get_or_insert(Exit::Refused(reason));
             }
         }
-        Bytes::from(out)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<(u64, Self), CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("the answer to a forwarded command", VERSION)?;
-        let call = from.u64()?;
-        let forwarded = match from.u8()? {
-            0 => Self::NotProposed,
-            1 => Self::Lost,
-            2 => Self::Applied(MetadataResponse::decode(from.counted()?)?),
-            _ => return Err(CodecError::Value("the answer to a forwarded command")),
+    fn send_controller_responses(&mut self, now: Now) {
+        for ((node, number), version) in std::mem::take(&mut self.controller.read_results) {
+            let confirmed = version.zip(self.led_quorum());
+            if node == self.config.node {
+                self.controller_client.on_read_index(now.monotonic, node, number, confirmed);
+            } else {
+                let bytes = read_index::encode_response(number, confirmed.as_ref());
+                self.outbox.send(now, &mut self.peers, node, read_index::RESPONSE, bytes);
+            }
+        }
+        for ((node, call), result) in self.controller.command_results.drain(..) {
+            self.outbox.send(now, &mut self.peers, node, calls::FORWARDED, result.encode(call));
+        }
+    }
+
+    pub(super) fn on_forwarded_command(&mut self, from: NodeId, bytes: &[u8]) {
+        match calls::decode_forward(bytes) {
+            Ok((call, command)) if self.leads_metadata() => {
+                self.propose_metadata(command, Owner::Forwarded { node: from, call })
+            }
+            Ok((call, _)) => self.controller.respond(from, call, Forwarded::NotProposed),
+            Err(error) => warn!(self.logger, "malformed forwarded command"; "from" => from.0, "reason" => %error),
+        }
+    }
+
+    pub(super) fn on_forwarded_result(&mut self, now: Now, from: NodeId, bytes: &[u8]) {
+        match Forwarded::decode(bytes) {
+            Ok((call, result)) if self.controller_client.awaits(call, from) => {
+                if let Forwarded::Applied(response) = &result
+                    && let Ok(MetadataOutcome::NodeRegistered { replica, members }) = &response.result
+                {
+                    self.taken_in(now, response.version, *replica, members.clone());
+                }
+                self.controller_client.on_result(call, result, self.image.version());
+            }
+            // The call has timed out meanwhile.
+            Ok(_) => {}
+            Err(error) => warn!(self.logger, "malformed controller response"; "from" => from.0, "reason" => %error),
+        }
+    }
+
+    pub(super) fn on_read_index_request(&mut self, from: NodeId, bytes: &[u8]) {
+        match read_index::decode_request(bytes) {
+            Ok(number) => {
+                if !self.start_metadata_read((from, number)) {
+                    self.controller.read_results.push(((from, number), None));
+                }
+            }
+            Err(error) => warn!(self.logger, "malformed read index request"; "from" => from.0, "reason" => %error),
+        }
+    }
+
+    pub(super) fn on_read_index_response(&mut self, now: Now, from: NodeId, bytes: &[u8]) {
+        match read_index::decode_response(from, bytes) {
+            Ok((number, confirmed)) => self.controller_client.on_read_index(now.monotonic, from, number, confirmed),
+            Err(error) => warn!(self.logger, "malformed read index response"; "from" => from.0, "reason" => %error),
+        }
+    }
+
+    /// Asks a majority to confirm that this node is the controller. `false`: it is not, or too many reads wait.
+    fn start_metadata_read(&mut self, origin: Origin) -> bool {
+        self.reads.last_token += 1;
+        let token = ReadToken(self.reads.last_token);
+        let replica = self.replicas.get_mut(&GroupId::METADATA).filter(|replica| replica.is_serving());
+        let is_started = replica.is_some_and(|replica| replica.group.read_index(token).is_ok());
+        if is_started {
+            self.controller.reading.insert(token, origin);
+            self.mark(GroupId::METADATA);
+        }
+        is_started
+    }
+
+    pub(super) fn finish_metadata_read(&mut self, token: ReadToken, is_confirmed: bool) {
+        let Some(origin) = self.controller.reading.remove(&token) else { return };
+        let version = self.metadata_image().filter(|_| is_confirmed).map(|image| image.version());
+        self.controller.read_results.push((origin, version));
+    }
+
+    /// `None` if this node does not lead the group any more.
+    fn led_quorum(&self) -> Option<Quorum> {
+        let group = &self.replicas.get(&GroupId::METADATA)?.group;
+        let members: Vec<_> = group.progress().into_iter().map(|member| (member.replica, member.matched)).collect();
+        let is_led = !members.is_empty();
+        is_led.then(|| Quorum {
+            leader: self.config.node,
+            term: group.term(),
+            committed: group.commit_index(),
+            members,
+        })
+    }
+
+    /// The node that leads the metadata group, if it can be reached. One that does not serve yet will in a moment.
+    pub(super) fn metadata_leader(&self) -> Option<NodeId> {
+        let leader = self.leader_of(GroupId::METADATA)?.node;
+        let is_there = if leader == self.config.node { self.leads_metadata() } else { self.peers.is_up(leader) };
+        is_there.then_some(leader)
+    }
+
+    fn leads_metadata(&self) -> bool {
+        self.replicas.get(&GroupId::METADATA).is_some_and(Replica::is_serving)
+    }
+
+    /// Queues a command of the metadata group, which this node leads.
+    pub(super) fn propose_metadata(&mut self, command: MetadataCommand, owner: Owner) {
+        let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) else {
+            self.fail_owner(owner, true);
+            return;
         };
-        from.finish()?;
-        Ok((call, forwarded))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        ids::{ConnectionId, ProducerId, RequestId, Term, TopicId, Uuid},
-        metadata::commands::DeleteTopic,
-    };
-
-    const NOW: Monotonic = Monotonic(1);
-    const OWN: NodeId = NodeId(1);
-    const LEADER: NodeId = NodeId(2);
-
-    fn command() -> MetadataCommand {
-        MetadataCommand::DeleteTopic(DeleteTopic { topic: TopicId(Uuid([7; 16])), last_term: Term(3) })
+        replica.queue.push(Proposal { kind: command.kind(), data: command.encode(), correction: None, owner });
+        self.mark(GroupId::METADATA);
     }
 
-    fn caller() -> Caller {
-        Caller::Request(Waiter { request: RequestId { connection: ConnectionId(1), sequence: 1 }, part: 0 })
-    }
-
-    fn response(version: u64) -> MetadataResponse {
-        let outcome = MetadataOutcome::TopicDeleted(TopicId(Uuid([7; 16])));
-        MetadataResponse { version: ImageVersion(version), result: Ok(outcome) }
-    }
-
-    #[test]
-    fn an_outcome_waits_for_this_nodes_image() {
-        let mut calls = Calls::default();
-        calls.start(NOW, command(), caller());
-        let mut steps = Vec::new();
-        calls.poll(NOW, OWN, Some(LEADER), &mut steps);
-        let [Step::Forward { to: LEADER, bytes }] = &steps[..] else { panic!("{steps:?}") };
-        assert_eq!(decode_forward(bytes), Ok((0, command())));
-        calls.answered(0, response(10), ImageVersion(9));
-        assert!(calls.take_ended().is_empty());
-        calls.image_moved(ImageVersion(10));
-        assert_eq!(calls.take_ended().len(), 1);
-        assert_eq!(calls.next_deadline(), None);
-    }
-
-    #[test]
-    fn a_call_that_was_not_proposed_is_sent_again_and_one_that_was_is_not() {
-        let mut calls = Calls::default();
-        calls.start(NOW, command(), caller());
-        let mut steps = Vec::new();
-        calls.poll(NOW, OWN, None, &mut steps);
-        assert!(steps.is_empty(), "no leader is known");
-        calls.poll(NOW, OWN, Some(LEADER), &mut steps);
-        calls.not_proposed(0);
-        calls.poll(NOW, OWN, Some(OWN), &mut steps);
-        assert_eq!(steps.len(), 1, "not at once: whoever turned it down would do so again");
-        let later = calls.next_deadline().unwrap();
-        assert!(later <= NOW + RETRY);
-        calls.poll(later, OWN, Some(OWN), &mut steps);
-        assert_eq!(steps[1], Step::Propose { call: 0 });
-        calls.lost(0);
-        let ended = calls.take_ended();
-        assert_eq!(ended[0].outcome.as_ref().unwrap_err().code, ErrorCode::RequestTimedOut);
-        steps.clear();
-        calls.poll(later, OWN, Some(OWN), &mut steps);
-        assert!(steps.is_empty());
-    }
-
-    #[test]
-    fn an_answer_to_another_call_answers_nothing() {
-        let directory = |number| DirectoryId(Uuid([number; 16]));
-        let mut calls = Calls::new(directory(1), BootNumber(3));
-        calls.start(NOW, command(), caller());
-        let mut steps = Vec::new();
-        calls.poll(NOW, OWN, Some(LEADER), &mut steps);
-        let first = |calls: Calls| calls.next;
-        let earlier = first(Calls::new(directory(1), BootNumber(2)));
-        assert!(!calls.is_at(earlier, LEADER), "a call of an earlier process had this number");
-        let replaced = first(Calls::new(directory(2), BootNumber(3)));
-        assert!(!calls.is_at(replaced, LEADER), "a call of the disk before had this number");
-        let call = first(Calls::new(directory(1), BootNumber(3)));
-        assert!(calls.is_at(call, LEADER) && !calls.is_at(call, NodeId(3)));
-        let other = MetadataOutcome::ProducerIds { first: ProducerId(5), count: 1 };
-        calls.answered(call, MetadataResponse { version: ImageVersion(1), result: Ok(other) }, ImageVersion(1));
-        assert_eq!(calls.take_ended()[0].outcome.as_ref().unwrap_err().code, ErrorCode::UnknownServerError);
-    }
-
-    #[test]
-    fn answers_survive_the_way_between_nodes() {
-        for forwarded in [Forwarded::NotProposed, Forwarded::Lost, Forwarded::Applied(response(3))] {
-            assert_eq!(Forwarded::decode(&forwarded.encode(9)), Ok((9, forwarded)));
+    /// The state of the metadata group as this node applied it.
+    pub(super) fn metadata_image(&self) -> Option<&crate::metadata::MetadataImage> {
+        // One that could not apply an entry has no state until it is made again; this node goes on with the image it has.
+        match &self.replicas.get(&GroupId::METADATA).filter(|replica| !replica.is_rebuilding())?.machine {
+            Machine::Metadata(state) => Some(state.image()),
+            Machine::Partition(_) | Machine::Coordinator(_) => None,
         }
-        assert!(Forwarded::decode(&[1, 0, 0]).is_err());
     }
 }

@@ -76,7 +76,6 @@ impl Broker {
                 }
             }
         }
-        self.calls.image_moved(self.image.version());
     }
 
     /// A replica of this node begins to exist: one that the creation of its group names, or one that joins later.

@@ -2,7 +2,6 @@
 
 use super::{Broker, RepairCounts, ScrubCounts};
 use crate::{
-    command::StateMachine,
     ids::{BootNumber, CheckpointNumber, GroupId, LogIndex, NodeId, Offset, PartitionIndex, ReplicaId, Term, TopicId},
     log::segment::Content,
     replication::group::{Membership, Role},
@@ -148,6 +147,7 @@ impl Broker {
             }
         });
         let partitions = || self.replicas.values().filter_map(|replica| replica.partition());
+        let (calls, metadata_reads, producer_ids) = self.controller_client.outstanding();
         Inspection {
             node: self.config.node,
             boot: self.identity.boot,
@@ -169,12 +169,13 @@ impl Broker {
                 requests,
                 watched: self.watch.len(),
                 deadlines: self.deadlines.len(),
-                calls: self.calls.len(),
+                calls,
                 commands: self.replicas.values().map(|replica| replica.queue.len() + replica.proposed.len()).sum(),
                 confirmations: self.replicas.values().map(|replica| replica.confirming.len()).sum::<usize>()
-                    + self.confirmations.len(),
+                    + metadata_reads
+                    + self.controller.open_reads(),
                 reads: self.reads.len(),
-                producer_ids: self.producer_ids.waiting(),
+                producer_ids,
                 members: self.coordinators.waiting(),
             },
         }

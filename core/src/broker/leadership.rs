@@ -199,7 +199,7 @@ impl Broker {
             self.miss_leader(now, group, true);
         }
         self.unreachable(node);
-        self.calls.peer_lost(node);
+        self.controller_client.on_peer_lost(node);
     }
 
     /// A peer is reachable again: if it still leads its groups, nobody needs to campaign.

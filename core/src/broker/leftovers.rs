@@ -125,7 +125,9 @@ impl Broker {
         };
         let partitions = self.image.topics().flat_map(|topic| &topic.partitions);
         let mut own = partitions.filter(|partition| partition.is_on(self.config.node));
-        self.is_registered() && is_member(&GroupId::METADATA) && own.all(|partition| votes(&partition.group))
+        self.controller_client.is_registered()
+            && is_member(&GroupId::METADATA)
+            && own.all(|partition| votes(&partition.group))
     }
 
     /// Whether somebody else has what lies here, for the start that has to know it without being able to read.

@@ -14,8 +14,8 @@ pub mod broker_config;
 mod checkpoint;
 mod compacted_copies;
 mod compaction;
-mod confirmations;
-pub mod controller;
+mod controller;
+pub mod controller_client;
 mod coordinators;
 mod creations;
 mod deadlines;
@@ -26,7 +26,6 @@ mod full_disks;
 mod groups;
 mod inspect;
 mod joining;
-mod knowledge;
 mod leadership;
 mod leftovers;
 mod live_logs;
@@ -39,7 +38,6 @@ mod outbox;
 mod peering;
 mod places;
 mod producer_expiry;
-mod producer_ids;
 mod proposals;
 mod quarantine;
 mod raft;
@@ -71,7 +69,7 @@ pub(crate) use answers::Room;
 pub use append::Refusal;
 use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
-pub(crate) use confirmations::Quorum;
+pub(crate) use controller_client::read_index::Quorum;
 pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
 pub(crate) use machine::{ApplyFailure, Machine, Partition, State, entry_of};
 pub(crate) use quarantine::{Hold, Met, Transferred};
@@ -88,13 +86,12 @@ use self::{
     checkpoint::Checkpoints,
     compacted_copies::CompactedCopies,
     compaction::Compactions,
-    confirmations::Confirmations,
-    controller::{Calls, Forwarded},
+    controller::Controller,
+    controller_client::ControllerClient,
     creations::Creations,
     deadlines::Deadlines,
     frames::Frames,
     full_disks::FullDisks,
-    knowledge::Knowledge,
     leadership::{Campaigns, Liveness},
     leftovers::Leftovers,
     live_logs::LiveLogs,
@@ -102,7 +99,6 @@ use self::{
     new_partitions::NewPartitions,
     outbox::Outbox,
     producer_expiry::ProducerExpiry,
-    producer_ids::ProducerIds,
     proposals::ProposedBytes,
     quarantine::Quarantines,
     reads::Reads,
@@ -133,7 +129,9 @@ use crate::{
         segment::SyncPace,
         wal::Wal,
     },
-    metadata::{GroupMember, MetadataImage, formation::Formation, leaders::Leaders},
+    metadata::{
+        GroupMember, MetadataImage, Registration, commands::RegisterNode, formation::Formation, leaders::Leaders,
+    },
     replication::{
         RaftMessage,
         group::GroupOutput,
@@ -185,7 +183,6 @@ pub struct Broker {
     removals: Removals,
     leftovers: Leftovers,
     segment_operations: BTreeMap<OperationId, GroupId>,
-    forward_answers: Vec<(NodeId, u64, Forwarded)>,
     outbox: Outbox,
     /// Of messages to groups that have not written anything since.
     stepped_bytes: u64,
@@ -207,12 +204,9 @@ pub struct Broker {
     early: BTreeMap<GroupId, (NodeId, peer::Envelope, RaftMessage)>,
     /// Replicas that this node removed and that its image may still show, because it is read again after a start.
     destroyed: BTreeSet<(GroupId, ReplicaId)>,
-    calls: Calls,
-    register_at: Monotonic,
-    knowledge: Knowledge,
-    confirmations: Confirmations,
+    controller: Controller,
+    pub(crate) controller_client: ControllerClient,
     coordinators: Runtime,
-    producer_ids: ProducerIds,
     deadlines: Deadlines,
     watch: Watch,
     reads: Reads,
@@ -287,8 +281,11 @@ impl Broker {
         let is_damaged = |replica: &&Replica| replica.partition().is_some_and(|partition| partition.log.is_damaged());
         let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica)).map(|(group, _)| *group).collect();
         let wal_full = wal.is_full();
-        let is_new = !replicas.contains_key(&GroupId::METADATA);
-        let knowledge = Knowledge::Asks { until: (!is_new).then_some(now.monotonic + limits::METADATA_TIMEOUT) };
+        let address = config.peers.iter().find(|peer| peer.node == config.node).map_or("", |peer| &peer.address);
+        let registration = Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address);
+        let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
+        let has_metadata = replicas.contains_key(&GroupId::METADATA);
+        let controller_client = ControllerClient::new(now.monotonic, logger.clone(), registration, has_metadata);
         let gone: BTreeSet<GroupId> = destroyed.iter().map(|(group, _)| *group).collect();
         let removals = Removals::new(gone.into_iter().filter(|group| !replicas.contains_key(group)));
         let stream = |purpose| Stream::new(config.seed, config.node, purpose, identity.boot.0);
@@ -317,7 +314,6 @@ impl Broker {
             removals,
             leftovers: Leftovers::new(identity.life, replicas.iter()),
             segment_operations,
-            forward_answers: Vec::new(),
             outbox: Outbox::default(),
             stepped_bytes: 0,
             full_disks: FullDisks::default(),
@@ -334,12 +330,9 @@ impl Broker {
             campaigns: Campaigns::default(),
             early: BTreeMap::new(),
             destroyed,
-            calls: Calls::new(identity.directory, identity.boot),
-            register_at: now.monotonic,
-            knowledge,
-            confirmations: Confirmations::new(identity.directory, identity.boot),
+            controller: Controller::default(),
+            controller_client,
             coordinators: Runtime::default(),
-            producer_ids: ProducerIds::default(),
             deadlines: Deadlines::default(),
             watch: Watch::default(),
             reads: Reads::default(),
@@ -468,9 +461,6 @@ impl Broker {
             self.advance_compactions(now);
             self.advance_compacted_copies(now);
             self.advance_metadata(now, effects);
-            self.settle_knowledge(now);
-            self.advance_confirmations(now);
-            self.send_forward_answers(now);
             if self.distrusted.is_some() {
                 return;
             }
@@ -528,8 +518,7 @@ impl Broker {
         self.deadlines.remove(request);
         self.watch.remove(request);
         self.answers.remove(request);
-        self.producer_ids.forget(request);
-        self.confirmations.forget(request);
+        self.controller_client.forget(request);
         self.coordinators.forget(request);
     }
 
@@ -601,7 +590,7 @@ impl Broker {
         let fixed = [Some(self.tick_at), self.wal.next_deadline(), self.peers.next_deadline(), self.deadlines.next()];
         let checkpoint = self.checkpoint_deadline();
         let rest = [
-            self.calls.next_deadline(),
+            self.controller_client.next_deadline(),
             self.campaigns.at,
             self.lost_majority.check_at,
             self.formation.next_deadline(),
@@ -612,10 +601,7 @@ impl Broker {
             self.transfers.next_deadline(),
             self.repair_deadline(),
             self.segment_repairs.next_deadline(),
-            self.knowledge_deadline(),
-            self.confirmations.next_deadline(),
             self.coordinators.next_deadline(),
-            self.register_deadline(),
             self.scrub.next_deadline(),
             self.retention.next_deadline(),
             self.producer_expiry.next_deadline(),
@@ -637,7 +623,7 @@ impl Broker {
     /// Whether requests may be started: not before the first checkpoint of a start, nor before this node knows of the
     /// topics that there are.
     pub(crate) fn takes_requests(&self) -> bool {
-        self.distrusted.is_none() && self.checkpoints.has_begun() && self.may_tell_of_topics()
+        self.distrusted.is_none() && self.checkpoints.has_begun() && self.controller_client.may_serve_metadata()
     }
 
     /// 128 random bits, for ids that must never repeat.

@@ -1,10 +1,11 @@
-//! What other nodes say.
+//! Dispatches messages from peers.
 
 use slog::{info, warn};
 
 use super::{
-    Broker, compacted_copies, confirmations, controller, elections, full_disks, joining, repair, segment_repair,
-    transfer,
+    Broker, compacted_copies,
+    controller_client::{calls, read_index},
+    elections, full_disks, joining, repair, segment_repair, transfer,
 };
 use crate::{
     ids::NodeId,
@@ -52,8 +53,7 @@ impl Broker {
                         self.tell_everything(now, node);
                     }
                     // A call may have been lost with the link; what became of it is unknown.
-                    self.calls.peer_lost(node);
-                    self.confirmations.peer_lost(node);
+                    self.controller_client.on_peer_lost(node);
                 }
                 PeerEvent::Hello { from, boot: _, cluster: _, hello } => self.heard_hello(from, &hello),
                 PeerEvent::Raft { from, envelope, message } => self.step(from, envelope, message),
@@ -74,10 +74,10 @@ impl Broker {
                     segment_repair::ANSWER => self.heard_segment_answer(now, from, &bytes),
                     compacted_copies::QUESTION => self.heard_compacted_question(now, from, &bytes),
                     compacted_copies::ANSWER => self.heard_compacted_answer(now, from, &bytes),
-                    controller::FORWARD => self.forwarded(now, from, &bytes),
-                    controller::FORWARDED => self.forward_answered(now, from, &bytes),
-                    confirmations::QUESTION => self.heard_metadata_question(from, &bytes),
-                    confirmations::ANSWER => self.heard_metadata_answer(now, from, &bytes),
+                    calls::FORWARD => self.on_forwarded_command(from, &bytes),
+                    calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),
+                    read_index::REQUEST => self.on_read_index_request(from, &bytes),
+                    read_index::RESPONSE => self.on_read_index_response(now, from, &bytes),
                     joining::MEMBERS => self.heard_metadata_members(from, &bytes),
                     joining::REPLACED => self.told_replaced(from, &bytes),
                     elections::ELECT_PREFERRED => self.heard_election(from, &bytes),

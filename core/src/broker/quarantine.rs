@@ -262,7 +262,7 @@ impl Broker {
         replica.group.stand_down();
         let confirming = std::mem::take(&mut replica.confirming);
         if id == GroupId::METADATA {
-            self.confirmations.cannot_confirm();
+            self.controller.fail_reads();
         }
         let owners = replica.take_all();
         let change = replica.group.take_role_change();

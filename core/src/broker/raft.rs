@@ -6,6 +6,7 @@ use slog::{debug, warn};
 
 use super::{
     Broker,
+    controller_client::calls::Forwarded,
     machine::Poisonous,
     replica::{Owner, Replica},
     slowdown,
@@ -305,6 +306,7 @@ impl Broker {
     }
 
     pub(super) fn fail_owner(&mut self, owner: Owner, never_proposed: bool) {
+        let result = if never_proposed { Forwarded::NotProposed } else { Forwarded::Lost };
         match owner {
             Owner::Nobody => {}
             // Retriable either way; an idempotent producer repeats the batch without writing it twice.
@@ -315,12 +317,12 @@ impl Broker {
                     outcome: Err(kauri_protocol::error::ErrorCode::NotLeaderOrFollower),
                 },
             )),
-            Owner::Call(call) if never_proposed => self.calls.not_proposed(call),
-            Owner::Call(call) => self.calls.lost(call),
+
+            Owner::Call(call) => self.controller_client.on_result(call, result, self.image.version()),
             Owner::Liveness(_) if planted!(LivenessProposedOnce) => {}
             Owner::Liveness(node) => self.liveness_settled(node),
             Owner::Coordinator(ticket) => self.tell_coordinators(|runtime| runtime.fail(ticket)),
-            Owner::Forwarded { node, call } => self.answer_forwarded_failure(node, call, never_proposed),
+            Owner::Forwarded { node, call } => self.controller.respond(node, call, result),
         }
     }
 
@@ -352,7 +354,7 @@ impl Broker {
 
     fn confirmed(&mut self, id: GroupId, token: ReadToken) {
         if id == GroupId::METADATA {
-            return self.metadata_read(token, true);
+            return self.finish_metadata_read(token, true);
         }
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let Some(waiter) = replica.confirming.remove(&token) else { return };
@@ -363,7 +365,7 @@ impl Broker {
 
     fn confirm_failed(&mut self, id: GroupId, token: ReadToken) {
         if id == GroupId::METADATA {
-            return self.metadata_read(token, false);
+            return self.finish_metadata_read(token, false);
         }
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let Some(waiter) = replica.confirming.remove(&token) else { return };

@@ -14,7 +14,7 @@ use super::{
     quarantine::{Hold, Transferred},
 };
 use crate::{
-    command::{CommandHeader, StateMachine, WaiterToken},
+    command::{CommandHeader, WaiterToken},
     coordinator::runtime::Ticket,
     ids::{FeatureLevel, ImageVersion, NodeId, ReplicaId, Term, Waiter},
     limits::{GROUP_PROPOSED_BYTES_MAX, PROPOSAL_ENTRIES_MAX},

@@ -12,7 +12,7 @@ use slog::Logger;
 use super::found::FoundGroup;
 use crate::{
     broker::{ApplyFailure, Hold, Machine, Met, Partition, Replica, State, entry_of},
-    command::{ImageError, StateMachine},
+    command::ImageError,
     config::NodeConfig,
     ids::{GroupId, OperationId, ReplicaId},
     io::{DiskError, DiskOutput, Effects, Exit, OperationIds},

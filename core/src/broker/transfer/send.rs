@@ -6,7 +6,6 @@ use slog::{debug, error, info, warn};
 use super::ANSWER;
 use crate::{
     broker::{Broker, Replica},
-    command::StateMachine,
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{TRANSFER_ANSWER_BYTES_MAX, TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX},
     log::segment::{Kept, Read, ReadError, ReadResult},

@@ -10,7 +10,6 @@ use slog::{info, warn};
 
 use crate::{
     broker::{Broker, Machine, State, checkpoint::encode_image, quarantine::Transferred},
-    command::StateMachine,
     ids::{GroupId, ReplicaId, WriteNumber},
     io::Exit,
     limits::{PARTITION_BYTES_MAX, SEGMENT_FLUSH_BYTES},
