@@ -11,7 +11,7 @@ use slog::Logger;
 
 use crate::{
     api,
-    api::{Exchange, Pending, Progress},
+    api::{Pending, Progress, table::AfterDisconnect},
     broker::{Broker, Depth, Inspection},
     config::NodeConfig,
     ids::{ConnectionId, LinkId, OperationId, RequestId},
@@ -23,7 +23,7 @@ use crate::{
         Kind::{Counter, Gauge},
         Requests,
     },
-    session::{Reply, Sessions},
+    session::{Reply, RequestContext, Sessions},
     startup::Startup,
     time::{Monotonic, Now, earliest},
 };
@@ -40,11 +40,9 @@ pub struct Shard {
 }
 
 /// A request that is not answered yet.
-#[derive(Debug)]
 struct Started {
-    exchange: Exchange,
+    context: RequestContext,
     pending: Pending,
-    at: Monotonic,
 }
 
 /// Whether clients wait while this node takes no requests.
@@ -69,7 +67,7 @@ impl Shard {
         let per_address = usize::try_from(config.connections_per_address.get()).unwrap_or(usize::MAX);
         Self {
             phase: Phase::Starting(Box::new(Startup::new(config, logger))),
-            sessions: Sessions::new(per_address),
+            sessions: Sessions::new(per_address, |key| api::table::row(key).budget),
             requests: BTreeMap::new(),
             measured: Requests::default(),
             too_early: Vec::new(),
@@ -134,16 +132,13 @@ impl Shard {
     fn client_closed(&mut self, now: Now, connection: ConnectionId) {
         if let Phase::Running(broker) = &mut self.phase {
             // What it said last without wanting an answer arrived before it left: often in the very turn that it leaves in.
-            while let Some(request) = self.sessions.next_request_of(connection) {
-                let id = request.id;
-                let is_taken = match request.api {
-                    ApiKey::Produce => broker.may_check_last_batches(),
-                    ApiKey::OffsetCommit | ApiKey::LeaveGroup => true,
-                    _ => false,
-                };
+            while let Some(mut request) = self.sessions.next_request_of(now, connection) {
+                let id = request.context.id;
+                let is_taken = api::table::row(request.context.api).after_disconnect == AfterDisconnect::Run
+                    && (request.context.api != ApiKey::Produce || broker.may_check_last_batches());
                 if is_taken {
                     // Nobody is left to be told what becomes of it.
-                    drop(api::start(broker, now, request));
+                    drop(api::start(broker, now, &mut request));
                     broker.abandon(id);
                 }
                 self.sessions.reply(id, Reply::Silent);
@@ -211,34 +206,35 @@ impl Shard {
                 moved = true;
                 broker.set_unsent(self.sessions.held_bytes());
                 // Answered meanwhile, or its connection is gone.
-                let Some(Started { exchange, pending, at }) = self.requests.remove(&request) else { continue };
-                match api::resume(broker, now, exchange, pending, event) {
+                let Some(Started { context, pending }) = self.requests.remove(&request) else { continue };
+                match pending(broker, now, &context, event) {
                     Progress::Done(reply) => {
                         broker.forget(request);
-                        let time = now.monotonic.since(at);
-                        self.measured.answered(exchange.api, time, exchange.frame_bytes, reply.bytes());
+                        let time = now.monotonic.since(context.started);
+                        self.measured.answered(context.api, time, context.frame_bytes, reply.bytes());
                         self.sessions.reply(request, reply);
                     }
                     Progress::Waiting(pending) => {
-                        self.requests.insert(request, Started { exchange, pending, at });
+                        self.requests.insert(request, Started { context, pending });
                     }
                 }
             }
             while broker.takes_requests()
-                && let Some(request) = self.sessions.next_request(broker.has_proposal_room())
+                && let Some(mut request) = self.sessions.next_request(now, broker.has_proposal_room())
             {
                 moved = true;
                 broker.set_unsent(self.sessions.held_bytes());
-                let id = request.id;
-                let exchange = api::exchange(&request);
-                match api::start(broker, now, request) {
+                let id = request.context.id;
+                let progress = api::start(broker, now, &mut request);
+                let context = request.context;
+                match progress {
                     Progress::Done(reply) => {
                         broker.forget(id);
-                        self.measured.answered(exchange.api, Duration::ZERO, exchange.frame_bytes, reply.bytes());
+                        self.measured.answered(context.api, Duration::ZERO, context.frame_bytes, reply.bytes());
                         self.sessions.reply(id, reply);
                     }
                     Progress::Waiting(pending) => {
-                        self.requests.insert(id, Started { exchange, pending, at: now.monotonic });
+                        self.requests.insert(id, Started { context, pending });
                     }
                 }
             }
@@ -262,8 +258,8 @@ impl Shard {
     /// Clients that waited long enough for a node that takes no requests ask another one.
     fn turn_away(&mut self, now: Now, effects: &mut Effects) {
         let Patience::Over = self.patience else { return };
-        while let Some(request) = self.sessions.next_request(true) {
-            self.sessions.reply(request.id, api::turn_away(request));
+        while let Some(request) = self.sessions.next_request(now, true) {
+            self.sessions.reply(request.context.id, api::turn_away(request));
         }
         for (connection, reason) in self.sessions.flush(now, effects) {
             if let Phase::Running(broker) = &mut self.phase {

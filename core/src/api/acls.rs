@@ -4,36 +4,37 @@
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        CreateAclsRequest, CreateAclsResponse, DeleteAclsRequest, DeleteAclsResponse, DescribeAclsResponse,
-        create_acls::AclCreationResult, delete_acls::DeleteAclsFilterResult,
+        CreateAclsRequest, CreateAclsResponse, DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest,
+        DescribeAclsResponse, create_acls::AclCreationResult, delete_acls::DeleteAclsFilterResult,
     },
     wire::Str,
 };
 
-use super::{Exchange, Progress, done};
+use super::{Progress, RequestContext, done};
+use crate::{broker::Broker, time::Now};
 
 const MESSAGE: &str = "this cluster has no access rules";
 
-pub(super) fn describe(exchange: Exchange) -> Progress {
+pub(super) fn describe(_: &mut Broker, _: Now, context: &RequestContext, _: DescribeAclsRequest) -> Progress {
     let response = DescribeAclsResponse {
         error_code: ErrorCode::SecurityDisabled,
         error_message: Some(Str::from_static(MESSAGE)),
         ..Default::default()
     };
-    done(exchange, &response)
+    done(context, &response)
 }
 
-pub(super) fn create(exchange: Exchange, request: &CreateAclsRequest) -> Progress {
+pub(super) fn create(_: &mut Broker, _: Now, context: &RequestContext, request: CreateAclsRequest) -> Progress {
     let result =
         AclCreationResult { error_code: ErrorCode::SecurityDisabled, error_message: Some(Str::from_static(MESSAGE)) };
-    done(exchange, &CreateAclsResponse { results: vec![result; request.creations.len()], ..Default::default() })
+    done(context, &CreateAclsResponse { results: vec![result; request.creations.len()], ..Default::default() })
 }
 
-pub(super) fn delete(exchange: Exchange, request: &DeleteAclsRequest) -> Progress {
+pub(super) fn delete(_: &mut Broker, _: Now, context: &RequestContext, request: DeleteAclsRequest) -> Progress {
     let result = DeleteAclsFilterResult {
         error_code: ErrorCode::SecurityDisabled,
         error_message: Some(Str::from_static(MESSAGE)),
         ..Default::default()
     };
-    done(exchange, &DeleteAclsResponse { filter_results: vec![result; request.filters.len()], ..Default::default() })
+    done(context, &DeleteAclsResponse { filter_results: vec![result; request.filters.len()], ..Default::default() })
 }

@@ -19,15 +19,15 @@ use kauri_protocol::{
 };
 
 use super::{
-    CONFIRM_WAIT, Event, Exchange, Progress,
+    CONFIRM_WAIT, MetadataRead, Progress, RequestContext,
     describe_configs::{BROKER, TOPIC},
-    done,
+    done, wait, waits_for,
 };
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{NodeId, Waiter},
     metadata::{
-        MetadataCommand,
+        MetadataCommand, MetadataOutcome,
         commands::{AlterBrokerConfigs, AlterTopicConfigs},
         config_change::{ConfigChange, ConfigOperation},
         dynamic_config, topic_config,
@@ -38,22 +38,14 @@ use crate::{
 /// These requests name no time.
 const CHANGE_WAIT: Duration = Duration::from_secs(30);
 
-#[derive(Debug)]
-pub enum Pending {
-    /// For metadata as new as the request.
-    Confirming {
-        asked: Vec<Asked>,
-        validate_only: bool,
-    },
-    Changing {
-        responses: Vec<AlterConfigsResourceResponse>,
-        open: BTreeSet<u32>,
-    },
+struct Changing {
+    responses: Vec<AlterConfigsResourceResponse>,
+    open: BTreeSet<u32>,
 }
 
 /// One resource of a request.
 #[derive(Debug)]
-pub struct Asked {
+struct Asked {
     kind: i8,
     name: Str,
     replaces: bool,
@@ -61,20 +53,27 @@ pub struct Asked {
     configs: Vec<(Str, i8, Option<Str>)>,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: AlterConfigsRequest) -> Progress {
+waits_for! {
+    enum Event {
+        Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
+        Deadline,
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: AlterConfigsRequest) -> Progress {
     let asked = request.resources.into_iter().map(|resource| Asked {
         kind: resource.resource_type,
         name: resource.resource_name,
         replaces: true,
         configs: resource.configs.into_iter().map(|config| (config.name, 0, config.value)).collect(),
     });
-    confirm(broker, now, exchange, asked.collect(), request.validate_only)
+    confirm(broker, now, context, asked.collect(), request.validate_only)
 }
 
 pub(super) fn start_incremental(
     broker: &mut Broker,
     now: Now,
-    exchange: Exchange,
+    context: &RequestContext,
     request: IncrementalAlterConfigsRequest,
 ) -> Progress {
     let asked = request.resources.into_iter().map(|resource| Asked {
@@ -87,28 +86,39 @@ pub(super) fn start_incremental(
             .map(|config| (config.name, config.config_operation, config.value))
             .collect(),
     });
-    confirm(broker, now, exchange, asked.collect(), request.validate_only)
+    confirm(broker, now, context, asked.collect(), request.validate_only)
 }
 
-fn confirm(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, validate_only: bool) -> Progress {
-    broker.controller_client.confirm_metadata(exchange.id);
-    broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
-    Progress::Waiting(super::Pending::AlterConfigs(Pending::Confirming { asked, validate_only }))
+fn confirm(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    asked: Vec<Asked>,
+    validate_only: bool,
+) -> Progress {
+    broker.controller_client.confirm_metadata(context.id);
+    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    wait((asked, validate_only), confirmed)
 }
 
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    let (mut responses, mut open) = match pending {
-        Pending::Confirming { asked, validate_only } => {
-            return match event {
-                Event::MetadataConfirmed => change(broker, now, exchange, asked, validate_only),
-                _ => {
-                    let error = ControllerError::not_confirmed();
-                    answer(exchange, asked.iter().map(|asked| response(asked, Some(&error))).collect())
-                }
-            };
+fn confirmed(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    (asked, validate_only): (Vec<Asked>, bool),
+    read: MetadataRead,
+) -> Progress {
+    match read {
+        MetadataRead::MetadataConfirmed => change(broker, now, context, asked, validate_only),
+        MetadataRead::Deadline => {
+            let error = ControllerError::not_confirmed();
+            answer(context, asked.iter().map(|asked| response(asked, Some(&error))).collect())
         }
-        Pending::Changing { responses, open } => (responses, open),
-    };
+    }
+}
+
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, changing: Changing, event: Event) -> Progress {
+    let Changing { mut responses, mut open } = changing;
     match event {
         Event::Controller { part, outcome } => {
             if open.remove(&part)
@@ -117,25 +127,18 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
                 fail(&mut responses[part as usize], &error);
             }
             if !open.is_empty() {
-                return Progress::Waiting(super::Pending::AlterConfigs(Pending::Changing { responses, open }));
+                return wait(Changing { responses, open }, resume);
             }
         }
         Event::Deadline => {
             let error = ControllerError::new(ErrorCode::RequestTimedOut, "the configuration may still change");
             open.iter().for_each(|part| fail(&mut responses[*part as usize], &error));
         }
-        Event::Appended { .. }
-        | Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. }
-        | Event::Woken => unreachable!("changes of configurations wait for the metadata group only"),
     }
-    answer(exchange, responses)
+    answer(context, responses)
 }
 
-fn change(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, validate_only: bool) -> Progress {
+fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<Asked>, validate_only: bool) -> Progress {
     let mut times: BTreeMap<(i8, &str), usize> = BTreeMap::new();
     for asked in &asked {
         *times.entry((asked.kind, asked.name.as_str())).or_default() += 1;
@@ -150,7 +153,7 @@ fn change(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, 
                 if validate_only {
                     return Ok(());
                 }
-                broker.controller_client.call(now.monotonic, command, Waiter { request: exchange.id, part })?;
+                broker.controller_client.call(now.monotonic, command, Waiter { request: context.id, part })?;
                 open.insert(part);
                 Ok(())
             })
@@ -158,10 +161,10 @@ fn change(broker: &mut Broker, now: Now, exchange: Exchange, asked: Vec<Asked>, 
         responses.push(response(asked, started.err().as_ref()));
     }
     if open.is_empty() {
-        return answer(exchange, responses);
+        return answer(context, responses);
     }
-    broker.set_deadline(exchange.id, now.monotonic + CHANGE_WAIT);
-    Progress::Waiting(super::Pending::AlterConfigs(Pending::Changing { responses, open }))
+    broker.set_deadline(context.id, now.monotonic + CHANGE_WAIT);
+    wait(Changing { responses, open }, resume)
 }
 
 /// What is to be proposed, if it is possible as far as this node knows.
@@ -231,10 +234,10 @@ fn fail(response: &mut AlterConfigsResourceResponse, error: &ControllerError) {
     response.error_message = Some(Str::from(error.message.as_str()));
 }
 
-fn answer(exchange: Exchange, responses: Vec<AlterConfigsResourceResponse>) -> Progress {
-    if exchange.api == ApiKey::AlterConfigs {
-        done(exchange, &AlterConfigsResponse { responses, ..Default::default() })
+fn answer(context: &RequestContext, responses: Vec<AlterConfigsResourceResponse>) -> Progress {
+    if context.api == ApiKey::AlterConfigs {
+        done(context, &AlterConfigsResponse { responses, ..Default::default() })
     } else {
-        done(exchange, &IncrementalAlterConfigsResponse { responses, ..Default::default() })
+        done(context, &IncrementalAlterConfigsResponse { responses, ..Default::default() })
     }
 }

@@ -6,27 +6,31 @@ use kauri_protocol::{
     messages::{ApiVersionsRequest, ApiVersionsResponse, api_versions::ApiVersion},
 };
 
-use super::{Exchange, respond, respond_in_version};
-use crate::session::Reply;
+use super::{Progress, RequestContext, respond, respond_in_version};
+use crate::{broker::Broker, session::Reply, time::Now};
 
-pub(super) fn answer(exchange: Exchange, request: ApiVersionsRequest) -> Reply {
-    let named = exchange.version < 3
+pub(super) fn start(_: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
+    Progress::Done(answer(context, request))
+}
+
+pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest) -> Reply {
+    let named = context.version < 3
         || (is_software_name(&request.client_software_name) && is_software_name(&request.client_software_version));
     if !named {
-        return respond(exchange, &ApiVersionsResponse { error_code: ErrorCode::InvalidRequest, ..Default::default() });
+        return respond(context, &ApiVersionsResponse { error_code: ErrorCode::InvalidRequest, ..Default::default() });
     }
     // No features are finalized: clients then use the first version of transactions and classic groups.
-    respond(exchange, &ApiVersionsResponse::from_table())
+    respond(context, &ApiVersionsResponse::from_table())
 }
 
 /// The answer to a version that is not supported: version 0, naming the versions of this API (KIP-511).
-pub(super) fn unsupported(exchange: Exchange) -> Reply {
+pub(super) fn unsupported(context: &RequestContext) -> Reply {
     let advertised = ApiKey::ApiVersions.api().advertised;
     let range =
         ApiVersion { api_key: ApiKey::ApiVersions.into(), min_version: advertised.min, max_version: advertised.max };
     let body =
         ApiVersionsResponse { error_code: ErrorCode::UnsupportedVersion, api_keys: vec![range], ..Default::default() };
-    respond_in_version(exchange, &body, 0)
+    respond_in_version(context, &body, 0)
 }
 
 /// KIP-511: `[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?`

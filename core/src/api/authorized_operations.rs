@@ -3,31 +3,53 @@
 
 use kauri_protocol::messages::metadata::AUTHORIZED_OPERATIONS_OMITTED;
 
-/// A set of the codes of Kafka's `AclOperation`, each as a bit.
-const fn all(operations: &[u8]) -> i32 {
-    let (mut set, mut at) = (0, 0);
-    while at < operations.len() {
-        set |= 1 << operations[at];
-        at += 1;
-    }
-    set
+/// Kafka's AclOperation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    Read = 3,
+    Write = 4,
+    Create = 5,
+    Delete = 6,
+    Alter = 7,
+    Describe = 8,
+    ClusterAction = 9,
+    DescribeConfigs = 10,
+    AlterConfigs = 11,
+    IdempotentWrite = 12,
 }
 
-const READ: u8 = 3;
-const WRITE: u8 = 4;
-const CREATE: u8 = 5;
-const DELETE: u8 = 6;
-const ALTER: u8 = 7;
-const DESCRIBE: u8 = 8;
-const CLUSTER_ACTION: u8 = 9;
-const DESCRIBE_CONFIGS: u8 = 10;
-const ALTER_CONFIGS: u8 = 11;
-const IDEMPOTENT_WRITE: u8 = 12;
+/// Kafka's ResourceType.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    Topic,
+    Group,
+    Cluster,
+}
 
-pub(super) const TOPIC: i32 = all(&[READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS]);
-pub(super) const GROUP: i32 = all(&[READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS]);
-pub(super) const CLUSTER: i32 =
-    all(&[CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS, IDEMPOTENT_WRITE]);
+impl Resource {
+    pub const fn operations(self) -> &'static [Operation] {
+        use Operation::*;
+        match self {
+            Self::Topic => &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs],
+            Self::Group => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
+            Self::Cluster => &[Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs, IdempotentWrite],
+        }
+    }
+
+    /// Its operations, one bit each.
+    const fn bits(self) -> i32 {
+        let (mut set, mut at) = (0, 0);
+        while at < self.operations().len() {
+            set |= 1 << self.operations()[at] as u8;
+            at += 1;
+        }
+        set
+    }
+}
+
+pub(super) const TOPIC: i32 = Resource::Topic.bits();
+pub(super) const GROUP: i32 = Resource::Group.bits();
+pub(super) const CLUSTER: i32 = Resource::Cluster.bits();
 
 /// The field of a response: omitted unless the request asks for it.
 pub(super) fn if_asked(is_asked: bool, operations: i32) -> i32 {

@@ -4,7 +4,7 @@
 //! [`super::create_topics`], the answer waits a little for the leaders of what is new, so that a client which asks next can
 //! produce.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -15,7 +15,9 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, create_topics::LEADERS_WAIT_MAX, done};
+use super::{
+    CONFIRM_WAIT, MetadataRead, Progress, RequestContext, create_topics::LEADERS_WAIT_MAX, done, wait, waits_for,
+};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{GroupId, NodeId, Waiter},
@@ -25,17 +27,7 @@ use crate::{
 };
 
 #[derive(Debug)]
-pub enum Pending {
-    /// For metadata as new as the request.
-    Confirming {
-        request: CreatePartitionsRequest,
-        give_up: Monotonic,
-    },
-    Adding(Adding),
-}
-
-#[derive(Debug)]
-pub struct Adding {
+struct Adding {
     response: CreatePartitionsResponse,
     /// Place in the response of each topic that is still open.
     open: BTreeSet<u32>,
@@ -44,36 +36,46 @@ pub struct Adding {
     give_up: Monotonic,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: CreatePartitionsRequest) -> Progress {
-    let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
-    let give_up = now.monotonic + timeout;
-    broker.controller_client.confirm_metadata(exchange.id);
-    // Who does not want to wait for the partitions waits for this all the same.
-    broker.set_deadline(exchange.id, give_up.max(now.monotonic + CONFIRM_WAIT));
-    Progress::Waiting(super::Pending::CreatePartitions(Pending::Confirming { request, give_up }))
-}
-
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    match pending {
-        Pending::Confirming { request, give_up } => match event {
-            Event::MetadataConfirmed => add(broker, now, exchange, request, give_up),
-            _ => {
-                let error = ControllerError::not_confirmed();
-                let results = request.topics.into_iter().map(|topic| failed(topic.name, &error)).collect();
-                done(exchange, &CreatePartitionsResponse { results, ..Default::default() })
-            }
-        },
-        Pending::Adding(adding) => go_on(broker, now, exchange, adding, event),
+waits_for! {
+    enum Event {
+        Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
+        Woken,
+        Deadline,
     }
 }
 
-fn add(
+pub(super) fn start(
     broker: &mut Broker,
     now: Now,
-    exchange: Exchange,
+    context: &RequestContext,
     request: CreatePartitionsRequest,
-    give_up: Monotonic,
 ) -> Progress {
+    let give_up = context.deadline(request.timeout_ms);
+    broker.controller_client.confirm_metadata(context.id);
+    // Who does not want to wait for the partitions waits for this all the same.
+    broker.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+    wait(request, confirmed)
+}
+
+fn confirmed(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: CreatePartitionsRequest,
+    read: MetadataRead,
+) -> Progress {
+    match read {
+        MetadataRead::MetadataConfirmed => add(broker, now, context, request),
+        MetadataRead::Deadline => {
+            let error = ControllerError::not_confirmed();
+            let results = request.topics.into_iter().map(|topic| failed(topic.name, &error)).collect();
+            done(context, &CreatePartitionsResponse { results, ..Default::default() })
+        }
+    }
+}
+
+fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreatePartitionsRequest) -> Progress {
+    let give_up = context.deadline(request.timeout_ms);
     let mut pending = Adding {
         response: CreatePartitionsResponse::default(),
         open: BTreeSet::new(),
@@ -91,7 +93,7 @@ fn add(
     let mut partitions = 0;
     for (topic, part) in request.topics.into_iter().zip(0..) {
         let name = topic.name.clone();
-        let waiter = Waiter { request: exchange.id, part };
+        let waiter = Waiter { request: context.id, part };
         let started = if twice.contains(&name) {
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the request names the topic twice"))
         } else {
@@ -108,10 +110,10 @@ fn add(
         }
     }
     if pending.open.is_empty() {
-        return done(exchange, &pending.response);
+        return done(context, &pending.response);
     }
-    broker.set_deadline(exchange.id, pending.give_up);
-    Progress::Waiting(super::Pending::CreatePartitions(Pending::Adding(pending)))
+    broker.set_deadline(context.id, pending.give_up);
+    wait(pending, resume)
 }
 
 /// Without a waiter it is only checked. `partitions`: how many the request adds so far, at least one for each topic.
@@ -146,7 +148,7 @@ fn add_to(
     }
 }
 
-fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Adding, event: Event) -> Progress {
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {
     let expired = matches!(event, Event::Deadline);
     match event {
         Event::Controller { part, outcome } => {
@@ -154,14 +156,14 @@ fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Adding,
                 let result = &mut pending.response.results[part as usize];
                 match outcome {
                     Ok(MetadataOutcome::PartitionsAdded(id)) => {
-                        pending.leaderless.extend(broker.watch_topic(id, exchange.id));
+                        pending.leaderless.extend(broker.watch_topic(id, context.id));
                     }
                     Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
                     Err(error) => *result = failed(result.name.clone(), &error),
                 }
             }
             if pending.open.is_empty() && pending.wants_leaders(broker) {
-                broker.set_deadline(exchange.id, pending.give_up.min(now.monotonic + LEADERS_WAIT_MAX));
+                broker.set_deadline(context.id, pending.give_up.min(now.monotonic + LEADERS_WAIT_MAX));
             }
         }
         Event::Woken => {}
@@ -172,19 +174,11 @@ fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Adding,
                 *result = failed(result.name.clone(), &error);
             }
         }
-        Event::Appended { .. }
-        | Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. } => {
-            unreachable!("CreatePartitions waits for the metadata group and for leaders only")
-        }
     }
     if !expired && (!pending.open.is_empty() || pending.wants_leaders(broker)) {
-        return Progress::Waiting(super::Pending::CreatePartitions(Pending::Adding(pending)));
+        return wait(pending, resume);
     }
-    done(exchange, &pending.response)
+    done(context, &pending.response)
 }
 
 impl Adding {

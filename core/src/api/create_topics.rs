@@ -15,7 +15,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
+use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{GroupId, Waiter},
@@ -33,22 +33,7 @@ pub(super) const LEADERS_WAIT_MAX: Duration = Duration::from_secs(15);
 const REGISTRATION_LOOK: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
-pub enum Pending {
-    /// Not started: there are too few nodes so far, and more are coming.
-    Early(Early),
-    /// For the certainty that a topic which is known here still exists.
-    Confirming(Early),
-    Creating(Creating),
-}
-
-#[derive(Debug)]
-pub struct Early {
-    request: CreateTopicsRequest,
-    give_up: Monotonic,
-}
-
-#[derive(Debug)]
-pub struct Creating {
+struct Creating {
     response: CreateTopicsResponse,
     /// Place in the response of each part that is still open.
     open: BTreeSet<u32>,
@@ -57,31 +42,29 @@ pub struct Creating {
     give_up: Monotonic,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: CreateTopicsRequest) -> Progress {
-    let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
-    start_in_time(broker, now, exchange, request, now.monotonic + timeout)
+waits_for! {
+    enum Event {
+        Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
+        Woken,
+        Deadline,
+    }
 }
 
 /// Starts as soon as there are enough nodes. A cluster that was just formed lacks some for a moment, and clients take
 /// INVALID_REPLICATION_FACTOR for final.
-fn start_in_time(
-    broker: &mut Broker,
-    now: Now,
-    exchange: Exchange,
-    request: CreateTopicsRequest,
-    give_up: Monotonic,
-) -> Progress {
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
+    let give_up = context.deadline(request.timeout_ms);
     if now.monotonic < give_up && lacks_nodes(broker, &request) {
-        broker.set_deadline(exchange.id, give_up.min(now.monotonic + REGISTRATION_LOOK));
-        return Progress::Waiting(super::Pending::CreateTopics(Pending::Early(Early { request, give_up })));
+        broker.set_deadline(context.id, give_up.min(now.monotonic + REGISTRATION_LOOK));
+        return wait(request, |broker, now, context, request, _: Event| start(broker, now, context, request));
     }
     if request.topics.iter().any(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
-        broker.controller_client.confirm_metadata(exchange.id);
+        broker.controller_client.confirm_metadata(context.id);
         // Who does not want to wait for the topic waits for this all the same.
-        broker.set_deadline(exchange.id, give_up.max(now.monotonic + CONFIRM_WAIT));
-        return Progress::Waiting(super::Pending::CreateTopics(Pending::Confirming(Early { request, give_up })));
+        broker.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+        return wait(request, confirmed);
     }
-    create(broker, now, exchange, request, give_up)
+    create(broker, now, context, request)
 }
 
 fn not_confirmed(request: CreateTopicsRequest) -> CreateTopicsResponse {
@@ -104,13 +87,8 @@ fn lacks_nodes(broker: &Broker, request: &CreateTopicsRequest) -> bool {
         })
 }
 
-fn create(
-    broker: &mut Broker,
-    now: Now,
-    exchange: Exchange,
-    request: CreateTopicsRequest,
-    give_up: Monotonic,
-) -> Progress {
+fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
+    let give_up = context.deadline(request.timeout_ms);
     let mut pending = Creating {
         response: CreateTopicsResponse::default(),
         open: BTreeSet::new(),
@@ -127,7 +105,7 @@ fn create(
         .map(|topic| topic.name.clone())
         .collect();
     for (topic, part) in request.topics.into_iter().zip(0..) {
-        let waiter = Waiter { request: exchange.id, part };
+        let waiter = Waiter { request: context.id, part };
         let mut result = CreatableTopicResult { name: topic.name.clone(), ..Default::default() };
         let started = if twice.contains(&topic.name) {
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the request names the topic twice"))
@@ -163,25 +141,26 @@ fn create(
         pending.response.topics.push(result);
     }
     if pending.open.is_empty() {
-        return done(exchange, &pending.response);
+        return done(context, &pending.response);
     }
-    broker.set_deadline(exchange.id, pending.give_up);
-    Progress::Waiting(super::Pending::CreateTopics(Pending::Creating(pending)))
+    broker.set_deadline(context.id, pending.give_up);
+    wait(pending, resume)
 }
 
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    match pending {
-        // It waits for its time only.
-        Pending::Early(Early { request, give_up }) => start_in_time(broker, now, exchange, request, give_up),
-        Pending::Confirming(Early { request, give_up }) => match event {
-            Event::MetadataConfirmed => create(broker, now, exchange, request, give_up),
-            _ => done(exchange, &not_confirmed(request)),
-        },
-        Pending::Creating(creating) => go_on(broker, now, exchange, creating, event),
+fn confirmed(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: CreateTopicsRequest,
+    read: MetadataRead,
+) -> Progress {
+    match read {
+        MetadataRead::MetadataConfirmed => create(broker, now, context, request),
+        MetadataRead::Deadline => done(context, &not_confirmed(request)),
     }
 }
 
-fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Creating, event: Event) -> Progress {
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Creating, event: Event) -> Progress {
     let expired = matches!(event, Event::Deadline);
     match event {
         Event::Controller { part, outcome } => {
@@ -190,14 +169,14 @@ fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Creatin
                 match outcome {
                     Ok(MetadataOutcome::TopicCreated(id)) => {
                         result.topic_id = id.0;
-                        pending.leaderless.extend(broker.watch_topic(id, exchange.id));
+                        pending.leaderless.extend(broker.watch_topic(id, context.id));
                     }
                     Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
                     Err(error) => fail(result, &error),
                 }
             }
             if pending.open.is_empty() && pending.wants_leaders(broker) {
-                broker.set_deadline(exchange.id, pending.give_up.min(now.monotonic + LEADERS_WAIT_MAX));
+                broker.set_deadline(context.id, pending.give_up.min(now.monotonic + LEADERS_WAIT_MAX));
             }
         }
         Event::Woken => {}
@@ -207,19 +186,11 @@ fn go_on(broker: &mut Broker, now: Now, exchange: Exchange, mut pending: Creatin
                 fail(&mut pending.response.topics[part as usize], &error);
             }
         }
-        Event::Appended { .. }
-        | Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. } => {
-            unreachable!("CreateTopics waits for the metadata group and for leaders only")
-        }
     }
     if !expired && (!pending.open.is_empty() || pending.wants_leaders(broker)) {
-        return Progress::Waiting(super::Pending::CreateTopics(Pending::Creating(pending)));
+        return wait(pending, resume);
     }
-    done(exchange, &pending.response)
+    done(context, &pending.response)
 }
 
 impl Creating {

@@ -6,7 +6,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
+use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -15,18 +15,19 @@ use crate::{
         state::GroupsState,
     },
     ids::Waiter,
+    time::Now,
 };
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     response: DeleteGroupsResponse,
     open: usize,
 }
 
-pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: DeleteGroupsRequest) -> Progress {
+pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: DeleteGroupsRequest) -> Progress {
     let mut open = 0;
     let results = request.groups_names.into_iter().zip(0..).map(|(group_id, part)| {
-        let error_code = match delete(broker, &group_id, Waiter { request: exchange.id, part }) {
+        let error_code = match delete(broker, &group_id, Waiter { request: context.id, part }) {
             Ok(()) => {
                 open += 1;
                 ErrorCode::None
@@ -36,7 +37,7 @@ pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: DeleteGrou
         DeletableGroupResult { group_id, error_code }
     });
     let response = DeleteGroupsResponse { results: results.collect(), ..Default::default() };
-    go_on(exchange, Pending { response, open })
+    go_on(context, Pending { response, open })
 }
 
 fn delete(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(), ErrorCode> {
@@ -46,16 +47,16 @@ fn delete(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(), ErrorC
     Ok(())
 }
 
-pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    let GroupEvent { part, outcome } = GroupEvent::from(event);
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: GroupEvent) -> Progress {
+    let GroupEvent { part, outcome } = event;
     pending.open -= 1;
     pending.response.results[part as usize].error_code = outcome.err().unwrap_or(ErrorCode::None);
-    go_on(exchange, pending)
+    go_on(context, pending)
 }
 
-fn go_on(exchange: Exchange, pending: Pending) -> Progress {
+fn go_on(context: &RequestContext, pending: Pending) -> Progress {
     if pending.open > 0 {
-        return Progress::Waiting(super::Pending::DeleteGroups(pending));
+        return wait(pending, resume);
     }
-    done(exchange, &pending.response)
+    done(context, &pending.response)
 }

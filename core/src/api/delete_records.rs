@@ -12,10 +12,11 @@ use kauri_protocol::{
     },
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
+use super::{CONFIRM_WAIT, Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::Broker,
     ids::{Offset, Waiter},
+    partition::AppendOutcome,
     time::Now,
 };
 
@@ -23,7 +24,7 @@ use crate::{
 const HIGH_WATERMARK: i64 = -1;
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     /// Partitions that wait have the error that they keep if the time runs out.
     response: DeleteRecordsResponse,
     /// Places of topic and partition in the response.
@@ -31,14 +32,26 @@ pub struct Pending {
     open: usize,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: DeleteRecordsRequest) -> Progress {
+waits_for! {
+    enum Event {
+        Appended { part: u32, outcome: Result<AppendOutcome, ErrorCode> },
+        Deadline,
+    }
+}
+
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: DeleteRecordsRequest,
+) -> Progress {
     let mut response = DeleteRecordsResponse::default();
     let mut waiting = Vec::new();
     for topic in request.topics {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
             let part = u32::try_from(waiting.len()).expect("a frame holds fewer than 2^32 partitions");
-            let waiter = Waiter { request: exchange.id, part };
+            let waiter = Waiter { request: context.id, part };
             let place = (&*topic.name, partition.partition_index);
             let started = match partition.offset {
                 HIGH_WATERMARK => broker.delete_records(place, None, waiter),
@@ -60,15 +73,15 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
         response.topics.push(DeleteRecordsTopicResult { name: topic.name, partitions });
     }
     if waiting.is_empty() {
-        return done(exchange, &response);
+        return done(context, &response);
     }
     // Kafka deletes for clients that give it no time, too; here a majority has to have it first.
     let timeout = Duration::from_millis(request.timeout_ms.max(0).unsigned_abs().into());
-    broker.set_deadline(exchange.id, now.monotonic + timeout.max(CONFIRM_WAIT));
-    Progress::Waiting(super::Pending::DeleteRecords(Pending { response, open: waiting.len(), waiting }))
+    broker.set_deadline(context.id, now.monotonic + timeout.max(CONFIRM_WAIT));
+    wait(Pending { response, open: waiting.len(), waiting }, resume)
 }
 
-pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match event {
         Event::Appended { part, outcome } => {
             let (topic, partition) = pending.waiting[part as usize];
@@ -78,19 +91,12 @@ pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pendi
             pending.open -= 1;
         }
         Event::Deadline => {
-            broker.withdraw(exchange.id);
+            broker.withdraw(context.id);
             pending.open = 0;
         }
-        Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::Controller { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. }
-        | Event::Woken => unreachable!("DeleteRecords waits for its commands only"),
     }
     if pending.open == 0 {
-        return done(exchange, &pending.response);
+        return done(context, &pending.response);
     }
-    Progress::Waiting(super::Pending::DeleteRecords(pending))
+    wait(pending, resume)
 }

@@ -16,22 +16,16 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
+use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{TopicId, Waiter},
+    metadata::MetadataOutcome,
     time::Now,
 };
 
 #[derive(Debug)]
-pub enum Pending {
-    /// For metadata as new as the request.
-    Confirming(DeleteTopicsRequest),
-    Deleting(Deleting),
-}
-
-#[derive(Debug)]
-pub struct Deleting {
+struct Deleting {
     response: DeleteTopicsResponse,
     open: BTreeSet<u32>,
 }
@@ -44,22 +38,34 @@ enum Times {
     More,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut request: DeleteTopicsRequest) -> Progress {
-    if exchange.version < 6 {
+waits_for! {
+    enum Event {
+        Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
+        Deadline,
+    }
+}
+
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    mut request: DeleteTopicsRequest,
+) -> Progress {
+    if context.version < 6 {
         let by_name = |name| DeleteTopicState { name: Some(name), ..Default::default() };
         request.topics = std::mem::take(&mut request.topic_names).into_iter().map(by_name).collect();
     }
-    broker.controller_client.confirm_metadata(exchange.id);
+    broker.controller_client.confirm_metadata(context.id);
     // Who does not want to wait for the deletion waits for this all the same.
-    broker.set_deadline(exchange.id, now.monotonic + timeout(&request).max(CONFIRM_WAIT));
-    Progress::Waiting(super::Pending::DeleteTopics(Pending::Confirming(request)))
+    broker.set_deadline(context.id, now.monotonic + timeout(&request).max(CONFIRM_WAIT));
+    wait(request, confirmed)
 }
 
 fn timeout(request: &DeleteTopicsRequest) -> Duration {
     Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0))
 }
 
-fn delete(broker: &mut Broker, now: Now, exchange: Exchange, request: DeleteTopicsRequest) -> Progress {
+fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: DeleteTopicsRequest) -> Progress {
     let timeout = timeout(&request);
     let asked = request.topics;
     let mut pending = Deleting { response: DeleteTopicsResponse::default(), open: BTreeSet::new() };
@@ -78,14 +84,14 @@ fn delete(broker: &mut Broker, now: Now, exchange: Exchange, request: DeleteTopi
                 // As in Kafka: what was meant is not clear, so nothing happens, and that is said once.
                 *times = Times::Never;
                 let error = ControllerError::new(ErrorCode::InvalidRequest, "the topic is named more than once");
-                fail(exchange, &mut result, &error);
+                fail(context, &mut result, &error);
                 pending.response.responses.push(result);
                 continue;
             }
             Times::Never => continue,
         }
         let part = u32::try_from(pending.response.responses.len()).expect("a frame holds fewer than 2^32 topics");
-        let waiter = Waiter { request: exchange.id, part };
+        let waiter = Waiter { request: context.id, part };
         let started = find(broker, &topic).and_then(|(id, name)| {
             result.topic_id = id.0;
             result.name = Some(name);
@@ -95,60 +101,57 @@ fn delete(broker: &mut Broker, now: Now, exchange: Exchange, request: DeleteTopi
             Ok(()) => {
                 pending.open.insert(part);
             }
-            Err(error) => fail(exchange, &mut result, &error),
+            Err(error) => fail(context, &mut result, &error),
         }
         pending.response.responses.push(result);
     }
     if pending.open.is_empty() {
-        return done(exchange, &pending.response);
+        return done(context, &pending.response);
     }
-    broker.set_deadline(exchange.id, now.monotonic + timeout);
-    Progress::Waiting(super::Pending::DeleteTopics(Pending::Deleting(pending)))
+    broker.set_deadline(context.id, now.monotonic + timeout);
+    wait(pending, resume)
 }
 
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    let mut pending = match pending {
-        Pending::Confirming(request) => match event {
-            Event::MetadataConfirmed => return delete(broker, now, exchange, request),
-            _ => return done(exchange, &not_confirmed(exchange, request)),
-        },
-        Pending::Deleting(pending) => pending,
-    };
+fn confirmed(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: DeleteTopicsRequest,
+    read: MetadataRead,
+) -> Progress {
+    match read {
+        MetadataRead::MetadataConfirmed => delete(broker, now, context, request),
+        MetadataRead::Deadline => done(context, &not_confirmed(context, request)),
+    }
+}
+
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Deleting, event: Event) -> Progress {
     match event {
         Event::Controller { part, outcome } => {
             if pending.open.remove(&part)
                 && let Err(error) = outcome
             {
-                fail(exchange, &mut pending.response.responses[part as usize], &error);
+                fail(context, &mut pending.response.responses[part as usize], &error);
             }
             if !pending.open.is_empty() {
-                return Progress::Waiting(super::Pending::DeleteTopics(Pending::Deleting(pending)));
+                return wait(pending, resume);
             }
         }
         Event::Deadline => {
             let error = ControllerError::new(ErrorCode::RequestTimedOut, "the topic may still be deleted");
             for part in std::mem::take(&mut pending.open) {
-                fail(exchange, &mut pending.response.responses[part as usize], &error);
+                fail(context, &mut pending.response.responses[part as usize], &error);
             }
         }
-        Event::Appended { .. }
-        | Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. }
-        | Event::Woken => {
-            unreachable!("DeleteTopics waits for the metadata group only")
-        }
     }
-    done(exchange, &pending.response)
+    done(context, &pending.response)
 }
 
-fn not_confirmed(exchange: Exchange, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+fn not_confirmed(context: &RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let error = ControllerError::not_confirmed();
     let result = |topic: DeleteTopicState| {
         let mut result = DeletableTopicResult { name: topic.name, topic_id: topic.topic_id, ..Default::default() };
-        fail(exchange, &mut result, &error);
+        fail(context, &mut result, &error);
         result
     };
     DeleteTopicsResponse { responses: request.topics.into_iter().map(result).collect(), ..Default::default() }
@@ -169,9 +172,9 @@ fn find(broker: &Broker, asked: &DeleteTopicState) -> Result<(TopicId, Str), Con
     }
 }
 
-fn fail(exchange: Exchange, result: &mut DeletableTopicResult, error: &ControllerError) {
+fn fail(context: &RequestContext, result: &mut DeletableTopicResult, error: &ControllerError) {
     result.error_code = error.code;
-    if exchange.version >= 5 {
+    if context.version >= 5 {
         result.error_message = Some(Str::from(error.message.as_str()));
     }
 }

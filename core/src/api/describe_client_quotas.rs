@@ -1,9 +1,10 @@
 //! DescribeClientQuotas: there are none.
 
-use kauri_protocol::messages::DescribeClientQuotasResponse;
+use kauri_protocol::messages::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
 
-use super::{Exchange, Progress, done};
+use super::{Progress, RequestContext, done};
+use crate::{broker::Broker, time::Now};
 
-pub(super) fn start(exchange: Exchange) -> Progress {
-    done(exchange, &DescribeClientQuotasResponse { entries: Some(Vec::new()), ..Default::default() })
+pub(super) fn start(_: &mut Broker, _: Now, context: &RequestContext, _: DescribeClientQuotasRequest) -> Progress {
+    done(context, &DescribeClientQuotasResponse { entries: Some(Vec::new()), ..Default::default() })
 }

@@ -6,17 +6,22 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Exchange, Progress, authorized_operations, done};
-use crate::broker::Broker;
+use super::{Progress, RequestContext, authorized_operations, done};
+use crate::{broker::Broker, time::Now};
 
 const BROKERS: i8 = 1;
 
-pub(super) fn start(broker: &Broker, exchange: Exchange, request: DescribeClusterRequest) -> Progress {
-    let endpoint_type = if exchange.version >= 1 { request.endpoint_type } else { BROKERS };
+pub(super) fn start(
+    broker: &mut Broker,
+    _: Now,
+    context: &RequestContext,
+    request: DescribeClusterRequest,
+) -> Progress {
+    let endpoint_type = if context.version >= 1 { request.endpoint_type } else { BROKERS };
     if endpoint_type != BROKERS {
         // Controllers are not reachable by themselves: every broker forwards to them.
         return done(
-            exchange,
+            context,
             &DescribeClusterResponse {
                 error_code: ErrorCode::MismatchedEndpointType,
                 error_message: Some(Str::from("this is a broker; Kauri has no separate controllers")),
@@ -32,7 +37,7 @@ pub(super) fn start(broker: &Broker, exchange: Exchange, request: DescribeCluste
         rack: rack.map(Str::from),
     });
     done(
-        exchange,
+        context,
         &DescribeClusterResponse {
             endpoint_type: BROKERS,
             cluster_id: broker.cluster_id().map(|id| Str::from(id.to_string())).unwrap_or_default(),

@@ -15,7 +15,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
+use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait};
 use crate::{
     broker::{Broker, broker_config},
     metadata::topic_config::DescribedConfig,
@@ -29,26 +29,31 @@ pub(super) const GROUP: i8 = 32;
 
 /// Waits for the certainty that a topic does not exist.
 #[derive(Debug)]
-pub struct Pending(DescribeConfigsRequest);
+struct Pending(DescribeConfigsRequest);
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: DescribeConfigsRequest) -> Progress {
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: DescribeConfigsRequest,
+) -> Progress {
     let is_unknown = |resource: &DescribeConfigsResource| {
         resource.resource_type == TOPIC && broker.image().topic_by_name(&resource.resource_name).is_none()
     };
     if !request.resources.iter().any(is_unknown) {
-        return answer(broker, exchange, &request, true);
+        return answer(broker, context, &request, true);
     }
-    broker.controller_client.confirm_metadata(exchange.id);
-    broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
-    Progress::Waiting(super::Pending::DescribeConfigs(Pending(request)))
+    broker.controller_client.confirm_metadata(context.id);
+    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    wait(Pending(request), resume)
 }
 
-pub(super) fn resume(broker: &Broker, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    answer(broker, exchange, &pending.0, matches!(event, Event::MetadataConfirmed))
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: MetadataRead) -> Progress {
+    answer(broker, context, &pending.0, matches!(event, MetadataRead::MetadataConfirmed))
 }
 
 /// Topics that are not known here do not exist if `is_confirmed`.
-fn answer(broker: &Broker, exchange: Exchange, request: &DescribeConfigsRequest, is_confirmed: bool) -> Progress {
+fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRequest, is_confirmed: bool) -> Progress {
     // Once each: a name costs a few bytes, and the answer to it is long.
     let mut seen = BTreeSet::new();
     let resources = request.resources.iter();
@@ -59,7 +64,7 @@ fn answer(broker: &Broker, exchange: Exchange, request: &DescribeConfigsRequest,
             resource_name: resource.resource_name.clone(),
             ..Default::default()
         };
-        match describe(broker, exchange, request, resource) {
+        match describe(broker, context, request, resource) {
             Ok(configs) => result.configs = configs,
             Err((ErrorCode::UnknownTopicOrPartition, _)) if !is_confirmed => {
                 result.error_code = ErrorCode::RequestTimedOut;
@@ -72,12 +77,12 @@ fn answer(broker: &Broker, exchange: Exchange, request: &DescribeConfigsRequest,
         }
         result
     });
-    done(exchange, &DescribeConfigsResponse { results: results.collect(), ..Default::default() })
+    done(context, &DescribeConfigsResponse { results: results.collect(), ..Default::default() })
 }
 
 fn describe(
     broker: &Broker,
-    exchange: Exchange,
+    context: &RequestContext,
     request: &DescribeConfigsRequest,
     resource: &DescribeConfigsResource,
 ) -> Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)> {
@@ -123,7 +128,7 @@ fn describe(
             read_only: config.read_only,
             config_source: config.source as i8,
             is_sensitive: false,
-            config_type: if exchange.version >= 3 { config.kind as i8 } else { 0 },
+            config_type: if context.version >= 3 { config.kind as i8 } else { 0 },
             documentation: request.include_documentation.then(|| Str::from(config.documentation)),
         }
     });

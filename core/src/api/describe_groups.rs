@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, authorized_operations, done, groups};
+use super::{Progress, RequestContext, authorized_operations, done, groups, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -19,15 +19,16 @@ use crate::{
         member::Member,
         names::{GroupName, MemberId},
     },
-    ids::{GroupId, Waiter},
+    ids::{GroupId, Offset, Waiter},
     limits::GROUPS_DESCRIBED_BYTES_MAX,
+    time::Now,
 };
 
 /// What Kafka calls a group that is not there.
 const DEAD: &str = "Dead";
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     /// Each group with where it is, until a majority has confirmed who coordinates it.
     groups: Vec<(DescribedGroup, Option<(GroupName, GroupId)>)>,
     /// What members have said, as far as it is described.
@@ -36,25 +37,29 @@ pub struct Pending {
     asks_operations: bool,
 }
 
-pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: DescribeGroupsRequest) -> Progress {
+waits_for! {
+    enum Event {
+        Confirmed { part: u32, result: Result<Offset, ErrorCode> },
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: DescribeGroupsRequest) -> Progress {
     // Once each: a name costs a few bytes, and the answer to it may be long.
     let mut seen = BTreeSet::new();
     let asked = request.groups.into_iter().filter(|group| seen.insert(group.clone()));
     let groups = asked.zip(0..).map(|(group_id, part)| {
-        let waits = groups::confirm(broker, &group_id, Waiter { request: exchange.id, part });
+        let waits = groups::confirm(broker, &group_id, Waiter { request: context.id, part });
         let error_code = waits.as_ref().err().copied().unwrap_or(ErrorCode::None);
         (DescribedGroup { group_id, error_code, ..Default::default() }, waits.ok())
     });
     go_on(
-        exchange,
+        context,
         Pending { groups: groups.collect(), bytes: 0, asks_operations: request.include_authorized_operations },
     )
 }
 
-pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    let Event::Confirmed { part, result } = event else {
-        unreachable!("DescribeGroups waits for confirmations, not for {event:?}")
-    };
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
+    let Event::Confirmed { part, result } = event;
     let (described, waits) = &mut pending.groups[part as usize];
     let (name, partition) = waits.take().expect("each is confirmed once");
     match (result, groups::get(broker, partition, &name)) {
@@ -74,24 +79,24 @@ pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pendi
         }
         (Ok(_), None) => {
             described.group_state = Str::from_static(DEAD);
-            if exchange.version >= 6 {
+            if context.version >= 6 {
                 described.error_code = ErrorCode::GroupIdNotFound;
                 described.error_message = Some(Str::from(format!("there is no group \"{name}\"")));
             }
         }
     }
-    go_on(exchange, pending)
+    go_on(context, pending)
 }
 
-fn go_on(exchange: Exchange, pending: Pending) -> Progress {
+fn go_on(context: &RequestContext, pending: Pending) -> Progress {
     if pending.groups.iter().any(|(_, waits)| waits.is_some()) {
-        return Progress::Waiting(super::Pending::DescribeGroups(pending));
+        return wait(pending, resume);
     }
     let mut groups: Vec<DescribedGroup> = pending.groups.into_iter().map(|(described, _)| described).collect();
     for group in groups.iter_mut().filter(|group| pending.asks_operations && group.error_code == ErrorCode::None) {
         group.authorized_operations = authorized_operations::GROUP;
     }
-    done(exchange, &DescribeGroupsResponse { groups, ..Default::default() })
+    done(context, &DescribeGroupsResponse { groups, ..Default::default() })
 }
 
 fn describe(described: &mut DescribedGroup, group: &ClassicGroup) {

@@ -10,10 +10,15 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Exchange, Progress, done};
-use crate::broker::Broker;
+use super::{Progress, RequestContext, done};
+use crate::{broker::Broker, time::Now};
 
-pub(super) fn start(broker: &Broker, exchange: Exchange, request: DescribeLogDirsRequest) -> Progress {
+pub(super) fn start(
+    broker: &mut Broker,
+    _: Now,
+    context: &RequestContext,
+    request: DescribeLogDirsRequest,
+) -> Progress {
     let asked: Option<BTreeMap<Str, Vec<i32>>> =
         request.topics.map(|topics| topics.into_iter().map(|topic| (topic.topic, topic.partitions)).collect());
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
@@ -38,5 +43,5 @@ pub(super) fn start(broker: &Broker, exchange: Exchange, request: DescribeLogDir
         usable_bytes: if broker.has_full_disk() { 0 } else { -1 },
         ..Default::default()
     };
-    done(exchange, &DescribeLogDirsResponse { results: vec![result], ..Default::default() })
+    done(context, &DescribeLogDirsResponse { results: vec![result], ..Default::default() })
 }

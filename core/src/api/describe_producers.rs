@@ -11,13 +11,18 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Exchange, Progress, done};
-use crate::{broker::Broker, limits::PRODUCERS_LISTED_MAX};
+use super::{Progress, RequestContext, done};
+use crate::{broker::Broker, limits::PRODUCERS_LISTED_MAX, time::Now};
 
 /// There are no transactions yet, whose coordinator it would be.
 const NO_COORDINATOR: i32 = -1;
 
-pub(super) fn start(broker: &Broker, exchange: Exchange, request: DescribeProducersRequest) -> Progress {
+pub(super) fn start(
+    broker: &mut Broker,
+    _: Now,
+    context: &RequestContext,
+    request: DescribeProducersRequest,
+) -> Progress {
     let mut response = DescribeProducersResponse::default();
     let mut listed = 0;
     // Once each: an index costs four bytes, and the answer to it may be long.
@@ -27,7 +32,7 @@ pub(super) fn start(broker: &Broker, exchange: Exchange, request: DescribeProduc
         let partitions = indexes.map(|index| describe(broker, &topic.name, *index, &mut listed)).collect();
         response.topics.push(DescribeProducersTopicResponse { name: topic.name.clone(), partitions });
     }
-    done(exchange, &response)
+    done(context, &response)
 }
 
 fn describe(

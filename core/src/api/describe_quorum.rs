@@ -9,7 +9,7 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
+use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait};
 use crate::{
     broker::{Broker, Quorum},
     ids::{LeaderEpoch, LogIndex},
@@ -20,7 +20,12 @@ use crate::{
 /// What Kafka calls the log of the metadata.
 const TOPIC: &str = "__cluster_metadata";
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: DescribeQuorumRequest) -> Progress {
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: DescribeQuorumRequest,
+) -> Progress {
     let is_meant = match &request.topics[..] {
         [topic] => {
             &*topic.topic_name == TOPIC && topic.partitions.iter().all(|partition| partition.partition_index == 0)
@@ -29,35 +34,35 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
     };
     if !is_meant {
         let message = format!("only {TOPIC} has a quorum, with partition 0");
-        return done(exchange, &failed(ErrorCode::InvalidRequest, &message));
+        return done(context, &failed(ErrorCode::InvalidRequest, &message));
     }
-    broker.controller_client.confirm_metadata(exchange.id);
-    broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
-    Progress::Waiting(super::Pending::DescribeQuorum)
+    broker.controller_client.confirm_metadata(context.id);
+    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    wait((), resume)
 }
 
-pub(super) fn resume(broker: &Broker, exchange: Exchange, event: Event) -> Progress {
-    let quorum = broker.controller_client.quorum().filter(|_| matches!(event, Event::MetadataConfirmed));
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, (): (), event: MetadataRead) -> Progress {
+    let quorum = broker.controller_client.quorum().filter(|_| matches!(event, MetadataRead::MetadataConfirmed));
     let Some(quorum) = quorum else {
         let message = "the metadata group has no leader that a majority confirms";
-        return done(exchange, &failed(ErrorCode::RequestTimedOut, message));
+        return done(context, &failed(ErrorCode::RequestTimedOut, message));
     };
-    let mut response = describe(broker, quorum);
-    if exchange.version < 2 {
+    let mut response = describe(broker, context.client.listener, quorum);
+    if context.version < 2 {
         response.nodes.clear();
         let partitions = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
         let replicas =
             partitions.flat_map(|partition| partition.current_voters.iter_mut().chain(&mut partition.observers));
         replicas.for_each(|replica| replica.replica_directory_id = Uuid::ZERO);
     }
-    done(exchange, &response)
+    done(context, &response)
 }
 
 fn failed(error_code: ErrorCode, message: &str) -> DescribeQuorumResponse {
     DescribeQuorumResponse { error_code, error_message: Some(Str::from(message)), ..Default::default() }
 }
 
-fn describe(broker: &Broker, quorum: &Quorum) -> DescribeQuorumResponse {
+fn describe(broker: &Broker, listener: &str, quorum: &Quorum) -> DescribeQuorumResponse {
     let members = broker.image().metadata_members();
     let replicas = |voter: bool| {
         let members = members.iter().filter(move |member| member.voter == voter);
@@ -75,7 +80,7 @@ fn describe(broker: &Broker, quorum: &Quorum) -> DescribeQuorumResponse {
     let nodes = nodes.map(|(node, endpoint, _)| QuorumNode {
         node_id: node.0,
         listeners: vec![QuorumListener {
-            name: Str::from("PLAINTEXT"),
+            name: Str::from(listener),
             host: Str::from(endpoint.host.as_str()),
             port: endpoint.port,
         }],

@@ -12,7 +12,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, authorized_operations, done, metadata::describe_partition};
+use super::{
+    CONFIRM_WAIT, MetadataRead, Progress, RequestContext, authorized_operations, done, metadata::describe_partition,
+    wait,
+};
 use crate::{broker::Broker, time::Now};
 
 /// Of one answer, as in Kafka (`max.request.partition.size.limit`).
@@ -20,24 +23,24 @@ const PARTITIONS_MAX: i32 = 2000;
 
 /// Waits for the certainty that a topic does not exist.
 #[derive(Debug)]
-pub struct Pending(DescribeTopicPartitionsRequest);
+struct Pending(DescribeTopicPartitionsRequest);
 
 pub(super) fn start(
     broker: &mut Broker,
     now: Now,
-    exchange: Exchange,
+    context: &RequestContext,
     request: DescribeTopicPartitionsRequest,
 ) -> Progress {
     if request.topics.iter().all(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
-        return done(exchange, &answer(broker, request, true));
+        return done(context, &answer(broker, request, true));
     }
-    broker.controller_client.confirm_metadata(exchange.id);
-    broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
-    Progress::Waiting(super::Pending::DescribeTopicPartitions(Pending(request)))
+    broker.controller_client.confirm_metadata(context.id);
+    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    wait(Pending(request), resume)
 }
 
-pub(super) fn resume(broker: &Broker, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    done(exchange, &answer(broker, pending.0, matches!(event, Event::MetadataConfirmed)))
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: MetadataRead) -> Progress {
+    done(context, &answer(broker, pending.0, matches!(event, MetadataRead::MetadataConfirmed)))
 }
 
 /// Topics that are not known here do not exist if `is_confirmed`.

@@ -11,9 +11,15 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Exchange, Progress, done};
+use super::{Progress, RequestContext, done};
+use crate::{broker::Broker, time::Now};
 
-pub(super) fn start(exchange: Exchange, request: DescribeUserScramCredentialsRequest) -> Progress {
+pub(super) fn start(
+    _: &mut Broker,
+    _: Now,
+    context: &RequestContext,
+    request: DescribeUserScramCredentialsRequest,
+) -> Progress {
     let mut times: BTreeMap<Str, usize> = BTreeMap::new();
     for user in request.users.into_iter().flatten() {
         *times.entry(user.name).or_default() += 1;
@@ -30,5 +36,5 @@ pub(super) fn start(exchange: Exchange, request: DescribeUserScramCredentialsReq
             ..Default::default()
         }
     });
-    done(exchange, &DescribeUserScramCredentialsResponse { results: results.collect(), ..Default::default() })
+    done(context, &DescribeUserScramCredentialsResponse { results: results.collect(), ..Default::default() })
 }

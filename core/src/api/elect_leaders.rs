@@ -17,7 +17,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, done};
+use super::{CONFIRM_WAIT, Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::Broker,
     ids::{GroupId, NodeId, PartitionIndex},
@@ -34,7 +34,7 @@ const UNCLEAN: i8 = 1;
 type Reason = (ErrorCode, &'static str);
 
 #[derive(Debug)]
-pub enum Pending {
+enum Pending {
     /// For metadata as new as the request.
     Confirming {
         request: ElectLeadersRequest,
@@ -44,32 +44,40 @@ pub enum Pending {
 }
 
 #[derive(Debug, Default)]
-pub struct Electing {
+struct Electing {
     /// Why it was not elected; some reasons go without saying.
     results: BTreeMap<(Str, i32), Result<(), Reason>>,
     /// Partitions that are on their way, with the node that shall lead.
     open: BTreeMap<(Str, i32), (GroupId, NodeId)>,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: ElectLeadersRequest) -> Progress {
+waits_for! {
+    enum Event {
+        MetadataConfirmed,
+        Woken,
+        Deadline,
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ElectLeadersRequest) -> Progress {
     if ![PREFERRED, UNCLEAN].contains(&request.election_type) {
-        return refuse(exchange, ErrorCode::InvalidRequest);
+        return refuse(context, ErrorCode::InvalidRequest);
     }
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)).min(ELECTION_MAX);
     let give_up = now.monotonic + timeout;
-    broker.controller_client.confirm_metadata(exchange.id);
-    broker.set_deadline(exchange.id, give_up.max(now.monotonic + CONFIRM_WAIT));
-    Progress::Waiting(super::Pending::ElectLeaders(Pending::Confirming { request, give_up }))
+    broker.controller_client.confirm_metadata(context.id);
+    broker.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+    wait(Pending::Confirming { request, give_up }, resume)
 }
 
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     let mut electing = match pending {
         Pending::Confirming { request, give_up } => {
             if !matches!(event, Event::MetadataConfirmed) {
-                return refuse(exchange, ErrorCode::RequestTimedOut);
+                return refuse(context, ErrorCode::RequestTimedOut);
             }
-            let electing = elect(broker, now, exchange, request);
-            broker.set_deadline(exchange.id, give_up);
+            let electing = elect(broker, now, context, request);
+            broker.set_deadline(context.id, give_up);
             electing
         }
         Pending::Electing(electing) => electing,
@@ -81,18 +89,18 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
         electing.results.extend(std::mem::take(&mut electing.open).into_keys().map(|partition| (partition, Err(late))));
     }
     if !electing.open.is_empty() {
-        return Progress::Waiting(super::Pending::ElectLeaders(Pending::Electing(electing)));
+        return wait(Pending::Electing(electing), resume);
     }
-    done(exchange, &electing.into_response())
+    done(context, &electing.into_response())
 }
 
 /// The first version has no place for an error of the whole request, and is answered about no partition.
-fn refuse(exchange: Exchange, error: ErrorCode) -> Progress {
-    let error_code = if exchange.version >= 1 { error } else { ErrorCode::None };
-    done(exchange, &ElectLeadersResponse { error_code, ..Default::default() })
+fn refuse(context: &RequestContext, error: ErrorCode) -> Progress {
+    let error_code = if context.version >= 1 { error } else { ErrorCode::None };
+    done(context, &ElectLeadersResponse { error_code, ..Default::default() })
 }
 
-fn elect(broker: &mut Broker, now: Now, exchange: Exchange, request: ElectLeadersRequest) -> Electing {
+fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: ElectLeadersRequest) -> Electing {
     let mut electing = Electing::default();
     let wants_all = request.topic_partitions.is_none();
     let asked: BTreeSet<(Str, i32)> = match request.topic_partitions {
@@ -141,7 +149,7 @@ fn elect(broker: &mut Broker, now: Now, exchange: Exchange, request: ElectLeader
                 electing.results.insert((topic, index), Err(refused));
             }
             None => {
-                broker.watch(group, exchange.id);
+                broker.watch(group, context.id);
                 broker.elect_preferred(now, group);
                 electing.open.insert((topic, index), (group, preferred));
             }

@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, done};
+use super::{Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::{Coordinator as _, group::state::GroupsState, partition_for},
@@ -31,53 +31,65 @@ const EXPLAINED_MAX: usize = 100;
 type Unfound = (ErrorCode, &'static str);
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     request: FindCoordinatorRequest,
     give_up: Monotonic,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: FindCoordinatorRequest) -> Progress {
+waits_for! {
+    enum Event {
+        Controller,
+        Woken,
+        Deadline,
+    }
+}
+
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: FindCoordinatorRequest,
+) -> Progress {
     let give_up = now.monotonic + WAIT_MAX;
     if request.key_type != GROUP {
-        return done(exchange, &answer(broker, exchange, request));
+        return done(context, &answer(broker, context, request));
     }
     if broker.image().topic_by_name(GroupsState::TOPIC).is_none() {
-        let waiter = Waiter { request: exchange.id, part: 0 };
+        let waiter = Waiter { request: context.id, part: 0 };
         if broker.create_internal_topic(now, GroupsState::TOPIC, broker.config.groups_partitions, waiter).is_err() {
             // Too few nodes are up for as many replicas as it shall have.
-            return done(exchange, &answer(broker, exchange, request));
+            return done(context, &answer(broker, context, request));
         }
-        broker.set_deadline(exchange.id, give_up);
-        return Progress::Waiting(super::Pending::FindCoordinator(Pending { request, give_up }));
+        broker.set_deadline(context.id, give_up);
+        return wait(Pending { request, give_up }, resume);
     }
-    wait_for_leaders(broker, now, exchange, Pending { request, give_up })
+    wait_for_leaders(broker, now, context, Pending { request, give_up })
 }
 
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     match event {
         // Whatever became of the topic, the image says whether there is one.
-        Event::Controller { .. } | Event::Woken => wait_for_leaders(broker, now, exchange, pending),
-        Event::Deadline => done(exchange, &answer(broker, exchange, pending.request)),
-        other => unreachable!("FindCoordinator waits for a topic and its leaders, not for {other:?}"),
+        Event::Controller | Event::Woken => wait_for_leaders(broker, now, context, pending),
+        Event::Deadline => done(context, &answer(broker, context, pending.request)),
     }
 }
 
-fn wait_for_leaders(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending) -> Progress {
+fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending) -> Progress {
     let is_unled =
         |key: &Str| partition_for::<GroupsState>(broker.image(), key).filter(|partition| !broker.is_led(*partition));
     let request = &pending.request;
-    let mut keys = request.coordinator_keys.iter().chain((exchange.version < 4).then_some(&request.key));
+    let mut keys = request.coordinator_keys.iter().chain((context.version < 4).then_some(&request.key));
     let is_waiting = now.monotonic < pending.give_up && keys.any(|key| is_unled(key).is_some());
     if let Some(topic) = broker.image().topic_by_name(GroupsState::TOPIC).map(|topic| topic.id).filter(|_| is_waiting) {
-        broker.watch_topic(topic, exchange.id);
-        broker.set_deadline(exchange.id, pending.give_up);
-        return Progress::Waiting(super::Pending::FindCoordinator(pending));
+        broker.watch_topic(topic, context.id);
+        broker.set_deadline(context.id, pending.give_up);
+        return wait(pending, resume);
     }
-    done(exchange, &answer(broker, exchange, pending.request))
+    done(context, &answer(broker, context, pending.request))
 }
 
-fn answer(broker: &Broker, exchange: Exchange, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
-    if exchange.version >= 4 {
+fn answer(broker: &Broker, context: &RequestContext, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
+    if context.version >= 4 {
         let coordinators = request.coordinator_keys.into_iter().enumerate().map(|(place, key)| {
             let mut coordinator = coordinator(broker, request.key_type, &key);
             coordinator.error_message = coordinator.error_message.filter(|_| place < EXPLAINED_MAX);
@@ -87,7 +99,7 @@ fn answer(broker: &Broker, exchange: Exchange, request: FindCoordinatorRequest) 
     }
     let Coordinator { node_id, host, port, error_code, error_message, .. } =
         coordinator(broker, request.key_type, &request.key);
-    let error_message = error_message.filter(|_| exchange.version >= 1);
+    let error_message = error_message.filter(|_| context.version >= 1);
     FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() }
 }
 

@@ -2,9 +2,8 @@
 
 use kauri_protocol::{error::ErrorCode, wire::Str};
 
-use super::Event;
 use crate::{
-    broker::Broker,
+    broker::{Broker, Event},
     coordinator::{
         AnyReply,
         group::{
@@ -51,12 +50,12 @@ pub(super) struct GroupEvent {
     pub(super) outcome: Result<GroupAnswer, ErrorCode>,
 }
 
-impl From<Event> for GroupEvent {
-    fn from(event: Event) -> Self {
-        let Event::Coordinator { part, outcome } = event else {
-            unreachable!("it waits for its group, not for {event:?}")
-        };
-        Self { part, outcome: outcome.map(AnyReply::of::<GroupsState>) }
+impl TryFrom<Event> for GroupEvent {
+    type Error = Event;
+
+    fn try_from(event: Event) -> Result<Self, Event> {
+        let Event::Coordinator { part, outcome } = event else { return Err(event) };
+        Ok(Self { part, outcome: outcome.map(AnyReply::of::<GroupsState>) })
     }
 }
 

@@ -5,16 +5,16 @@ use kauri_protocol::{
     messages::{HeartbeatRequest, HeartbeatResponse},
 };
 
-use super::{Exchange, Progress, done, groups};
+use super::{Progress, RequestContext, done, groups};
 use crate::{
     broker::Broker,
     coordinator::group::{answer::Refusal, state::GroupsState},
     time::Now,
 };
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: HeartbeatRequest) -> Progress {
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: HeartbeatRequest) -> Progress {
     let error_code = beat(broker, now, &request).err().unwrap_or(ErrorCode::None);
-    done(exchange, &HeartbeatResponse { error_code, ..Default::default() })
+    done(context, &HeartbeatResponse { error_code, ..Default::default() })
 }
 
 fn beat(broker: &mut Broker, now: Now, request: &HeartbeatRequest) -> Result<(), ErrorCode> {

@@ -8,7 +8,7 @@ use kauri_protocol::{
     messages::{InitProducerIdRequest, InitProducerIdResponse},
 };
 
-use super::{Event, Exchange, Progress, done};
+use super::{Progress, RequestContext, done, wait, waits_for};
 use crate::{broker::Broker, ids::ProducerId, time::Now};
 
 /// Ids come in blocks from the metadata group; a client that finds the block empty waits this long for the next.
@@ -16,43 +16,48 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Waits for the next block of ids.
 #[derive(Debug)]
-pub struct Pending;
+struct Pending;
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: InitProducerIdRequest) -> Progress {
+waits_for! {
+    enum Event {
+        ProducerIds,
+        Deadline,
+    }
+}
+
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: InitProducerIdRequest,
+) -> Progress {
     if request.transactional_id.is_some() {
         // Of all codes this is the one that every client treats as fatal at once.
-        return refuse(exchange, ErrorCode::TransactionalIdAuthorizationFailed);
+        return refuse(context, ErrorCode::TransactionalIdAuthorizationFailed);
     }
-    match broker.controller_client.take_producer_id(exchange.id) {
-        Some(id) => accept(exchange, id),
+    match broker.controller_client.take_producer_id(context.id) {
+        Some(id) => accept(context, id),
         None => {
-            broker.set_deadline(exchange.id, now.monotonic + WAIT_MAX);
-            Progress::Waiting(super::Pending::InitProducerId(Pending))
+            broker.set_deadline(context.id, now.monotonic + WAIT_MAX);
+            wait(Pending, resume)
         }
     }
 }
 
-pub(super) fn resume(broker: &mut Broker, exchange: Exchange, pending: Pending, event: Event) -> Progress {
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     match event {
-        Event::ProducerIds => match broker.controller_client.take_producer_id(exchange.id) {
-            Some(id) => accept(exchange, id),
-            None => Progress::Waiting(super::Pending::InitProducerId(pending)),
+        Event::ProducerIds => match broker.controller_client.take_producer_id(context.id) {
+            Some(id) => accept(context, id),
+            None => wait(pending, resume),
         },
-        Event::Deadline => refuse(exchange, ErrorCode::CoordinatorNotAvailable),
-        Event::Appended { .. }
-        | Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::Controller { .. }
-        | Event::MetadataConfirmed
-        | Event::Coordinator { .. }
-        | Event::Woken => unreachable!("InitProducerId waits for producer ids only"),
+        Event::Deadline => refuse(context, ErrorCode::CoordinatorNotAvailable),
     }
 }
 
-fn accept(exchange: Exchange, id: ProducerId) -> Progress {
-    done(exchange, &InitProducerIdResponse { producer_id: id.0, producer_epoch: 0, ..Default::default() })
+fn accept(context: &RequestContext, id: ProducerId) -> Progress {
+    done(context, &InitProducerIdResponse { producer_id: id.0, producer_epoch: 0, ..Default::default() })
 }
 
-fn refuse(exchange: Exchange, error_code: ErrorCode) -> Progress {
-    done(exchange, &InitProducerIdResponse { error_code, producer_id: -1, producer_epoch: -1, ..Default::default() })
+fn refuse(context: &RequestContext, error_code: ErrorCode) -> Progress {
+    done(context, &InitProducerIdResponse { error_code, producer_id: -1, producer_epoch: -1, ..Default::default() })
 }

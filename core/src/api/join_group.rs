@@ -1,6 +1,5 @@
 //! JoinGroup: a member enters a group, or joins its next generation, and is answered when that is formed.
 
-use core::net::IpAddr;
 use std::time::Duration;
 
 use kauri_protocol::{
@@ -9,7 +8,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
+use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -32,17 +31,10 @@ const MEMBER_PREFIX_BYTES_MAX: usize = 200;
 
 /// The id that the client brought, for an answer that knows no better.
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     member: Str,
     /// The id was given out for this, and is taken back if the client may not join: the others would wait for it.
     given: Option<(GroupId, GroupName, MemberId)>,
-}
-
-/// Who asks, beside what the request says.
-#[derive(Clone, Copy)]
-pub(super) struct Sender<'a> {
-    pub(super) client: Option<&'a Str>,
-    pub(super) address: IpAddr,
 }
 
 /// Why a client does not join, and the id that it shall know.
@@ -57,20 +49,12 @@ impl From<ErrorCode> for Refused {
     }
 }
 
-pub(super) fn start(
-    broker: &mut Broker,
-    now: Now,
-    exchange: Exchange,
-    sender: Sender<'_>,
-    request: JoinGroupRequest,
-) -> Progress {
-    match join(broker, now, exchange, sender, &request) {
-        Ok(given) => {
-            Progress::Waiting(super::Pending::JoinGroup(Pending { member: request.member_id.detached(), given }))
-        }
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: JoinGroupRequest) -> Progress {
+    match join(broker, now, context, &request) {
+        Ok(given) => wait(Pending { member: request.member_id.detached(), given }, resume),
         Err(Refused { error, member }) => {
             let member = member.map_or(request.member_id, |member| Str::from(member.as_str()));
-            done(exchange, &refused(exchange, error, member))
+            done(context, &refused(context, error, member))
         }
     }
 }
@@ -78,11 +62,10 @@ pub(super) fn start(
 fn join(
     broker: &mut Broker,
     now: Now,
-    exchange: Exchange,
-    sender: Sender<'_>,
+    context: &RequestContext,
     request: &JoinGroupRequest,
 ) -> Result<Option<(GroupId, GroupName, MemberId)>, Refused> {
-    let client = sender.client.map_or("", Str::as_str);
+    let client = context.client.id.as_str();
     let group = groups::group_with_members(&request.group_id)?;
     let session = u64::try_from(request.session_timeout_ms).map(Duration::from_millis).unwrap_or_default();
     if !(broker.config.group_session_min..=broker.config.group_session_max).contains(&session) {
@@ -111,7 +94,7 @@ fn join(
         }
         None => {
             let member = new_member_id(broker, instance.as_ref().map_or(client, |instance| instance.as_str()));
-            if instance.is_none() && exchange.version >= NEEDS_ID_SINCE {
+            if instance.is_none() && context.version >= NEEDS_ID_SINCE {
                 let known = groups::get(broker, partition, &group);
                 if known.is_some_and(|known| !known.has_room_for(&member, broker.config.group_members_max)) {
                     return Err(ErrorCode::GroupMaxSizeReached.into());
@@ -139,7 +122,7 @@ fn join(
         instance,
         client: client.into(),
         // Java writes addresses like this, and so do the tools that show them.
-        host: format!("/{}", sender.address.to_canonical()).into(),
+        host: format!("/{}", context.client.address.to_canonical()).into(),
         session_timeout: request.session_timeout_ms.unsigned_abs(),
         rebalance_timeout: rebalance_timeout.unsigned_abs(),
         protocols: protocols.collect(),
@@ -147,13 +130,13 @@ fn join(
     let protocol_type = request.protocol_type.as_str().into();
     let given = is_new.then(|| (partition, group.clone(), member.clone()));
     let join = Join { member, is_new, members_max: broker.config.group_members_max, protocol_type, profile };
-    groups::submit(broker, partition, &group, Action::Join(join), Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, Action::Join(join), Waiter { request: context.id, part: 0 });
     Ok(given)
 }
 
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    let response = match GroupEvent::from(event).outcome {
-        Ok(GroupAnswer::Joined(joined)) => answer(exchange, joined),
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: GroupEvent) -> Progress {
+    let response = match event.outcome {
+        Ok(GroupAnswer::Joined(joined)) => answer(context, joined),
         Err(error) => {
             if let (ErrorCode::GroupMaxSizeReached | ErrorCode::InconsistentGroupProtocol, Some(given)) =
                 (error, pending.given)
@@ -161,14 +144,14 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
                 let (partition, group, member) = given;
                 groups::take_id_back(broker, now, partition, &group, &member);
             }
-            refused(exchange, error, pending.member)
+            refused(context, error, pending.member)
         }
         Ok(other) => unreachable!("JoinGroup waits for its generation, not for {other:?}"),
     };
-    done(exchange, &response)
+    done(context, &response)
 }
 
-fn answer(exchange: Exchange, joined: Joined) -> JoinGroupResponse {
+fn answer(context: &RequestContext, joined: Joined) -> JoinGroupResponse {
     let Joined { generation, protocol_type, protocol, mut leader, member, mut members, replaced } = joined;
     let mut skip_assignment = false;
     if let Some(before) = replaced
@@ -176,7 +159,7 @@ fn answer(exchange: Exchange, joined: Joined) -> JoinGroupResponse {
     {
         // The others keep what they have: the leader shall not assign anew. One that cannot be told so is told that the
         // leader is somebody else.
-        if exchange.version >= 9 {
+        if context.version >= 9 {
             skip_assignment = true;
         } else {
             leader = before;
@@ -200,9 +183,9 @@ fn answer(exchange: Exchange, joined: Joined) -> JoinGroupResponse {
     }
 }
 
-fn refused(exchange: Exchange, error_code: ErrorCode, member_id: Str) -> JoinGroupResponse {
+fn refused(context: &RequestContext, error_code: ErrorCode, member_id: Str) -> JoinGroupResponse {
     // Without a protocol, in the words that the version has.
-    let protocol_name = if exchange.version >= 7 { None } else { Some(Str::default()) };
+    let protocol_name = if context.version >= 7 { None } else { Some(Str::default()) };
     JoinGroupResponse { error_code, member_id, protocol_name, ..Default::default() }
 }
 

@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
+use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -22,22 +22,32 @@ use crate::{
 
 /// Who leaves, in the order of the request; those without a result wait for it.
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     members: Vec<(MemberIdentity, Option<ErrorCode>)>,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut request: LeaveGroupRequest) -> Progress {
-    if exchange.version < 3 {
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    mut request: LeaveGroupRequest,
+) -> Progress {
+    if context.version < 3 {
         request.members = vec![MemberIdentity { member_id: request.member_id.clone(), ..Default::default() }];
     }
-    match leave(broker, now, exchange, &request) {
-        Ok(pending) if pending.members.iter().all(|(_, result)| result.is_some()) => finish(exchange, pending),
-        Ok(pending) => Progress::Waiting(super::Pending::LeaveGroup(pending)),
-        Err(error_code) => done(exchange, &LeaveGroupResponse { error_code, ..Default::default() }),
+    match leave(broker, now, context, &request) {
+        Ok(pending) if pending.members.iter().all(|(_, result)| result.is_some()) => finish(context, pending),
+        Ok(pending) => wait(pending, resume),
+        Err(error_code) => done(context, &LeaveGroupResponse { error_code, ..Default::default() }),
     }
 }
 
-fn leave(broker: &mut Broker, now: Now, exchange: Exchange, request: &LeaveGroupRequest) -> Result<Pending, ErrorCode> {
+fn leave(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: &LeaveGroupRequest,
+) -> Result<Pending, ErrorCode> {
     let group = groups::group_with_members(&request.group_id)?;
     let partition = broker.coordinated::<GroupsState>(group.as_str())?;
     let mut members = Vec::with_capacity(request.members.len());
@@ -53,13 +63,13 @@ fn leave(broker: &mut Broker, now: Now, exchange: Exchange, request: &LeaveGroup
     }
     if !leaving.is_empty() {
         let leave = Action::Leave(Leave { members: leaving });
-        groups::submit(broker, partition, &group, leave, Waiter { request: exchange.id, part: 0 });
+        groups::submit(broker, partition, &group, leave, Waiter { request: context.id, part: 0 });
     }
     Ok(Pending { members })
 }
 
-pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    match GroupEvent::from(event).outcome {
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: GroupEvent) -> Progress {
+    match event.outcome {
         Ok(GroupAnswer::Each(results)) => {
             let open = pending.members.iter_mut().filter(|(_, result)| result.is_none());
             for ((_, open), result) in open.zip(results) {
@@ -67,24 +77,24 @@ pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> 
             }
         }
         Err(error_code) => {
-            return done(exchange, &LeaveGroupResponse { error_code, ..Default::default() });
+            return done(context, &LeaveGroupResponse { error_code, ..Default::default() });
         }
         Ok(other) => unreachable!("LeaveGroup waits for its members, not for {other:?}"),
     }
-    finish(exchange, pending)
+    finish(context, pending)
 }
 
-fn finish(exchange: Exchange, pending: Pending) -> Progress {
+fn finish(context: &RequestContext, pending: Pending) -> Progress {
     let members = pending.members.into_iter().map(|(identity, result)| MemberResponse {
         member_id: identity.member_id,
         group_instance_id: identity.group_instance_id,
         error_code: result.expect("every member has its result"),
     });
     let members: Vec<MemberResponse> = members.collect();
-    if exchange.version < 3 {
+    if context.version < 3 {
         // One member, and no place for it but the whole.
         let error_code = members[0].error_code;
-        return done(exchange, &LeaveGroupResponse { error_code, ..Default::default() });
+        return done(context, &LeaveGroupResponse { error_code, ..Default::default() });
     }
-    done(exchange, &LeaveGroupResponse { members, ..Default::default() })
+    done(context, &LeaveGroupResponse { members, ..Default::default() })
 }

@@ -10,21 +10,26 @@ use kauri_protocol::{
 };
 
 use super::{
-    Exchange, Progress,
+    Progress, RequestContext,
     describe_configs::{BROKER, BROKER_LOGGER, GROUP, TOPIC},
     done,
 };
-use crate::broker::Broker;
+use crate::{broker::Broker, time::Now};
 
-pub(super) fn start(broker: &Broker, exchange: Exchange, request: &ListConfigResourcesRequest) -> Progress {
+pub(super) fn start(
+    broker: &mut Broker,
+    _: Now,
+    context: &RequestContext,
+    request: ListConfigResourcesRequest,
+) -> Progress {
     let is_known = |kind: &i8| [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP].contains(kind);
     if !request.resource_types.iter().all(is_known) {
         let error_code = ErrorCode::UnsupportedVersion;
-        return done(exchange, &ListConfigResourcesResponse { error_code, ..Default::default() });
+        return done(context, &ListConfigResourcesResponse { error_code, ..Default::default() });
     }
     // Version 0 asks for client metrics alone.
     let is_asked =
-        |kind| exchange.version >= 1 && (request.resource_types.is_empty() || request.resource_types.contains(&kind));
+        |kind| context.version >= 1 && (request.resource_types.is_empty() || request.resource_types.contains(&kind));
     let mut config_resources = Vec::new();
     let mut list =
         |resource_type, resource_name| config_resources.push(ConfigResource { resource_name, resource_type });
@@ -34,5 +39,5 @@ pub(super) fn start(broker: &Broker, exchange: Exchange, request: &ListConfigRes
     if is_asked(TOPIC) {
         broker.image().topics().for_each(|topic| list(TOPIC, Str::from(topic.name.as_str())));
     }
-    done(exchange, &ListConfigResourcesResponse { config_resources, ..Default::default() })
+    done(context, &ListConfigResourcesResponse { config_resources, ..Default::default() })
 }

@@ -5,13 +5,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Exchange, Progress, done};
-use crate::{broker::Broker, coordinator::group::state::GroupsState};
+use super::{Progress, RequestContext, done};
+use crate::{broker::Broker, coordinator::group::state::GroupsState, time::Now};
 
 /// The one type of group that there is.
 const CLASSIC: &str = "classic";
 
-pub(super) fn start(broker: &Broker, exchange: Exchange, request: ListGroupsRequest) -> Progress {
+pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ListGroupsRequest) -> Progress {
     let passes = |filter: &[Str], value: &str| {
         filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
     };
@@ -25,5 +25,5 @@ pub(super) fn start(broker: &Broker, exchange: Exchange, request: ListGroupsRequ
         group_state: Str::from_static(group.phase().name()),
         group_type: Str::from_static(CLASSIC),
     });
-    done(exchange, &ListGroupsResponse { groups: groups.collect(), ..Default::default() })
+    done(context, &ListGroupsResponse { groups: groups.collect(), ..Default::default() })
 }

@@ -18,7 +18,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, done};
+use super::{Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::{
         Broker,
@@ -34,7 +34,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const SERVING_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub enum Pending {
+enum Pending {
     /// Some of the partitions have leaders that are too new.
     Unserved {
         request: ListOffsetsRequest,
@@ -45,7 +45,7 @@ pub enum Pending {
 
 /// The response as far as it is known.
 #[derive(Debug)]
-pub struct Asked {
+struct Asked {
     response: ListOffsetsResponse,
     parts: Vec<Part>,
     open: usize,
@@ -62,14 +62,23 @@ struct Part {
     open: bool,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: ListOffsetsRequest) -> Progress {
-    wait_for_leaders(broker, now, exchange, request, now.monotonic + SERVING_WAIT)
+waits_for! {
+    enum Event {
+        Confirmed { part: u32, result: Result<Offset, ErrorCode> },
+        Read { part: u32, outcome: ReadOutcome },
+        Woken,
+        Deadline,
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
+    wait_for_leaders(broker, now, context, request, now.monotonic + SERVING_WAIT)
 }
 
 fn wait_for_leaders(
     broker: &mut Broker,
     now: Now,
-    exchange: Exchange,
+    context: &RequestContext,
     request: ListOffsetsRequest,
     give_up: Monotonic,
 ) -> Progress {
@@ -82,16 +91,16 @@ fn wait_for_leaders(
     let unserved = partitions.filter_map(|(topic, index, epoch)| broker.unserved(topic, index, LeaderEpoch(epoch)));
     let unserved: Vec<GroupId> = if now.monotonic < give_up { unserved.collect() } else { Vec::new() };
     if unserved.is_empty() {
-        return ask(broker, now, exchange, request);
+        return ask(broker, now, context, request);
     }
     for group in unserved {
-        broker.watch(group, exchange.id);
+        broker.watch(group, context.id);
     }
-    broker.set_deadline(exchange.id, give_up);
-    Progress::Waiting(super::Pending::ListOffsets(Pending::Unserved { request, give_up }))
+    broker.set_deadline(context.id, give_up);
+    wait(Pending::Unserved { request, give_up }, resume)
 }
 
-fn ask(broker: &mut Broker, now: Now, exchange: Exchange, request: ListOffsetsRequest) -> Progress {
+fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
     let mut pending = Asked { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0 };
     for topic in request.topics {
         let topic_place = pending.response.topics.len();
@@ -101,11 +110,11 @@ fn ask(broker: &mut Broker, now: Now, exchange: Exchange, request: ListOffsetsRe
                 ListOffsetsPartitionResponse { partition_index: partition.partition_index, ..Default::default() };
             let leader_epoch = LeaderEpoch(partition.current_leader_epoch);
             let part = u32::try_from(pending.parts.len()).expect("a frame holds fewer than 2^32 partitions");
-            let started = check_timestamp(exchange.version, partition.timestamp).and_then(|()| {
+            let started = check_timestamp(context.version, partition.timestamp).and_then(|()| {
                 let view = broker
                     .fetch_view(&topic.name, partition.partition_index, leader_epoch)
-                    .map_err(|refusal| not_available(exchange.version, refusal.error))?;
-                broker.confirm(view.group, Waiter { request: exchange.id, part })?;
+                    .map_err(|refusal| not_available(context.version, refusal.error))?;
+                broker.confirm(view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
             });
             match started {
@@ -128,20 +137,20 @@ fn ask(broker: &mut Broker, now: Now, exchange: Exchange, request: ListOffsetsRe
         pending.response.topics.push(ListOffsetsTopicResponse { name: topic.name, partitions });
     }
     if pending.open == 0 {
-        return done(exchange, &pending.response);
+        return done(context, &pending.response);
     }
-    broker.set_deadline(exchange.id, now.monotonic + WAIT_MAX);
-    Progress::Waiting(super::Pending::ListOffsets(Pending::Asked(pending)))
+    broker.set_deadline(context.id, now.monotonic + WAIT_MAX);
+    wait(Pending::Asked(pending), resume)
 }
 
-pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending: Pending, event: Event) -> Progress {
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     let mut pending = match pending {
         Pending::Asked(pending) => pending,
-        Pending::Unserved { request, give_up } => return wait_for_leaders(broker, now, exchange, request, give_up),
+        Pending::Unserved { request, give_up } => return wait_for_leaders(broker, now, context, request, give_up),
     };
     match event {
         Event::Confirmed { part, result } => match result {
-            Ok(high_watermark) => pending.answer(broker, now, exchange, part, high_watermark),
+            Ok(high_watermark) => pending.answer(broker, now, context, part, high_watermark),
             Err(error) => pending.close(part, |answer| answer.error_code = error),
         },
         Event::Read { part, outcome } => match outcome {
@@ -157,30 +166,23 @@ pub(super) fn resume(broker: &mut Broker, now: Now, exchange: Exchange, pending:
         }
         // From the time when a leader was too new.
         Event::Woken => {}
-        Event::Appended { .. }
-        | Event::Controller { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. } => {
-            unreachable!("ListOffsets waits for confirmations and reads only")
-        }
     }
     if pending.open == 0 {
-        return done(exchange, &pending.response);
+        return done(context, &pending.response);
     }
-    Progress::Waiting(super::Pending::ListOffsets(Pending::Asked(pending)))
+    wait(Pending::Asked(pending), resume)
 }
 
 impl Asked {
     /// Answers a part whose leader was confirmed, or starts the search it needs.
-    fn answer(&mut self, broker: &mut Broker, now: Now, exchange: Exchange, part: u32, high_watermark: Offset) {
+    fn answer(&mut self, broker: &mut Broker, now: Now, context: &RequestContext, part: u32, high_watermark: Offset) {
         let asked = &self.parts[part as usize];
         // Leadership may have changed between the confirmation and now: then the group fails the read, and the view
         // is refused here as well.
         let view = match broker.fetch_view_of(asked.group, asked.leader_epoch) {
             Ok(view) => view,
             Err(refusal) => {
-                let error = not_available(exchange.version, refusal.error);
+                let error = not_available(context.version, refusal.error);
                 return self.close(part, |answer| answer.error_code = error);
             }
         };
@@ -202,7 +204,7 @@ impl Asked {
             MAX_TIMESTAMP => TimeQuery::Max,
             timestamp => TimeQuery::AtLeast(Wall(timestamp)),
         };
-        match broker.search(now, asked.group, query, Waiter { request: exchange.id, part }) {
+        match broker.search(now, asked.group, query, Waiter { request: context.id, part }) {
             SearchStart::Found(found) => self.close_found(part, found),
             SearchStart::Waiting => {}
             SearchStart::Failed(error) => self.close(part, |answer| answer.error_code = error),

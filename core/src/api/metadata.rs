@@ -17,7 +17,7 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, Event, Exchange, Progress, authorized_operations, done};
+use super::{CONFIRM_WAIT, Progress, RequestContext, authorized_operations, done, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::kind_for_topic,
@@ -31,7 +31,7 @@ use crate::{
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     request: MetadataRequest,
     awaits: Awaited,
 }
@@ -46,14 +46,23 @@ enum Awaited {
     Confirmation,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut request: MetadataRequest) -> Progress {
+waits_for! {
+    enum Event {
+        Controller { part: u32 },
+        MetadataConfirmed,
+        Woken,
+        Deadline,
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut request: MetadataRequest) -> Progress {
     if let Some(topics) = &mut request.topics {
         // Once each: a name costs a few bytes, and the answer to it may be long.
         let mut seen = BTreeSet::new();
         topics.retain(|topic| seen.insert((topic.name.clone(), TopicId(topic.topic_id))));
     }
     let mut open = BTreeSet::new();
-    if broker.config.auto_create_topics && (exchange.version < 4 || request.allow_auto_topic_creation) {
+    if broker.config.auto_create_topics && (context.version < 4 || request.allow_auto_topic_creation) {
         let missing: BTreeSet<&Str> = request
             .topics
             .iter()
@@ -66,7 +75,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut reque
         // Most requests name only what exists.
         let mut placer = (!missing.is_empty()).then(|| Placer::new(broker.image()));
         for (name, part) in missing.into_iter().take(AUTO_CREATED_TOPICS_MAX).zip(0..) {
-            let waiter = Waiter { request: exchange.id, part };
+            let waiter = Waiter { request: context.id, part };
             let placer = placer.as_mut().expect("there is one if a topic is missing");
             if broker.create_default_topic(now, placer, name, waiter).is_ok() {
                 open.insert(part);
@@ -74,66 +83,53 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut reque
         }
     }
     if open.is_empty() {
-        return confirm(broker, now, exchange, request);
+        return confirm(broker, now, context, request);
     }
-    broker.set_deadline(exchange.id, now.monotonic + CREATE_WAIT_MAX);
-    Progress::Waiting(super::Pending::Metadata(Pending { request, awaits: Awaited::Topics(open) }))
+    broker.set_deadline(context.id, now.monotonic + CREATE_WAIT_MAX);
+    wait(Pending { request, awaits: Awaited::Topics(open) }, resume)
 }
 
-pub(super) fn resume(
-    broker: &mut Broker,
-    now: Now,
-    exchange: Exchange,
-    mut pending: Pending,
-    event: Event,
-) -> Progress {
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     let is_confirmed = match event {
-        Event::Controller { part, .. } => {
+        Event::Controller { part } => {
             if let Awaited::Topics(open) = &mut pending.awaits {
                 open.remove(&part);
                 if open.is_empty() {
                     // Whatever became of it, the image says what there is now.
-                    return wait_for_leaders(broker, now, exchange, pending.request);
+                    return wait_for_leaders(broker, now, context, pending.request);
                 }
             }
-            return Progress::Waiting(super::Pending::Metadata(pending));
+            return wait(pending, resume);
         }
         Event::Woken => {
             return match pending.awaits {
-                Awaited::Leaders => wait_for_leaders(broker, now, exchange, pending.request),
-                Awaited::Topics(_) | Awaited::Confirmation => Progress::Waiting(super::Pending::Metadata(pending)),
+                Awaited::Leaders => wait_for_leaders(broker, now, context, pending.request),
+                Awaited::Topics(_) | Awaited::Confirmation => wait(pending, resume),
             };
         }
         Event::MetadataConfirmed => true,
         Event::Deadline => false,
-        Event::Appended { .. }
-        | Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::ProducerIds
-        | Event::Coordinator { .. } => {
-            unreachable!("Metadata waits for the metadata group and for leaders only")
-        }
     };
-    done(exchange, &answer(broker, exchange, pending.request, is_confirmed))
+    done(context, &answer(broker, context, pending.request, is_confirmed))
 }
 
 /// Goes on when the topics that were created can be shown. The deadline stays that of their creation.
-fn wait_for_leaders(broker: &mut Broker, now: Now, exchange: Exchange, request: MetadataRequest) -> Progress {
+fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
     let names = request.topics.iter().flatten().filter_map(|topic| topic.name.as_ref());
     let topics = names.filter_map(|name| broker.image().topic_by_name(name));
     let new = topics.filter(|topic| broker.shown_partitions(topic) < topic.partitions.len());
     let new: Vec<TopicId> = new.map(|topic| topic.id).collect();
     if new.is_empty() {
-        return confirm(broker, now, exchange, request);
+        return confirm(broker, now, context, request);
     }
     for topic in new {
-        broker.watch_topic(topic, exchange.id);
+        broker.watch_topic(topic, context.id);
     }
-    Progress::Waiting(super::Pending::Metadata(Pending { request, awaits: Awaited::Leaders }))
+    wait(Pending { request, awaits: Awaited::Leaders }, resume)
 }
 
 /// Answers, unless a topic is not known here: others may know it.
-fn confirm(broker: &mut Broker, now: Now, exchange: Exchange, request: MetadataRequest) -> Progress {
+fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
     let image = broker.image();
     let is_unknown = |asked: &MetadataRequestTopic| match &asked.name {
         Some(name) => image.topic_by_name(name).is_none() && TopicName::new(name).is_ok(),
@@ -142,32 +138,27 @@ fn confirm(broker: &mut Broker, now: Now, exchange: Exchange, request: MetadataR
     let is_confirmed = !request.topics.iter().flatten().any(is_unknown);
     let is_confirmed = is_confirmed || planted!(TopicsDeniedTooEarly);
     if is_confirmed {
-        return done(exchange, &answer(broker, exchange, request, true));
+        return done(context, &answer(broker, context, request, true));
     }
-    broker.controller_client.confirm_metadata(exchange.id);
-    broker.set_deadline(exchange.id, now.monotonic + CONFIRM_WAIT);
-    Progress::Waiting(super::Pending::Metadata(Pending { request, awaits: Awaited::Confirmation }))
+    broker.controller_client.confirm_metadata(context.id);
+    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    wait(Pending { request, awaits: Awaited::Confirmation }, resume)
 }
 
 /// Topics that are not known here do not exist if `is_confirmed`.
-fn answer(broker: &Broker, exchange: Exchange, request: MetadataRequest, is_confirmed: bool) -> MetadataResponse {
+fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, is_confirmed: bool) -> MetadataResponse {
     let image = broker.image();
     let all = match &request.topics {
         None => true,
         // Version 0 has no null; an empty list asks for everything there.
-        Some(topics) => exchange.version == 0 && topics.is_empty(),
+        Some(topics) => context.version == 0 && topics.is_empty(),
     };
     let (of_cluster, of_topics) =
         (request.include_cluster_authorized_operations, request.include_topic_authorized_operations);
     let mut topics: Vec<MetadataResponseTopic> = if all {
         image.topics().filter(|topic| broker.shown_partitions(topic) > 0).map(|topic| describe(broker, topic)).collect()
     } else {
-        request
-            .topics
-            .into_iter()
-            .flatten()
-            .map(|asked| describe_asked(broker, exchange, asked, is_confirmed))
-            .collect()
+        request.topics.into_iter().flatten().map(|asked| describe_asked(broker, context, asked, is_confirmed)).collect()
     };
     if of_topics {
         topics.iter_mut().for_each(|topic| topic.topic_authorized_operations = authorized_operations::TOPIC);
@@ -198,7 +189,7 @@ fn brokers(broker: &Broker) -> Vec<MetadataResponseBroker> {
 
 fn describe_asked(
     broker: &Broker,
-    exchange: Exchange,
+    context: &RequestContext,
     asked: MetadataRequestTopic,
     is_confirmed: bool,
 ) -> MetadataResponseTopic {
@@ -220,7 +211,7 @@ fn describe_asked(
             Some(topic) if asked.topic_id != Uuid::ZERO => describe(broker, topic),
             Some(_) | None => MetadataResponseTopic {
                 error_code: unknown(ErrorCode::UnknownTopicId),
-                name: if exchange.version >= 12 { None } else { Some(Str::default()) },
+                name: if context.version >= 12 { None } else { Some(Str::default()) },
                 topic_id: asked.topic_id,
                 ..Default::default()
             },

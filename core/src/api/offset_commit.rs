@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
+use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -25,11 +25,11 @@ use crate::{
 
 /// The answer if the group takes the commit: with errors for partitions that it was not asked about.
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     response: OffsetCommitResponse,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: OffsetCommitRequest) -> Progress {
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: OffsetCommitRequest) -> Progress {
     let mut response = OffsetCommitResponse::default();
     let mut topics = Vec::new();
     for topic in &request.topics {
@@ -47,12 +47,12 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
         }
     }
     if topics.is_empty() {
-        return done(exchange, &response);
+        return done(context, &response);
     }
     let pending = Pending { response };
-    match commit(broker, now, exchange, &request, topics) {
-        Ok(()) => Progress::Waiting(super::Pending::OffsetCommit(pending)),
-        Err(error) => done(exchange, &pending.refused(error)),
+    match commit(broker, now, context, &request, topics) {
+        Ok(()) => wait(pending, resume),
+        Err(error) => done(context, &pending.refused(error)),
     }
 }
 
@@ -78,7 +78,7 @@ fn position(
 fn commit(
     broker: &mut Broker,
     now: Now,
-    exchange: Exchange,
+    context: &RequestContext,
     request: &OffsetCommitRequest,
     topics: Positions,
 ) -> Result<(), ErrorCode> {
@@ -97,14 +97,14 @@ fn commit(
     }
     let instance = groups::instance(request.group_instance_id.as_ref());
     let commit = CommitOffsets { generation: request.generation_id_or_member_epoch, member, instance, topics };
-    groups::submit(broker, partition, &group, Action::CommitOffsets(commit), Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, Action::CommitOffsets(commit), Waiter { request: context.id, part: 0 });
     Ok(())
 }
 
-pub(super) fn resume(exchange: Exchange, pending: Pending, event: Event) -> Progress {
-    match GroupEvent::from(event).outcome {
-        Ok(_) => done(exchange, &pending.response),
-        Err(error) => done(exchange, &pending.refused(error)),
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: GroupEvent) -> Progress {
+    match event.outcome {
+        Ok(_) => done(context, &pending.response),
+        Err(error) => done(context, &pending.refused(error)),
     }
 }
 

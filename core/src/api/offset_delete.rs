@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
+use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -18,17 +18,18 @@ use crate::{
         state::GroupsState,
     },
     ids::{PartitionIndex, Waiter},
+    time::Now,
 };
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     response: OffsetDeleteResponse,
 }
 
-pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: OffsetDeleteRequest) -> Progress {
-    match delete(broker, exchange, &request) {
+pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: OffsetDeleteRequest) -> Progress {
+    match delete(broker, context, &request) {
         Ok(()) => {}
-        Err(error_code) => return done(exchange, &OffsetDeleteResponse { error_code, ..Default::default() }),
+        Err(error_code) => return done(context, &OffsetDeleteResponse { error_code, ..Default::default() }),
     }
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| OffsetDeleteResponsePartition {
@@ -38,10 +39,10 @@ pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: OffsetDele
         OffsetDeleteResponseTopic { name: topic.name, partitions: partitions.collect() }
     });
     let response = OffsetDeleteResponse { topics: topics.collect(), ..Default::default() };
-    Progress::Waiting(super::Pending::OffsetDelete(Pending { response }))
+    wait(Pending { response }, resume)
 }
 
-fn delete(broker: &mut Broker, exchange: Exchange, request: &OffsetDeleteRequest) -> Result<(), ErrorCode> {
+fn delete(broker: &mut Broker, context: &RequestContext, request: &OffsetDeleteRequest) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
     let partition = broker.coordinated::<GroupsState>(group.as_str())?;
     let topics = request.topics.iter().map(|topic| {
@@ -49,12 +50,12 @@ fn delete(broker: &mut Broker, exchange: Exchange, request: &OffsetDeleteRequest
         (topic.name.as_str().into(), partitions.collect())
     });
     let delete = Action::DeleteOffsets(DeleteOffsets { topics: topics.collect() });
-    groups::submit(broker, partition, &group, delete, Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, delete, Waiter { request: context.id, part: 0 });
     Ok(())
 }
 
-pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    match GroupEvent::from(event).outcome {
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: GroupEvent) -> Progress {
+    match event.outcome {
         Ok(GroupAnswer::Each(results)) => {
             let partitions = pending.response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             for (partition, result) in partitions.zip(results) {
@@ -66,5 +67,5 @@ pub(super) fn resume(exchange: Exchange, mut pending: Pending, event: Event) -> 
         }
         Ok(other) => unreachable!("OffsetDelete waits for its group, not for {other:?}"),
     }
-    done(exchange, &pending.response)
+    done(context, &pending.response)
 }

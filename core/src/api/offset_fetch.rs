@@ -15,11 +15,12 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, done, groups};
+use super::{Progress, RequestContext, done, groups, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::group::{names::GroupName, offsets::Committed},
-    ids::{GroupId, PartitionIndex, Waiter},
+    ids::{GroupId, Offset, PartitionIndex, Waiter},
+    time::Now,
 };
 
 /// The first version that knows UNSTABLE_OFFSET_COMMIT.
@@ -30,7 +31,7 @@ const UNSTABLE_FROM: i16 = 7;
 const ASK_AGAIN: i64 = -1000;
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     groups: Vec<Asked>,
 }
 
@@ -42,8 +43,14 @@ struct Asked {
     response: OffsetFetchResponseGroup,
 }
 
-pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: OffsetFetchRequest) -> Progress {
-    let asked = if exchange.version >= 8 {
+waits_for! {
+    enum Event {
+        Confirmed { part: u32, result: Result<Offset, ErrorCode> },
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: OffsetFetchRequest) -> Progress {
+    let asked = if context.version >= 8 {
         request.groups
     } else {
         vec![OffsetFetchRequestGroup { group_id: request.group_id, topics: request.topics, ..Default::default() }]
@@ -54,38 +61,36 @@ pub(super) fn start(broker: &mut Broker, exchange: Exchange, request: OffsetFetc
     let groups = asked.zip(0..).map(|(request, part)| {
         let response = OffsetFetchResponseGroup { group_id: request.group_id.clone(), ..Default::default() };
         let mut asked = Asked { request, waits: None, response };
-        match groups::confirm(broker, &asked.request.group_id, Waiter { request: exchange.id, part }) {
+        match groups::confirm(broker, &asked.request.group_id, Waiter { request: context.id, part }) {
             Ok(waits) => asked.waits = Some(waits),
-            Err(error) => asked.fail(exchange.version, error),
+            Err(error) => asked.fail(context.version, error),
         }
         asked
     });
-    go_on(exchange, Pending { groups: groups.collect() })
+    go_on(context, Pending { groups: groups.collect() })
 }
 
-pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
-    let Event::Confirmed { part, result } = event else {
-        unreachable!("OffsetFetch waits for confirmations, not for {event:?}")
-    };
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
+    let Event::Confirmed { part, result } = event;
     let asked = &mut pending.groups[part as usize];
     let (group, partition) = asked.waits.take().expect("each is confirmed once");
     match result {
         Ok(_) => asked.fill(broker, &group, partition),
-        Err(_) => asked.fail(exchange.version, ErrorCode::NotCoordinator),
+        Err(_) => asked.fail(context.version, ErrorCode::NotCoordinator),
     }
-    go_on(exchange, pending)
+    go_on(context, pending)
 }
 
-fn go_on(exchange: Exchange, pending: Pending) -> Progress {
+fn go_on(context: &RequestContext, pending: Pending) -> Progress {
     if pending.groups.iter().any(|asked| asked.waits.is_some()) {
-        return Progress::Waiting(super::Pending::OffsetFetch(pending));
+        return wait(pending, resume);
     }
     let mut groups = pending.groups.into_iter().map(|asked| asked.response);
-    if exchange.version >= 8 {
-        return done(exchange, &OffsetFetchResponse { groups: groups.collect(), ..Default::default() });
+    if context.version >= 8 {
+        return done(context, &OffsetFetchResponse { groups: groups.collect(), ..Default::default() });
     }
     let only = groups.next().expect("there is one before version 8");
-    done(exchange, &OffsetFetchResponse { topics: only.topics, error_code: only.error_code, ..Default::default() })
+    done(context, &OffsetFetchResponse { topics: only.topics, error_code: only.error_code, ..Default::default() })
 }
 
 impl Asked {

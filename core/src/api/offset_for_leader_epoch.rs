@@ -14,10 +14,10 @@ use kauri_protocol::{
     },
 };
 
-use super::{Event, Exchange, Progress, done};
+use super::{Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::Broker,
-    ids::{GroupId, LeaderEpoch, Waiter},
+    ids::{GroupId, LeaderEpoch, Offset, Waiter},
     time::Now,
 };
 
@@ -25,7 +25,7 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     /// Partitions that wait have the error that they keep if the time runs out.
     response: OffsetForLeaderEpochResponse,
     waiting: Vec<Part>,
@@ -41,10 +41,17 @@ struct Part {
     asked: LeaderEpoch,
 }
 
+waits_for! {
+    enum Event {
+        Confirmed { part: u32, result: Result<Offset, ErrorCode> },
+        Deadline,
+    }
+}
+
 pub(super) fn start(
     broker: &mut Broker,
     now: Now,
-    exchange: Exchange,
+    context: &RequestContext,
     request: OffsetForLeaderEpochRequest,
 ) -> Progress {
     let mut response = OffsetForLeaderEpochResponse::default();
@@ -57,7 +64,7 @@ pub(super) fn start(
             let started =
                 broker.fetch_view(&topic.topic, partition.partition, current).map_err(|refusal| refusal.error);
             let started = started.and_then(|view| {
-                broker.confirm(view.group, Waiter { request: exchange.id, part })?;
+                broker.confirm(view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
             });
             let error_code = match started {
@@ -74,13 +81,13 @@ pub(super) fn start(
         response.topics.push(OffsetForLeaderTopicResult { topic: topic.topic, partitions });
     }
     if waiting.is_empty() {
-        return done(exchange, &response);
+        return done(context, &response);
     }
-    broker.set_deadline(exchange.id, now.monotonic + WAIT_MAX);
-    Progress::Waiting(super::Pending::OffsetForLeaderEpoch(Pending { response, open: waiting.len(), waiting }))
+    broker.set_deadline(context.id, now.monotonic + WAIT_MAX);
+    wait(Pending { response, open: waiting.len(), waiting }, resume)
 }
 
-pub(super) fn resume(broker: &Broker, exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match event {
         Event::Confirmed { part, result } => {
             let Part { topic_place, place, group, current, asked } = pending.waiting[part as usize];
@@ -94,16 +101,9 @@ pub(super) fn resume(broker: &Broker, exchange: Exchange, mut pending: Pending, 
             pending.open -= 1;
         }
         Event::Deadline => pending.open = 0,
-        Event::Appended { .. }
-        | Event::Read { .. }
-        | Event::Controller { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. }
-        | Event::Woken => unreachable!("OffsetForLeaderEpoch waits for confirmations only"),
     }
     if pending.open == 0 {
-        return done(exchange, &pending.response);
+        return done(context, &pending.response);
     }
-    Progress::Waiting(super::Pending::OffsetForLeaderEpoch(pending))
+    wait(pending, resume)
 }

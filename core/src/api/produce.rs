@@ -2,8 +2,6 @@
 //! answered when it is applied. acks=1 and acks=all are the same promise: on disk on a majority. acks=0 answers
 //! nothing; if such a request fails, the connection is closed, the only way to say so.
 
-use std::time::Duration;
-
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
@@ -14,7 +12,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, done, tell_endpoint};
+use super::{Progress, RequestContext, done, tell_endpoint, wait, waits_for};
 use crate::{
     broker::{Broker, Leader, Refusal},
     ids::{LeaderEpoch, Waiter},
@@ -26,7 +24,7 @@ use crate::{
 
 /// The response as far as it is known, and which places are still open.
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     response: ProduceResponse,
     /// (topic, partition) place of each part in the response; `None` once answered.
     open: Vec<Option<(usize, usize)>>,
@@ -36,7 +34,14 @@ pub struct Pending {
     failed: bool,
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: ProduceRequest) -> Progress {
+waits_for! {
+    enum Event {
+        Appended { part: u32, outcome: Result<AppendOutcome, ErrorCode> },
+        Deadline,
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ProduceRequest) -> Progress {
     let refused = match request.acks {
         -1..=1 if request.transactional_id.is_some() => Some(ErrorCode::TransactionalIdAuthorizationFailed),
         -1..=1 => None,
@@ -46,17 +51,17 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
     let mut response = ProduceResponse::default();
     let mut open = Vec::new();
     let mut failed = false;
-    let mut record_errors_left = if exchange.version >= 8 { RECORD_ERRORS_MAX } else { 0 };
+    let mut record_errors_left = if context.version >= 8 { RECORD_ERRORS_MAX } else { 0 };
     for topic in request.topic_data {
         let mut partitions = Vec::with_capacity(topic.partition_data.len());
         for partition in topic.partition_data {
             let part = u32::try_from(open.len()).expect("a frame holds fewer than 2^32 partitions");
-            let waiter = Waiter { request: exchange.id, part };
+            let waiter = Waiter { request: context.id, part };
             let result = match refused {
                 Some(error) => Err(Refusal::from(error)),
                 None => {
                     let records = partition.records.unwrap_or_default();
-                    broker.append(now, exchange, (&topic.name, partition.index), records, record_errors_left, waiter)
+                    broker.append(now, context, (&topic.name, partition.index), records, record_errors_left, waiter)
                 }
             };
             let mut answer = PartitionProduceResponse { index: partition.index, base_offset: -1, ..Default::default() };
@@ -64,8 +69,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
                 Ok(()) => open.push(Some((response.responses.len(), partitions.len()))),
                 Err(refusal) => {
                     failed = true;
-                    fill_refusal(exchange, &mut response.node_endpoints, &mut answer, broker, &refusal);
-                    if exchange.version >= 8 {
+                    fill_refusal(context, &mut response.node_endpoints, &mut answer, broker, &refusal);
+                    if context.version >= 8 {
                         // One of each batch in any case, so that its client gets on.
                         answer.record_errors = refusal.records;
                         record_errors_left = record_errors_left.saturating_sub(answer.record_errors.len());
@@ -80,63 +85,53 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: 
     let open_count = open.iter().flatten().count();
     let pending = Pending { response, open, open_count, silent, failed };
     if open_count == 0 || (silent && failed) {
-        return pending.finish(exchange);
+        return pending.finish(context);
     }
     if !silent {
-        let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
-        broker.set_deadline(exchange.id, now.monotonic + timeout);
+        broker.set_deadline(context.id, context.deadline(request.timeout_ms));
     }
-    Progress::Waiting(super::Pending::Produce(pending))
+    wait(pending, resume)
 }
 
-pub(super) fn resume(broker: &mut Broker, exchange: Exchange, mut pending: Pending, event: Event) -> Progress {
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match event {
         Event::Appended { part, outcome } => {
             if outcome == Err(ErrorCode::NotLeaderOrFollower) {
-                pending.name_this_leader(broker, exchange, part);
+                pending.name_this_leader(broker, context, part);
             }
             pending.fill(part, outcome);
             if pending.open_count > 0 {
-                return Progress::Waiting(super::Pending::Produce(pending));
+                return wait(pending, resume);
             }
         }
         Event::Deadline => {
             // The batch may still be committed: the outcome is unknown, which is what this code means.
-            broker.withdraw(exchange.id);
+            broker.withdraw(context.id);
             for part in 0..pending.open.len() {
                 pending.fill(u32::try_from(part).expect("counted in u32"), Err(ErrorCode::RequestTimedOut));
             }
         }
-        Event::Confirmed { .. }
-        | Event::Read { .. }
-        | Event::Controller { .. }
-        | Event::MetadataConfirmed
-        | Event::ProducerIds
-        | Event::Coordinator { .. }
-        | Event::Woken => {
-            unreachable!("Produce waits for its batches only")
-        }
     }
-    pending.finish(exchange)
+    pending.finish(context)
 }
 
 impl Pending {
     /// A leader that refuses a batch behind a sequence gap names itself. Otherwise franz-go waits for its next metadata
     /// refresh before each retry, 5 s by default.
-    fn name_this_leader(&mut self, broker: &Broker, exchange: Exchange, part: u32) {
+    fn name_this_leader(&mut self, broker: &Broker, context: &RequestContext, part: u32) {
         let Some((topic, partition)) = self.open[part as usize] else { return };
         let topic = &mut self.response.responses[topic];
         let answer = &mut topic.partition_responses[partition];
         if let Ok(view) = broker.fetch_view(&topic.name, answer.index, LeaderEpoch::UNKNOWN) {
             let leader = Some(Leader { node: broker.config.node, epoch: view.leader_epoch });
             let refusal = Refusal { leader, ..ErrorCode::NotLeaderOrFollower.into() };
-            fill_refusal(exchange, &mut self.response.node_endpoints, answer, broker, &refusal);
+            fill_refusal(context, &mut self.response.node_endpoints, answer, broker, &refusal);
         }
     }
 
-    fn finish(self, exchange: Exchange) -> Progress {
+    fn finish(self, context: &RequestContext) -> Progress {
         match (self.silent, self.failed) {
-            (false, _) => done(exchange, &self.response),
+            (false, _) => done(context, &self.response),
             (true, false) => Progress::Done(Reply::Silent),
             (true, true) => Progress::Done(Reply::Close(CloseReason::SilentFailure)),
         }
@@ -161,17 +156,17 @@ impl Pending {
 }
 
 fn fill_refusal(
-    exchange: Exchange,
+    context: &RequestContext,
     endpoints: &mut Vec<NodeEndpoint>,
     answer: &mut PartitionProduceResponse,
     broker: &Broker,
     refusal: &Refusal,
 ) {
     answer.error_code = refusal.error;
-    if exchange.version >= 8 {
+    if context.version >= 8 {
         answer.error_message = refusal.message.as_deref().map(Str::from);
     }
-    if let Some(leader) = refusal.leader.filter(|_| exchange.version >= 10) {
+    if let Some(leader) = refusal.leader.filter(|_| context.version >= 10) {
         answer.current_leader = LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
         tell_endpoint(broker, endpoints, leader.node);
     }

@@ -6,7 +6,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Event, Exchange, Progress, done, groups, groups::GroupEvent};
+use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -18,14 +18,14 @@ use crate::{
     time::Now,
 };
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, request: SyncGroupRequest) -> Progress {
-    match sync(broker, now, exchange, &request) {
-        Ok(()) => Progress::Waiting(super::Pending::SyncGroup),
-        Err(error_code) => done(exchange, &SyncGroupResponse { error_code, ..Default::default() }),
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: SyncGroupRequest) -> Progress {
+    match sync(broker, now, context, &request) {
+        Ok(()) => wait((), resume),
+        Err(error_code) => done(context, &SyncGroupResponse { error_code, ..Default::default() }),
     }
 }
 
-fn sync(broker: &mut Broker, now: Now, exchange: Exchange, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
+fn sync(broker: &mut Broker, now: Now, context: &RequestContext, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
     let group = groups::group_with_members(&request.group_id)?;
     let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
     let member = groups::member(&request.member_id).ok_or(ErrorCode::UnknownMemberId)?;
@@ -45,12 +45,12 @@ fn sync(broker: &mut Broker, now: Now, exchange: Exchange, request: &SyncGroupRe
         protocol: text(&request.protocol_name),
         assignments,
     };
-    groups::submit(broker, partition, &group, Action::Sync(sync), Waiter { request: exchange.id, part: 0 });
+    groups::submit(broker, partition, &group, Action::Sync(sync), Waiter { request: context.id, part: 0 });
     Ok(())
 }
 
-pub(super) fn resume(exchange: Exchange, event: Event) -> Progress {
-    let response = match GroupEvent::from(event).outcome {
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, (): (), event: GroupEvent) -> Progress {
+    let response = match event.outcome {
         Ok(GroupAnswer::Assigned(assigned)) => {
             let Assigned { protocol_type, protocol, assignment } = assigned;
             SyncGroupResponse {
@@ -63,5 +63,5 @@ pub(super) fn resume(exchange: Exchange, event: Event) -> Progress {
         Err(error_code) => SyncGroupResponse { error_code, ..Default::default() },
         Ok(other) => unreachable!("SyncGroup waits for its assignment, not for {other:?}"),
     };
-    done(exchange, &response)
+    done(context, &response)
 }

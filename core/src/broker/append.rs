@@ -5,10 +5,10 @@ use kauri_protocol::{error::ErrorCode, messages::produce::BatchIndexAndErrorMess
 
 use super::{Broker, Replica, proposals::Proposal, replica::Owner, views::Leader};
 use crate::{
-    api::Exchange,
     ids::{GroupId, LeaderEpoch, RequestId, Waiter},
     limits::BATCH_SHARED_BYTES_MIN,
     partition::{Invalid, PartitionCommand, Rules, Valid, validate},
+    session::RequestContext,
     time::Now,
 };
 
@@ -34,7 +34,7 @@ impl Broker {
     pub(crate) fn append(
         &mut self,
         now: Now,
-        exchange: Exchange,
+        context: &RequestContext,
         (topic, index): (&str, i32),
         records: Bytes,
         record_errors_max: usize,
@@ -63,9 +63,9 @@ impl Broker {
             return Err(Refusal { message: Some(sentence.to_owned()), ..ErrorCode::KafkaStorageError.into() });
         }
         let wall = self.wall(now);
-        let allowed = self.unpacking.allowance(exchange);
+        let allowed = self.unpacking.allowance(context);
         let mut left = allowed;
-        let valid = validate(records, exchange.version, rules, wall, &mut left);
+        let valid = validate(records, context.version, rules, wall, &mut left);
         self.unpacking.unpacked(allowed - left);
         let Valid { batch, max_timestamp } = valid.map_err(|Invalid { code: error, message, records }| Refusal {
             message: Some(message),
@@ -73,7 +73,7 @@ impl Broker {
             ..error.into()
         })?;
         // A small batch must not keep a frame alive that is much larger.
-        let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= exchange.frame_bytes;
+        let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
         let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
         let command = PartitionCommand::Append(batch);
         let owner = Owner::Produce(waiter);

@@ -3,13 +3,12 @@
 use slog::error;
 
 use super::{
-    Broker,
+    Broker, Event,
     controller_client::calls::Forwarded,
     machine::{Applied, ApplyFailure, Poisonous},
     replica::Owner,
 };
 use crate::{
-    api::Event,
     command::Entry,
     ids::{GroupId, Term},
     time::Now,

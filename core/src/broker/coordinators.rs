@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use kauri_protocol::error::ErrorCode;
 
-use super::{Broker, proposals::Proposal, replica::Owner};
+use super::{Broker, Event, proposals::Proposal, replica::Owner};
 use crate::{
-    api::Event,
+    coordinator,
     coordinator::{
-        self, Coordinator, LeaderContext,
+        Coordinator, LeaderContext,
         batch::ENTRY_KIND,
         runtime::{Runtime, Ticket},
     },

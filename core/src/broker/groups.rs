@@ -122,7 +122,7 @@ impl Broker {
         }
         for (_, waiter) in std::mem::take(&mut replica.confirming) {
             let result = Err(kauri_protocol::error::ErrorCode::UnknownTopicOrPartition);
-            self.events.push_back((waiter.request, crate::api::Event::Confirmed { part: waiter.part, result }));
+            self.events.push_back((waiter.request, super::Event::Confirmed { part: waiter.part, result }));
         }
         self.tell_coordinators(|runtime| runtime.resign(id));
         self.watch.wake(id);

@@ -20,6 +20,8 @@ mod coordinators;
 mod creations;
 mod deadlines;
 mod elections;
+mod event;
+pub(crate) mod fetch_sessions;
 mod forming;
 mod frames;
 mod full_disks;
@@ -70,6 +72,7 @@ pub use append::Refusal;
 use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use controller_client::read_index::Quorum;
+pub use event::Event;
 pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
 pub(crate) use machine::{ApplyFailure, Machine, Partition, State, entry_of};
 pub(crate) use quarantine::{Hold, Met, Transferred};
@@ -90,6 +93,7 @@ use self::{
     controller_client::ControllerClient,
     creations::Creations,
     deadlines::Deadlines,
+    fetch_sessions::FetchSessions,
     frames::Frames,
     full_disks::FullDisks,
     leadership::{Campaigns, Liveness},
@@ -114,7 +118,6 @@ use self::{
     watch::Watch,
 };
 use crate::{
-    api::{Event, FetchSessions},
     config::NodeConfig,
     coordinator::runtime::Runtime,
     ids::{

@@ -19,13 +19,12 @@ use kauri_protocol::error::ErrorCode;
 use slog::{error, info, warn};
 
 use super::{
-    Broker, State,
+    Broker, Event, State,
     machine::{Poisonous, entry_of},
     reads::Reads,
     runs::Run,
 };
 use crate::{
-    api::Event,
     ids::{CheckpointNumber, GroupId, LogIndex, MachineKind, OperationId, ReplicaId, Term, WriteNumber},
     io::{DiskError, DiskOperation, DiskOutput, Effects, Exit, OperationIds},
     log::{

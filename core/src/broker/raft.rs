@@ -5,14 +5,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use slog::{debug, warn};
 
 use super::{
-    Broker,
+    Broker, Event,
     controller_client::calls::Forwarded,
     machine::Poisonous,
     replica::{Owner, Replica},
     slowdown,
 };
 use crate::{
-    api::Event,
     command::CommandHeader,
     ids::{GroupId, NodeId, Offset, ReplicaId, Waiter, WriteNumber},
     io::Effects,

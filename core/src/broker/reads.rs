@@ -11,9 +11,8 @@ use kauri_protocol::{
     records::{BatchView, Batches as RecordBatches},
 };
 
-use super::{Broker, repair::AskedFor, runs::Run, transfer::PendingAnswer};
+use super::{Broker, Event, repair::AskedFor, runs::Run, transfer::PendingAnswer};
 use crate::{
-    api::Event,
     ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit},
     limits::SEARCH_RECORDS_BYTES_MAX,

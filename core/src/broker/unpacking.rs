@@ -5,9 +5,9 @@
 //! and everybody else is served in between.
 
 use crate::{
-    api::Exchange,
     ids::RequestId,
     limits::{UNPACKED_BYTES_FREE, UNPACKED_BYTES_MAX, UNPACKED_RATIO_MAX, UNPACKED_TURN_BYTES},
+    session::RequestContext,
 };
 
 #[derive(Debug, Default)]
@@ -19,15 +19,15 @@ pub(super) struct Unpacking {
 
 impl Unpacking {
     /// What the next batch of a request may come to.
-    pub(super) fn allowance(&mut self, exchange: Exchange) -> usize {
+    pub(super) fn allowance(&mut self, context: &RequestContext) -> usize {
         let left = match self.request {
-            Some((request, left)) if request == exchange.id => left,
+            Some((request, left)) if request == context.id => left,
             Some(_) | None => {
-                let paid = exchange.frame_bytes.saturating_mul(UNPACKED_RATIO_MAX);
+                let paid = context.frame_bytes.saturating_mul(UNPACKED_RATIO_MAX);
                 paid.saturating_add(UNPACKED_BYTES_FREE).min(UNPACKED_BYTES_MAX)
             }
         };
-        self.request = Some((exchange.id, left));
+        self.request = Some((context.id, left));
         left
     }
 

@@ -1,7 +1,7 @@
 //! One client connection.
 
 use core::net::IpAddr;
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -10,8 +10,9 @@ use kauri_protocol::{
     wire::{DecodeError, Reader},
 };
 
-use super::{Request, unsent::Unsent};
+use super::{Budget, Client, Principal, Request, RequestContext, unsent::Unsent};
 use crate::{
+    config::NodeConfig,
     ids::{ConnectionId, RequestId},
     limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX},
     time::Monotonic,
@@ -70,7 +71,8 @@ impl Reply {
 #[derive(Debug)]
 pub(super) struct Connection {
     id: ConnectionId,
-    address: IpAddr,
+    client: Arc<Client>,
+    budget_of: fn(ApiKey) -> Budget,
     /// When it came, or asked for something last.
     heard: Monotonic,
     /// Frames that were received and not started yet. Bounded by the credit given to the driver.
@@ -104,20 +106,17 @@ pub(super) struct Flushed {
     pub(super) close: Option<CloseReason>,
 }
 
-/// What the next request needs room for before it starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Needs {
-    /// Its own bytes, which wait for a log.
-    ProposalRoom,
-    /// Its answer.
-    AnswerRoom,
-}
-
 impl Connection {
-    pub(super) fn new(now: Monotonic, id: ConnectionId, address: IpAddr) -> Self {
+    pub(super) fn new(now: Monotonic, id: ConnectionId, address: IpAddr, budget_of: fn(ApiKey) -> Budget) -> Self {
         Self {
             id,
-            address,
+            client: Arc::new(Client {
+                id: String::new(),
+                address,
+                listener: NodeConfig::LISTENER,
+                principal: Principal::Anonymous,
+            }),
+            budget_of,
             heard: now,
             waiting: VecDeque::new(),
             started: VecDeque::new(),
@@ -131,7 +130,7 @@ impl Connection {
     }
 
     pub(super) fn address(&self) -> IpAddr {
-        self.address
+        self.client.address
     }
 
     /// Since when the client has wanted nothing; whoever waits for an answer, or has to take one, comes behind all others.
@@ -188,12 +187,10 @@ impl Connection {
     }
 
     /// What the next request needs; `None` if none may start.
-    pub(super) fn next_needs(&self) -> Option<Needs> {
+    pub(super) fn next_budget(&self) -> Option<Budget> {
         let frame = self.waiting.front().filter(|_| self.can_start())?;
-        let is_to_be_logged = [ApiKey::Produce, ApiKey::OffsetCommit]
-            .iter()
-            .any(|api| frame.first_chunk() == Some(&i16::from(*api).to_be_bytes()));
-        Some(if is_to_be_logged { Needs::ProposalRoom } else { Needs::AnswerRoom })
+        let api = frame.first_chunk().and_then(|key| ApiKey::try_from(i16::from_be_bytes(*key)).ok());
+        Some(api.map_or(Budget::Responses, self.budget_of))
     }
 
     /// Whether a request waits that may start.
@@ -205,17 +202,17 @@ impl Connection {
             && self.unsent.held_bytes() < CLIENT_UNSENT_BYTES_MAX
     }
 
-    pub(super) fn start_next(&mut self) -> Option<Request> {
+    pub(super) fn start_next(&mut self, now: Monotonic) -> Option<Request> {
         if !self.can_start() {
             return None;
         }
         let frame = self.waiting.pop_front()?;
         let id = RequestId { connection: self.id, sequence: self.first_sequence + self.started.len() as u64 };
         let frame_bytes = frame.len();
-        match parse(id, self.address, frame) {
+        match parse(now, id, &mut self.client, frame) {
             Ok(request) => {
                 self.started.push_back(Slot { frame_bytes, reply: None });
-                if request.api == ApiKey::Fetch {
+                if (self.budget_of)(request.context.api) == Budget::Records {
                     self.fetching = Some(id.sequence);
                 }
                 Some(request)
@@ -262,26 +259,30 @@ impl Connection {
 }
 
 /// Reads the header of a request: everything that is needed to route it.
-fn parse(id: RequestId, address: IpAddr, frame: Bytes) -> Result<Request, CloseReason> {
-    let api = frame.first_chunk().copied();
+fn parse(now: Monotonic, id: RequestId, client: &mut Arc<Client>, frame: Bytes) -> Result<Request, CloseReason> {
+    let (api, frame_bytes) = (frame.first_chunk().copied(), frame.len());
     let mut reader = Reader::new(frame);
     let header = RequestHeader::decode(&mut reader).map_err(|error| match (error, api) {
         (DecodeError::UnknownApiKey { .. } | DecodeError::UnsupportedVersion { .. }, Some([k0, k1, v0, v1])) => {
             let (key, version) = (i16::from_be_bytes([k0, k1]), i16::from_be_bytes([v0, v1]));
-            CloseReason::UnsupportedRequest { key, version, from: address }
+            CloseReason::UnsupportedRequest { key, version, from: client.address }
         }
         _ => CloseReason::Malformed,
     })?;
-    Ok(Request {
+    let client_id = header.client_id.as_deref().unwrap_or_default();
+    if client.id != client_id {
+        Arc::make_mut(client).id = client_id.to_owned();
+    }
+    let context = RequestContext {
         id,
         api: header.api_key,
         version: header.api_version,
         correlation: header.correlation_id,
-        unknown_version: !header.version_is_supported(),
-        client: header.client_id,
-        address,
-        body: reader,
-    })
+        frame_bytes,
+        started: now,
+        client: Arc::clone(client),
+    };
+    Ok(Request { context, unknown_version: !header.version_is_supported(), body: reader })
 }
 
 #[cfg(test)]
@@ -291,7 +292,7 @@ mod tests {
     use super::*;
 
     fn connection() -> Connection {
-        Connection::new(Monotonic(0), ConnectionId(1), core::net::Ipv4Addr::LOCALHOST.into())
+        Connection::new(Monotonic(0), ConnectionId(1), core::net::Ipv4Addr::LOCALHOST.into(), |_| Budget::Responses)
     }
 
     fn metadata_frame(correlation: i32) -> Bytes {
@@ -314,7 +315,9 @@ mod tests {
         for correlation in 0..3 {
             connection.receive(metadata_frame(correlation));
         }
-        let ids: Vec<u64> = std::iter::from_fn(|| connection.start_next()).map(|request| request.id.sequence).collect();
+        let ids: Vec<u64> = std::iter::from_fn(|| connection.start_next(Monotonic(0)))
+            .map(|request| request.context.id.sequence)
+            .collect();
         assert_eq!(ids, [0, 1, 2]);
         connection.reply(2, frame(b"third"));
         assert!(connection.flush().slices.is_empty(), "earlier requests are still open");
@@ -333,23 +336,23 @@ mod tests {
         let mut connection = connection();
         connection.receive(metadata_frame(0));
         connection.receive(metadata_frame(1));
-        let first = connection.start_next().unwrap();
+        let first = connection.start_next(Monotonic(0)).unwrap();
         // Six bytes that keep much more alive, as a small batch that is a part of a large read does.
         let reply = Reply::Frame { slices: vec![Bytes::from_static(b"answer")], beside_bytes: CLIENT_UNSENT_BYTES_MAX };
-        connection.reply(first.id.sequence, reply);
-        assert!(connection.start_next().is_none());
+        connection.reply(first.context.id.sequence, reply);
+        assert!(connection.start_next(Monotonic(0)).is_none());
         connection.flush();
         connection.written(5);
-        assert!(connection.start_next().is_none());
+        assert!(connection.start_next(Monotonic(0)).is_none());
         connection.written(1);
-        assert!(connection.start_next().is_some());
+        assert!(connection.start_next(Monotonic(0)).is_some());
     }
 
     #[test]
     fn answers_that_leave_without_bytes_make_room_for_requests() {
         let mut connection = connection();
         (0..=CLIENT_REQUESTS_MAX).for_each(|at| connection.receive(metadata_frame(at as i32)));
-        let started = std::iter::from_fn(|| connection.start_next()).count();
+        let started = std::iter::from_fn(|| connection.start_next(Monotonic(0))).count();
         assert_eq!(started, CLIENT_REQUESTS_MAX);
         connection.reply(0, Reply::Silent);
         assert!(!connection.can_start());
@@ -362,7 +365,7 @@ mod tests {
         let mut connection = connection();
         (0..1000).for_each(|_| connection.receive(Bytes::new()));
         assert_eq!(connection.waiting.len(), 1);
-        assert!(connection.start_next().is_none());
+        assert!(connection.start_next(Monotonic(0)).is_none());
         assert_eq!(connection.flush().close, Some(CloseReason::Malformed));
     }
 
@@ -370,7 +373,7 @@ mod tests {
     fn a_closed_connection_counts_what_its_socket_has_not_taken_and_nothing_else() {
         let mut connection = connection();
         (0..3).for_each(|correlation| connection.receive(metadata_frame(correlation)));
-        while connection.start_next().is_some() {}
+        while connection.start_next(Monotonic(0)).is_some() {}
         connection.reply(0, frame(b"first"));
         connection.reply(2, frame(b"never sent"));
         connection.reply(1, Reply::Close(CloseReason::SilentFailure));
@@ -386,10 +389,10 @@ mod tests {
         connection.receive(metadata_frame(0));
         connection.receive(Bytes::from_static(&[0x7f, 0xff, 0, 3, 0, 0, 0, 1, 0xff, 0xff]));
         connection.receive(metadata_frame(2));
-        let first = connection.start_next().unwrap();
-        assert!(connection.start_next().is_none());
+        let first = connection.start_next(Monotonic(0)).unwrap();
+        assert!(connection.start_next(Monotonic(0)).is_none());
         assert_eq!(connection.flush().close, None, "the first request is not answered yet");
-        connection.reply(first.id.sequence, frame(b"first"));
+        connection.reply(first.context.id.sequence, frame(b"first"));
         let out = connection.flush();
         assert_eq!(out.slices, [Bytes::from_static(b"first")]);
         let from = core::net::Ipv4Addr::LOCALHOST.into();

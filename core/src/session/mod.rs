@@ -8,6 +8,7 @@
 
 mod connection;
 mod connection_quotas;
+mod request;
 mod stalls;
 mod unsent;
 
@@ -19,11 +20,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use connection::Connection;
 pub use connection::{CloseReason, Reply};
-use connection::{Connection, Needs};
 use connection_quotas::ConnectionQuotas;
 pub use connection_quotas::Crowd;
 use kauri_protocol::api::ApiKey;
+pub use request::{Budget, Client, Principal, Request, RequestContext};
 use stalls::Stalls;
 
 use crate::{
@@ -39,24 +41,10 @@ use crate::{
 /// While all connections are taken and busy, they are looked at once in this time.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
-/// A request whose header was understood; `body` starts behind the header.
-#[derive(Debug)]
-pub struct Request {
-    pub id: RequestId,
-    pub api: ApiKey,
-    pub version: i16,
-    pub correlation: i32,
-    pub client: Option<kauri_protocol::wire::Str>,
-    /// Where it comes from.
-    pub address: IpAddr,
-    /// ApiVersions of a version that is not supported: answered in version 0 (KIP-511); the body is not read.
-    pub unknown_version: bool,
-    pub body: kauri_protocol::wire::Reader,
-}
-
 /// All client connections of a shard.
 #[derive(Debug)]
 pub struct Sessions {
+    budget_of: fn(ApiKey) -> Budget,
     connections: BTreeMap<ConnectionId, Connection>,
     quotas: ConnectionQuotas,
     /// Connections that are closed in this turn, because there are too many.
@@ -80,9 +68,10 @@ pub struct Sessions {
 
 impl Sessions {
     /// `per_address`: how many connections one address may have.
-    pub fn new(per_address: usize) -> Self {
+    pub fn new(per_address: usize, budget_of: fn(ApiKey) -> Budget) -> Self {
         Self {
             connections: BTreeMap::new(),
+            budget_of,
             quotas: ConnectionQuotas::new(per_address),
             surplus: BTreeSet::new(),
             none_idle_until: Monotonic::default(),
@@ -103,7 +92,7 @@ impl Sessions {
 
     /// Whether it is one too many, so that [`Sessions::close_surplus`] has something to do.
     pub fn connected(&mut self, now: Now, id: ConnectionId, address: IpAddr) -> bool {
-        let previous = self.connections.insert(id, Connection::new(now.monotonic, id, address));
+        let previous = self.connections.insert(id, Connection::new(now.monotonic, id, address, self.budget_of));
         assert!(previous.is_none(), "the driver gives each connection an id of its own");
         self.quotas.opened(address);
         let surplus = if self.quotas.is_exceeded_by(address) {
@@ -164,8 +153,8 @@ impl Sessions {
     }
 
     /// The next request of a connection that is about to be forgotten, whatever there is room for.
-    pub fn next_request_of(&mut self, id: ConnectionId) -> Option<Request> {
-        self.connections.get_mut(&id)?.start_next()
+    pub fn next_request_of(&mut self, now: Now, id: ConnectionId) -> Option<Request> {
+        self.connections.get_mut(&id)?.start_next(now.monotonic)
     }
 
     /// Forgets the connection. Requests of it that are still being worked on answer into the void.
@@ -255,7 +244,7 @@ impl Sessions {
 
     /// The next request that may start, if any; one that brings records only if there is room for them. To be called
     /// until it returns `None`; answering in between may make room for more.
-    pub fn next_request(&mut self, has_proposal_room: bool) -> Option<Request> {
+    pub fn next_request(&mut self, now: Now, has_proposal_room: bool) -> Option<Request> {
         if has_proposal_room {
             self.ready.append(&mut self.await_proposal_room);
         }
@@ -269,15 +258,15 @@ impl Sessions {
             if crowded && connection.held_bytes() > 0 {
                 continue;
             }
-            match connection.next_needs() {
+            match connection.next_budget() {
                 None => {}
-                Some(Needs::ProposalRoom) if !has_proposal_room => {
+                Some(Budget::Proposals) if !has_proposal_room => {
                     self.await_proposal_room.insert(id);
                 }
-                Some(Needs::AnswerRoom) if !has_answer_room => {
+                Some(Budget::Responses | Budget::Records) if !has_answer_room => {
                     self.await_answer_room.insert(id);
                 }
-                Some(Needs::ProposalRoom | Needs::AnswerRoom) => match connection.start_next() {
+                Some(_) => match connection.start_next(now.monotonic) {
                     Some(request) => {
                         self.last = id;
                         self.ready.insert(id);

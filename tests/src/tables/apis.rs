@@ -124,8 +124,9 @@ pub(super) fn page() -> String {
     let mut page = HEAD.to_owned();
     for KafkaApi { key, name, versions: (first, last), note } in KAFKA {
         assert_eq!(kauri_protocol::api::name(*key), Some(*name));
-        let ours = API_TABLE.iter().find(|api| i16::from(api.key) == *key);
-        let ours = ours.map_or_else(|| "-".to_owned(), |api| range(api.supported.min, api.supported.max));
+        let ours =
+            API_TABLE.iter().find(|api| i16::from(api.key) == *key).map(|api| kauri_core::api::table::row(api.key));
+        let ours = ours.map_or_else(|| "-".to_owned(), |row| range(row.versions.min, row.versions.max));
         writeln!(page, "| {key} | {name} | {} | {ours} | {note} |", range(*first, *last)).expect("it is a string");
     }
     page

@@ -5,7 +5,8 @@ use super::files::File;
 /// From the top to the bottom. A module uses modules of its own layer and of those below.
 const LAYERS: &[&[&str]] = &[
     &["shard", "recover"],
-    &["startup", "api", "broker"],
+    &["api"],
+    &["startup", "broker"],
     &["session"],
     &["partition", "coordinator"],
     &["metadata"],

@@ -25,7 +25,7 @@ use self::{
     read_index::{MetadataReadIndex, Quorum},
 };
 use crate::{
-    api::Event,
+    broker::Event,
     ids::{ImageVersion, NodeId, ProducerId, RequestId, Waiter},
     limits::METADATA_TIMEOUT,
     metadata::{

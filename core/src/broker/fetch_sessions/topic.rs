@@ -14,23 +14,23 @@ use crate::{
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum TopicKey {
+pub(crate) enum TopicKey {
     Name(Str),
     Id(TopicId),
 }
 
 impl TopicKey {
-    pub(super) fn new(version: i16, name: Str, id: Uuid) -> Self {
+    pub(crate) fn new(version: i16, name: Str, id: Uuid) -> Self {
         if Self::is_id(version) { Self::Id(TopicId(id)) } else { Self::Name(name) }
     }
 
     /// Whether requests and answers of this version name ids.
-    pub(super) fn is_id(version: i16) -> bool {
+    pub(crate) fn is_id(version: i16) -> bool {
         version >= 13
     }
 
     /// Without the frame that the name came in.
-    pub(super) fn detached(self) -> Self {
+    pub(crate) fn detached(self) -> Self {
         match self {
             Self::Name(name) => Self::Name(name.detached()),
             Self::Id(id) => Self::Id(id),
@@ -38,14 +38,14 @@ impl TopicKey {
     }
 
     /// Memory that a session needs for it.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Name(name) => name.len(),
             Self::Id(_) => 0,
         }
     }
 
-    pub(super) fn find<'a>(&self, image: &'a MetadataImage) -> Result<&'a Topic, ErrorCode> {
+    pub(crate) fn find<'a>(&self, image: &'a MetadataImage) -> Result<&'a Topic, ErrorCode> {
         match self {
             Self::Name(name) => image.topic_by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition),
             Self::Id(id) => image.topic(*id).ok_or(ErrorCode::UnknownTopicId),
@@ -54,7 +54,7 @@ impl TopicKey {
     }
 
     /// The fields of an answer.
-    pub(super) fn into_fields(self) -> (Str, Uuid) {
+    pub(crate) fn into_fields(self) -> (Str, Uuid) {
         match self {
             Self::Name(name) => (name, Uuid::ZERO),
             Self::Id(id) => (Str::default(), id.0),

@@ -6,6 +6,8 @@
 //! way. Losing a
 //! session is always safe: the client starts another with a full request.
 
+mod topic;
+
 use std::collections::BTreeMap;
 
 use kauri_protocol::{
@@ -17,7 +19,7 @@ use kauri_protocol::{
     },
 };
 
-use super::topic::TopicKey;
+pub(crate) use self::topic::TopicKey;
 use crate::{
     ids::{GroupId, PartitionIndex},
     limits::{FETCH_SESSION_NAME_BYTES_MAX, FETCH_SESSION_PARTITIONS_MAX, FETCH_SESSIONS_MAX},
@@ -35,35 +37,35 @@ const FIRST: i32 = 0;
 const EVICTABLE_AFTER: std::time::Duration = std::time::Duration::from_secs(120);
 
 /// Which part of a topic a target is.
-pub(super) type Place = (TopicKey, i32);
+pub(crate) type Place = (TopicKey, i32);
 
 /// Why nothing can be read of a partition, and who leads it, as far as the client is told.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Failure {
-    pub(super) error: ErrorCode,
-    pub(super) leader: LeaderIdAndEpoch,
+pub(crate) struct Failure {
+    pub(crate) error: ErrorCode,
+    pub(crate) leader: LeaderIdAndEpoch,
 }
 
 impl Failure {
-    pub(super) fn of(answer: &FetchPartitionData) -> Option<Self> {
+    pub(crate) fn of(answer: &FetchPartitionData) -> Option<Self> {
         answer.error_code.is_error().then(|| Self { error: answer.error_code, leader: answer.current_leader.clone() })
     }
 }
 
 /// One partition to fetch from.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
-    pub(super) place: Place,
-    pub(super) offset: i64,
-    pub(super) leader_epoch: i32,
-    pub(super) bytes_max: i32,
+pub(crate) struct Target {
+    pub(crate) place: Place,
+    pub(crate) offset: i64,
+    pub(crate) leader_epoch: i32,
+    pub(crate) bytes_max: i32,
     /// What the client knows already, and asks again.
-    pub(super) told: Option<Failure>,
+    pub(crate) told: Option<Failure>,
 }
 
 impl Target {
     /// The partition, as this node knows it.
-    pub(super) fn group(&self, image: &MetadataImage) -> Result<GroupId, ErrorCode> {
+    pub(crate) fn group(&self, image: &MetadataImage) -> Result<GroupId, ErrorCode> {
         let partition = self.place.0.find(image)?.partition(PartitionIndex(self.place.1));
         partition.map(|partition| partition.group).ok_or(ErrorCode::UnknownTopicOrPartition)
     }
@@ -71,7 +73,7 @@ impl Target {
 
 /// What a request turned into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Session {
+pub(crate) enum Session {
     /// The answer names every partition and no session.
     None,
     /// The answer names every partition and the new session.
@@ -82,7 +84,7 @@ pub(super) enum Session {
 
 /// The sessions of all consumers of a node.
 #[derive(Debug)]
-pub struct FetchSessions {
+pub(crate) struct FetchSessions {
     sessions: BTreeMap<i32, State>,
     /// Of the newest session. The first number of a process is drawn: a consumer that did not notice a restart goes on
     /// with its session, and if somebody else had a session of that number by now, it would get what comes behind the
@@ -145,14 +147,14 @@ struct Known {
 }
 
 impl FetchSessions {
-    pub fn new(random: &mut Stream) -> Self {
+    pub(crate) fn new(random: &mut Stream) -> Self {
         let last_id = i32::try_from(random.below(1 << 31)).expect("31 bits");
         let last_id = if planted!(FetchSessionsFromOne) { 0 } else { last_id };
         Self { sessions: BTreeMap::new(), last_id, size: Size::default() }
     }
 
     /// Resolves a request into the partitions to read and the kind of answer.
-    pub(super) fn open(
+    pub(crate) fn open(
         &mut self,
         now: Monotonic,
         version: i16,
@@ -215,7 +217,7 @@ impl FetchSessions {
     }
 
     /// Whether an incremental answer must name the partition. Remembers what it is told.
-    pub(super) fn tell(
+    pub(crate) fn tell(
         &mut self,
         session: Session,
         place: &Place,

@@ -9,9 +9,6 @@
 //! leader. What it was told before waits with the partitions that can be read: Java's consumer asks for a deleted topic
 //! as often as it is answered.
 
-mod sessions;
-mod topic;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_protocol::{
@@ -23,14 +20,12 @@ use kauri_protocol::{
     },
     wire::Records,
 };
-pub use sessions::FetchSessions;
-use sessions::{Failure, Session, Target};
-use topic::TopicKey;
 
-use super::{Event, Exchange, Progress, done, respond_with_records, tell_endpoint};
+use super::{Progress, RequestContext, done, respond_with_records, tell_endpoint, wait, waits_for};
 use crate::{
     broker::{
         Broker, Refusal, Room,
+        fetch_sessions::{Failure, Session, Target, TopicKey},
         reads::{ReadOutcome, ReadStart},
     },
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
@@ -44,7 +39,7 @@ const REPEATED_FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A fetch that waits for records, or for the disk.
 #[derive(Debug)]
-pub struct Pending {
+struct Pending {
     session: Session,
     targets: Vec<Target>,
     answers: Vec<FetchPartitionData>,
@@ -69,10 +64,19 @@ enum Phase {
     Reading(usize),
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut request: FetchRequest) -> Progress {
-    let (session, mut targets) = match broker.fetch_sessions.open(now.monotonic, exchange.version, &mut request) {
+waits_for! {
+    enum Event {
+        Read { part: u32, outcome: ReadOutcome },
+        Confirmed { part: u32, result: Result<Offset, ErrorCode> },
+        Woken,
+        Deadline,
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut request: FetchRequest) -> Progress {
+    let (session, mut targets) = match broker.fetch_sessions.open(now.monotonic, context.version, &mut request) {
         Ok(opened) => opened,
-        Err(error_code) => return done(exchange, &FetchResponse { error_code, ..Default::default() }),
+        Err(error_code) => return done(context, &FetchResponse { error_code, ..Default::default() }),
     };
     if session == Session::None {
         // Nobody knows what the client was told before. Kafka takes it that it has heard of topics that do not exist.
@@ -81,7 +85,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut reque
             target.told = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
         }
     }
-    let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let mut pending = Pending {
         session,
         targets,
@@ -90,89 +94,75 @@ pub(super) fn start(broker: &mut Broker, now: Now, exchange: Exchange, mut reque
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
         bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(FETCH_BYTES_MAX),
         read_committed: request.isolation_level == 1,
-        deadline: now.monotonic + wait,
-        repeat_at: now.monotonic + wait.min(REPEATED_FAILURE_PAUSE),
+        deadline: now.monotonic + max_wait,
+        repeat_at: now.monotonic + max_wait.min(REPEATED_FAILURE_PAUSE),
         phase: Phase::Polling,
         watched: None,
     };
-    let evaluated = pending.evaluate(broker, exchange);
+    let evaluated = pending.evaluate(broker, context);
     if pending.is_complete(&evaluated, now) {
-        return pending.finish(broker, exchange);
+        return pending.finish(broker, context);
     }
     if evaluated.reads == 0 {
-        pending.watch(broker, exchange);
+        pending.watch(broker, context);
         let until = if evaluated.repeats { pending.repeat_at } else { pending.deadline };
-        broker.set_deadline(exchange.id, until);
+        broker.set_deadline(context.id, until);
     }
-    pending.wait(broker, exchange, &evaluated);
-    Progress::Waiting(super::Pending::Fetch(Box::new(pending)))
+    pending.wait(broker, context, &evaluated);
+    wait(pending, resume)
 }
 
-pub(super) fn resume(
-    broker: &mut Broker,
-    now: Now,
-    exchange: Exchange,
-    mut pending: Box<Pending>,
-    event: Event,
-) -> Progress {
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match (event, pending.phase) {
         (Event::Read { part, outcome }, Phase::Reading(outstanding)) => {
-            pending.fill(broker, exchange, part, outcome);
+            pending.fill(broker, context, part, outcome);
             if outstanding > 1 {
                 pending.phase = Phase::Reading(outstanding - 1);
             } else if pending.is_starved(broker, now) {
                 // What there was room for is less than one batch: to be asked again at once would read it in vain again.
                 pending.phase = Phase::Polling;
-                pending.watch(broker, exchange);
-                broker.set_deadline(exchange.id, pending.deadline);
-                broker.wait_for_room(exchange.id);
+                pending.watch(broker, context);
+                broker.set_deadline(context.id, pending.deadline);
+                broker.wait_for_room(context.id);
             } else {
-                return pending.finish(broker, exchange);
+                return pending.finish(broker, context);
             }
         }
         (Event::Confirmed { part, result }, Phase::Reading(outstanding)) => {
             pending.judge(part, result);
             if outstanding == 1 {
-                return pending.finish(broker, exchange);
+                return pending.finish(broker, context);
             }
             pending.phase = Phase::Reading(outstanding - 1);
         }
         (Event::Woken, Phase::Polling) => {
-            let evaluated = pending.evaluate(broker, exchange);
+            let evaluated = pending.evaluate(broker, context);
             if pending.is_complete(&evaluated, now) {
-                return pending.finish(broker, exchange);
+                return pending.finish(broker, context);
             }
-            pending.wait(broker, exchange, &evaluated);
+            pending.wait(broker, context, &evaluated);
             // A topic may have been deleted and created again: other groups then.
-            pending.watch(broker, exchange);
+            pending.watch(broker, context);
         }
         (Event::Deadline, Phase::Polling) => {
             // What is there now, even if it is less than asked for. Reads may start; the answer then follows them.
-            let evaluated = pending.evaluate(broker, exchange);
+            let evaluated = pending.evaluate(broker, context);
             if pending.is_complete(&evaluated, now) {
-                return pending.finish(broker, exchange);
+                return pending.finish(broker, context);
             }
             if evaluated.reads == 0 {
                 // What was to be told again is not so any more.
-                broker.set_deadline(exchange.id, pending.deadline);
+                broker.set_deadline(context.id, pending.deadline);
             }
-            pending.wait(broker, exchange, &evaluated);
+            pending.wait(broker, context, &evaluated);
         }
         // The disk decides when an answer that needs it is complete.
         (Event::Woken | Event::Deadline, Phase::Reading(_)) => {}
-        (Event::Read { .. } | Event::Confirmed { .. }, Phase::Polling)
-        | (
-            Event::Appended { .. }
-            | Event::Controller { .. }
-            | Event::MetadataConfirmed
-            | Event::ProducerIds
-            | Event::Coordinator { .. },
-            _,
-        ) => {
-            unreachable!("a fetch waits for records, its reads, confirmations and its deadline only")
+        (Event::Read { .. } | Event::Confirmed { .. }, Phase::Polling) => {
+            unreachable!("a fetch polls only when its reads are complete")
         }
     }
-    Progress::Waiting(super::Pending::Fetch(pending))
+    wait(pending, resume)
 }
 
 /// The sum of one evaluation.
@@ -210,19 +200,19 @@ impl Evaluated {
 
 impl Pending {
     /// What was found is not enough, or waits for reads.
-    fn wait(&mut self, broker: &mut Broker, exchange: Exchange, sum: &Evaluated) {
+    fn wait(&mut self, broker: &mut Broker, context: &RequestContext, sum: &Evaluated) {
         if sum.reads > 0 {
-            broker.keep_part(exchange.id, self.held_bytes);
+            broker.keep_part(context.id, self.held_bytes);
             self.phase = Phase::Reading(sum.reads);
             return;
         }
         self.phase = Phase::Polling;
         if !sum.room.at_least_one {
-            broker.wait_for_room(exchange.id);
+            broker.wait_for_room(context.id);
         }
     }
 
-    fn watch(&mut self, broker: &mut Broker, exchange: Exchange) {
+    fn watch(&mut self, broker: &mut Broker, context: &RequestContext) {
         let version = broker.image().version();
         if self.watched.replace(version) == Some(version) {
             return;
@@ -230,13 +220,13 @@ impl Pending {
         for target in &self.targets {
             // The topic may be created.
             let group = target.group(broker.image()).unwrap_or(GroupId::METADATA);
-            broker.watch(group, exchange.id);
+            broker.watch(group, context.id);
         }
     }
 
     /// Looks at every partition in order, within the byte limits. The first that has records gives at least one
     /// batch, however large (KIP-74).
-    fn evaluate(&mut self, broker: &mut Broker, exchange: Exchange) -> Evaluated {
+    fn evaluate(&mut self, broker: &mut Broker, context: &RequestContext) -> Evaluated {
         let room = broker.answer_room();
         let limit = self.bytes_max.min(room.bytes);
         let mut sum =
@@ -245,7 +235,7 @@ impl Pending {
         self.held_bytes = 0;
         for (part, target) in self.targets.iter_mut().enumerate() {
             let waiter = Waiter {
-                request: exchange.id,
+                request: context.id,
                 part: u32::try_from(part).expect("a frame holds fewer than 2^32 partitions"),
             };
             let mut answer =
@@ -254,7 +244,7 @@ impl Pending {
             match group.and_then(|group| broker.fetch_view_of(group, LeaderEpoch(target.leader_epoch))) {
                 Err(refusal) => {
                     answer.error_code = refusal.error;
-                    if let Some(leader) = refusal.leader.filter(|_| exchange.version >= 12) {
+                    if let Some(leader) = refusal.leader.filter(|_| context.version >= 12) {
                         answer.current_leader =
                             LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
                     }
@@ -336,11 +326,11 @@ impl Pending {
         }
     }
 
-    fn fill(&mut self, broker: &mut Broker, exchange: Exchange, part: u32, outcome: ReadOutcome) {
+    fn fill(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, outcome: ReadOutcome) {
         let answer = &mut self.answers[part as usize];
         match outcome {
             ReadOutcome::Records(batches) => {
-                broker.keep_part(exchange.id, batches.held_bytes);
+                broker.keep_part(context.id, batches.held_bytes);
                 self.held_bytes += batches.held_bytes;
                 answer.records = Some(batches.slices.into_iter().collect());
             }
@@ -349,7 +339,7 @@ impl Pending {
         }
     }
 
-    fn finish(self, broker: &mut Broker, exchange: Exchange) -> Progress
+    fn finish(self, broker: &mut Broker, context: &RequestContext) -> Progress
     where
         Self: Sized,
     {
@@ -371,7 +361,7 @@ impl Pending {
             if !broker.fetch_sessions.tell(self.session, &target.place, failure, has_records, ends) {
                 continue;
             }
-            if exchange.version >= 16 && answer.current_leader.leader_id >= 0 {
+            if context.version >= 16 && answer.current_leader.leader_id >= 0 {
                 tell_endpoint(broker, &mut response.node_endpoints, NodeId(answer.current_leader.leader_id));
             }
             let topic = *places.entry(target.place.0.clone()).or_insert_with(|| {
@@ -381,6 +371,6 @@ impl Pending {
             });
             response.responses[topic].partitions.push(answer);
         }
-        Progress::Done(respond_with_records(exchange, &response, self.held_bytes.saturating_sub(record_bytes)))
+        Progress::Done(respond_with_records(context, &response, self.held_bytes.saturating_sub(record_bytes)))
     }
 }
