@@ -12,7 +12,7 @@ Kauri knows every name that Kafka 4 knows; others are refused, and so are values
 
 **in force** means that Kauri does what Kafka's documentation says. **kept** means that it is stored and shown, so that tools which set it work, and changes nothing but what its sentence says.
 
-This page is made from [`core/src/metadata/topic_config.rs`](../core/src/metadata/topic_config.rs) by `cargo run -p kauri-tests -- docs`.
+This page is made from [`core/machines/src/metadata/topic_config.rs`](../core/machines/src/metadata/topic_config.rs) by `cargo run -p kauri-tests -- docs`.
 
 | name | default | values | | |
 |---|---|---|---|---|

@@ -21,7 +21,7 @@ const LAYERS: &[&[&str]] = &[
 pub(super) fn violations(files: &[File]) -> Vec<String> {
     let mut found = Vec::new();
     for file in files.iter().filter(|file| !file.is_test()) {
-        let module = file.path.iter().nth(2).expect("core/src/MODULE").to_string_lossy();
+        let module = file.path.iter().skip_while(|part| *part != "src").nth(1).expect("src/MODULE").to_string_lossy();
         let module = module.trim_end_matches(".rs");
         if module == "lib" {
             continue;

@@ -41,9 +41,7 @@ fn rust_files() -> Vec<File> {
 /// The core, its protocol, and the half of the client that is told the time.
 fn pure_files() -> Vec<File> {
     let is_pure = |file: &File| {
-        file.is_below("core/src")
-            || file.is_below("core/protocol/src")
-            || file.is_below("core/raft-proto/src")
+        file.is_below("core") && file.has_component("src")
             // The other half of the client, and the file that names it.
             || file.is_below("client/src") && !file.is_below("client/src/tokio") && !file.is_below("client/src/lib.rs")
     };
@@ -79,19 +77,19 @@ fn nothing_pure_waits_by_sleeping_and_no_test_is_switched_off() {
 }
 
 #[test]
-fn only_replication_names_the_raft_crate() {
-    let others: Vec<File> = rust_files()
-        .into_iter()
-        .filter(|file| file.is_below("core/src") && !file.is_below("core/src/replication"))
-        .collect();
-    let instead = "what replication offers";
-    let words = ["use raft::", "raft::prelude", "raft::eraftpb", "raft_proto", "::raft::"].map(|word| (word, instead));
-    assert_none("Raft is named outside of replication", &lines_with(&others, &words));
+fn only_replication_depends_on_the_raft_crate() {
+    let depends = |file: &File| file.path.ends_with("Cargo.toml") && file.text.contains("\nraft.workspace");
+    let users: Vec<String> =
+        repository().into_iter().filter(depends).map(|file| file.path.display().to_string()).collect();
+    assert_eq!(users, ["core/replication/Cargo.toml"]);
 }
 
 #[test]
 fn modules_of_the_core_use_only_what_lies_below_them() {
-    let core: Vec<File> = rust_files().into_iter().filter(|file| file.is_below("core/src")).collect();
+    let core: Vec<File> = rust_files()
+        .into_iter()
+        .filter(|file| file.is_below("core/src") || file.is_below("core/machines/src"))
+        .collect();
     assert_none("modules use what lies above them", &layers::violations(&core));
 }
 
@@ -158,7 +156,7 @@ fn planted_bugs_stand_in_the_table() {
     let text = |path: &str| &files.iter().find(|file| file.is_below(path)).expect("it is in the repository").text;
     let table = text("docs/planted-bugs.md");
     let name = |line: &str| Some(line.trim().strip_suffix("\",")?.split_once(" = \"")?.1.to_owned());
-    let names: Vec<String> = text("core/src/mutants.rs").lines().filter_map(name).collect();
+    let names: Vec<String> = text("core/base/src/mutants.rs").lines().filter_map(name).collect();
     assert!(names.len() > 30, "their list was found");
     let missing: Vec<String> = names.into_iter().filter(|name| !table.contains(&format!("`{name}`"))).collect();
     assert_none("docs/planted-bugs.md lacks planted bugs", &missing);

@@ -1,0 +1,66 @@
+//! What all layers of Kauri's broker share: ids, time, limits, configuration, and the inputs and effects of a node.
+//!
+//! Makes no decisions, and touches no clock, socket, file, thread or OS randomness.
+#![forbid(unsafe_code)]
+
+pub mod codec;
+pub mod config;
+pub mod ids;
+pub mod io;
+pub mod limits;
+#[cfg(feature = "simulation")]
+pub mod marks;
+pub mod metrics;
+#[cfg(feature = "simulation")]
+pub mod mutants;
+pub mod rng;
+pub mod time;
+
+/// A state that some simulation must reach: see [`marks`]. Nothing in other builds.
+#[cfg(feature = "simulation")]
+#[macro_export]
+macro_rules! sometimes {
+    ($mark:ident) => {
+        $crate::marks::reach($crate::marks::Mark::$mark);
+    };
+}
+
+#[cfg(not(feature = "simulation"))]
+#[macro_export]
+macro_rules! sometimes {
+    ($mark:ident) => {};
+}
+
+/// True now and then in simulations that ask for it: see [`marks`]. The constant `false` in other builds.
+#[cfg(feature = "simulation")]
+#[macro_export]
+macro_rules! rare {
+    ($site:ident) => {
+        $crate::marks::is_taken($crate::marks::Rare::$site)
+    };
+}
+
+#[cfg(not(feature = "simulation"))]
+#[macro_export]
+macro_rules! rare {
+    ($site:ident) => {
+        false
+    };
+}
+
+/// True if a simulation planted this bug: see [`mutants`]. The constant `false` in other builds.
+#[cfg(feature = "simulation")]
+#[macro_export]
+macro_rules! planted {
+    ($bug:ident) => {
+        $crate::mutants::Mutant::$bug.is_planted()
+    };
+}
+
+#[cfg(not(feature = "simulation"))]
+#[macro_export]
+macro_rules! planted {
+    ($bug:ident) => {
+        false
+    };
+}

@@ -1,0 +1,205 @@
+//! Places in the core that a simulation counts, and branches that it makes likely. Compiled only with the feature `simulation`.
+//!
+//! `sometimes!` marks a state that some run must reach, or nothing is proven about what happens there. `rare!` is true now
+//! and then in runs that ask for it, where the core is free to do something that it hardly ever does. Invariant: neither
+//! changes what is right. Both belong to the thread, on which one run takes place at a time.
+
+use std::{cell::Cell, fmt};
+
+macro_rules! sites {
+    ($(#[$about:meta])* $set:ident of $site:ident {
+        $($(#[doc = $says:literal])+ $name:ident = $text:literal,)*
+    }) => {
+        $(#[$about])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum $site {
+            $($(#[doc = $says])+ $name,)*
+        }
+
+        impl $site {
+            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
+
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$name => $text,)*
+                }
+            }
+
+            /// What it stands for, in a sentence.
+            pub fn says(self) -> &'static str {
+                match self {
+                    $(Self::$name => concat!($($says),+).trim_ascii(),)*
+                }
+            }
+        }
+
+        /// A set of them.
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        pub struct $set(u64);
+
+        impl $set {
+            #[must_use]
+            pub fn with(self, site: $site) -> Self {
+                Self(self.0 | 1 << site as u8)
+            }
+
+            pub fn contains(self, site: $site) -> bool {
+                self.0 & 1 << site as u8 != 0
+            }
+
+            pub fn is_empty(self) -> bool {
+                self.0 == 0
+            }
+
+            pub fn iter(self) -> impl Iterator<Item = $site> {
+                $site::ALL.iter().copied().filter(move |site| self.contains(*site))
+            }
+        }
+
+        impl fmt::Display for $set {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                let names: Vec<&str> = self.iter().map(<$site>::name).collect();
+                f.write_str(&names.join(","))
+            }
+        }
+    };
+}
+
+sites! {
+    /// A state that some run must reach.
+    Marks of Mark {
+        /// A file of the write-ahead log is used again.
+        WalFileReused = "wal-file-reused",
+        /// A start writes once more what may not have been synced.
+        WriteCarriedForward = "write-carried-forward",
+        /// A start passes over a checkpoint that is not whole.
+        CheckpointPassedOver = "checkpoint-passed-over",
+        /// The disk is full.
+        DiskFull = "disk-full",
+        /// A replica has no room for what its leader sends.
+        AppendDropped = "append-dropped",
+        /// A damaged entry is filled with what another replica has.
+        EntryRepaired = "entry-repaired",
+        /// A transferred state takes its place.
+        StateTransferred = "state-transferred",
+        /// Segments before the start of their log go.
+        SegmentsTrimmed = "segments-trimmed",
+        /// A compacted file takes the place of the segments before its end.
+        LogCompacted = "log-compacted",
+        /// A replica copies what others compacted.
+        CompactedCopied = "compacted-copied",
+        /// A replica missed what others let go of meanwhile.
+        LogBegunAnew = "log-begun-anew",
+        /// A state transfer ends without having been needed.
+        TransferAbandoned = "transfer-abandoned",
+        /// A replica is held before an entry that it cannot apply.
+        ReplicaHeld = "replica-held",
+        /// Damage of a segment is written over with what another replica has.
+        SegmentRepaired = "segment-repaired",
+        /// What no replica has whole is put together of several copies.
+        CopiesMerged = "copies-merged",
+        /// Checksums that were lost are made again from what they are for.
+        ChecksumsRebuilt = "checksums-rebuilt",
+        /// The scrubber finds the newest checkpoint damaged.
+        CheckpointDamaged = "checkpoint-damaged",
+        /// A node cannot know any more what it had promised.
+        PromisesForgotten = "promises-forgotten",
+        /// An empty directory takes the place of one that is gone.
+        DirectoryReplaced = "directory-replaced",
+        /// What an earlier life of a directory left is removed.
+        LeftoversRemoved = "leftovers-removed",
+        /// A batch comes again that was written before.
+        DuplicateRecognised = "duplicate-recognised",
+        /// A batch comes from a producer that another one has taken the place of.
+        ProducerFenced = "producer-fenced",
+        /// A partition forgets a producer that is idle.
+        ProducerExpired = "producer-expired",
+        /// Leadership ends while reads wait for its confirmation.
+        ReadsFailed = "reads-failed",
+        /// A node coordinates groups that another one did before.
+        CoordinatorReplaced = "coordinator-replaced",
+        /// A silent member is out of its group.
+        MemberExpired = "member-expired",
+        /// A member commits that is out of its group, or behind its generation.
+        StaleCommitRefused = "stale-commit-refused",
+        /// A replica is asked for its vote before its node knows of it.
+        EarlyVoteKept = "early-vote-kept",
+        /// Sequence numbers begin again at zero behind the largest one.
+        SequenceWrapped = "sequence-wrapped",
+        /// A batch comes before an earlier one of its producer.
+        SequenceGapRefused = "sequence-gap-refused",
+    }
+}
+
+sites! {
+    /// A branch that is hardly ever taken, and may be taken at any time.
+    RareSites of Rare {
+        /// What is written to the log gets a write of its own instead of sharing one.
+        LoneWrite = "lone-write",
+        /// A message to another node finds no room on the way to it.
+        WindowFull = "window-full",
+        /// A linearizable read finds too many others waiting.
+        ReadsBusy = "reads-busy",
+        /// A fetch that waits for records ends without any.
+        FetchEndsEarly = "fetch-ends-early",
+        /// A leader hands over to any other replica that has everything.
+        LeadershipMoves = "leadership-moves",
+        /// A leader refuses a batch for a reason that is gone when the next one comes.
+        BatchRefused = "batch-refused",
+    }
+}
+
+/// Of so many times that a chosen branch could be taken, it is taken once.
+const TAKEN_ONE_IN: u32 = 16;
+
+thread_local! {
+    static REACHED: Cell<Marks> = const { Cell::new(Marks(0)) };
+    static CHOSEN: Cell<RareSites> = const { Cell::new(RareSites(0)) };
+    static PASSED: Cell<u32> = const { Cell::new(0) };
+}
+
+/// A run begins on this thread, in which these branches are taken now and then.
+pub fn begin(chosen: RareSites) {
+    REACHED.set(Marks::default());
+    CHOSEN.set(chosen);
+    PASSED.set(0);
+}
+
+/// What was reached on this thread since the last [`begin`].
+pub fn reached() -> Marks {
+    REACHED.get()
+}
+
+pub fn reach(mark: Mark) {
+    REACHED.set(REACHED.get().with(mark));
+}
+
+pub fn is_taken(site: Rare) -> bool {
+    if !CHOSEN.get().contains(site) {
+        return false;
+    }
+    PASSED.set(PASSED.get().wrapping_add(1));
+    PASSED.get().is_multiple_of(TAKEN_ONE_IN)
+}
+
+impl Rare {
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|site| site.name() == text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_branch_is_taken_only_where_it_was_chosen() {
+        begin(RareSites::default().with(Rare::LoneWrite));
+        let taken = |site| (0..160).filter(|_| is_taken(site)).count();
+        assert_eq!((taken(Rare::LoneWrite), taken(Rare::WindowFull)), (10, 0));
+        reach(Mark::DiskFull);
+        assert_eq!(reached().to_string(), "disk-full");
+        begin(RareSites::default());
+        assert!(reached().is_empty() && taken(Rare::LoneWrite) == 0);
+    }
+}

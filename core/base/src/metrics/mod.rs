@@ -1,0 +1,65 @@
+//! Numbers that a node can be watched by.
+//!
+//! Owns what kinds of numbers there are and how requests are measured; each part counts its own things, and
+//! `broker/measure.rs` gathers them. Does not own a format: drivers write whatever their reader wants, and know no name.
+//! Invariant: nothing decides by them. A counter only grows while its process lives.
+//!
+//! Names and units are as Prometheus wants them: seconds and bytes, `_total` behind counters.
+
+mod histogram;
+mod requests;
+
+use std::borrow::Cow;
+
+pub use histogram::Histogram;
+pub use requests::Requests;
+
+/// Samples of one name.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Family {
+    pub name: &'static str,
+    /// One sentence.
+    pub help: &'static str,
+    pub kind: Kind,
+    pub samples: Vec<Sample>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Counter,
+    Gauge,
+    Histogram,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Sample {
+    pub labels: Vec<(&'static str, Cow<'static, str>)>,
+    pub value: Value,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Value {
+    Number(f64),
+    Times(Box<Histogram>),
+}
+
+impl Family {
+    pub fn new(kind: Kind, name: &'static str, help: &'static str) -> Self {
+        Self { name, help, kind, samples: Vec::new() }
+    }
+
+    /// One number without labels.
+    pub fn single(kind: Kind, name: &'static str, help: &'static str, number: f64) -> Self {
+        let mut family = Self::new(kind, name, help);
+        family.add([], number);
+        family
+    }
+
+    pub fn add<const N: usize>(&mut self, labels: [(&'static str, Cow<'static, str>); N], number: f64) {
+        self.samples.push(Sample { labels: labels.into(), value: Value::Number(number) });
+    }
+
+    pub fn add_times<const N: usize>(&mut self, labels: [(&'static str, Cow<'static, str>); N], times: &Histogram) {
+        self.samples.push(Sample { labels: labels.into(), value: Value::Times(Box::new(times.clone())) });
+    }
+}

@@ -1,0 +1,47 @@
+//! What clients asked for, how long it took and how much it was.
+//!
+//! The time of a request runs from the turn that takes it up to the turn that answers it: what a turn itself needs is not
+//! in it, and neither is a client that is slow to take its answer.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kauri_protocol::api::ApiKey;
+
+use super::{Family, Histogram, Kind};
+
+#[derive(Debug, Default)]
+pub struct Requests {
+    by_api: BTreeMap<ApiKey, Answered>,
+}
+
+#[derive(Debug, Default)]
+struct Answered {
+    times: Histogram,
+    bytes_in: u64,
+    bytes_out: u64,
+}
+
+impl Requests {
+    /// A request of so many bytes was answered with so many.
+    pub fn answered(&mut self, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
+        let answered = self.by_api.entry(api).or_default();
+        answered.times.record(time);
+        answered.bytes_in += bytes_in as u64;
+        answered.bytes_out += bytes_out as u64;
+    }
+
+    pub fn measure(&self, families: &mut Vec<Family>) {
+        let mut times =
+            Family::new(Kind::Histogram, "kauri_request_seconds", "Time from taking a request up to its answer.");
+        let mut bytes_in =
+            Family::new(Kind::Counter, "kauri_request_bytes_total", "Bytes of requests that were answered.");
+        let mut bytes_out = Family::new(Kind::Counter, "kauri_response_bytes_total", "Bytes of answers.");
+        for (api, answered) in &self.by_api {
+            let labels = || [("api", api.api().name.into())];
+            times.add_times(labels(), &answered.times);
+            bytes_in.add(labels(), answered.bytes_in as f64);
+            bytes_out.add(labels(), answered.bytes_out as f64);
+        }
+        families.extend([times, bytes_in, bytes_out]);
+    }
+}

@@ -1,0 +1,36 @@
+//! The files of a checkpoint as they were written, for whoever looks whether they still are.
+
+use kauri_base::{ids::GroupId, io::FileName};
+use kauri_protocol::records;
+
+use super::{
+    CheckpointDone, ImageFile,
+    format::{IMAGE_HEADER_BYTES, ImageHeader},
+};
+use crate::wal::WalKey;
+
+/// One file, from its first byte on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WrittenFile {
+    pub file: FileName,
+    pub length: u64,
+    pub crc: u32,
+}
+
+impl CheckpointDone {
+    pub fn written(&self) -> WrittenFile {
+        WrittenFile { file: FileName::Checkpoint(self.number), length: self.length, crc: self.crc }
+    }
+}
+
+impl ImageFile {
+    pub fn written(&self, key: WalKey, group: GroupId) -> WrittenFile {
+        let header = ImageHeader { key, group, checkpoint: self.checkpoint }.encode();
+        let length = usize::try_from(self.length).expect("an image was in memory once");
+        WrittenFile {
+            file: FileName::Image { group, checkpoint: self.checkpoint },
+            length: IMAGE_HEADER_BYTES as u64 + self.length,
+            crc: records::combine(crc32c::crc32c(&header), self.crc, length),
+        }
+    }
+}

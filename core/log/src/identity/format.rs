@@ -1,0 +1,194 @@
+//! The bytes of the file `identity`.
+//!
+//! Invariant: the file holds the same text twice, each copy in blocks of its own, so that no single bad sector loses who
+//! the directory is.
+
+use bytes::{Buf, BufMut, Bytes};
+use kauri_base::{
+    ids::{BootNumber, CheckpointNumber, ClusterId, DirectoryId, FileSequence, NodeId, Uuid},
+    io::{Exit, FileName},
+};
+
+use super::{Before, Identity, Life, Trust};
+use crate::wal::WalKey;
+
+const MAGIC: [u8; 8] = *b"KauriIDN";
+/// Stands for the whole directory: a start reads this file first.
+const VERSION: u16 = 3;
+/// Magic, version, zero, CRC.
+const PREFIX_BYTES: usize = 16;
+/// A copy takes whole blocks.
+const BLOCK_BYTES: usize = 4096;
+
+/// Bits of the flags.
+const HAS_WAL: u8 = 1;
+const HAS_CLUSTER: u8 = 2;
+const HAS_EARLIER: u8 = 4;
+const IS_NEEDED: u8 = 8;
+/// The bits from here on are a number for [`Trust`].
+const TRUST_SHIFT: u32 = 4;
+
+impl Identity {
+    /// The whole file: two copies of the text. All numbers are little-endian: magic, version (u16), zero (u16), CRC-32C of
+    /// the rest of the copy (u32), node (i32), directory id (16 bytes), boot number (u64), key of the WAL (u64), flags (u8: 1
+    /// has a WAL, 2 has a cluster, 4 has files of an earlier life, 8 is needed; from 16 on a number: 1 suspect, 2 unexplained, 3 forgotten, 4 barred), cluster
+    /// id (16 bytes), length of the formation (u32), formation, first WAL file of this life (u64), its first checkpoint
+    /// (u64); the same of the life before, after its directory id (16 bytes) and key (u64), or zeros; zeros up to the next
+    /// block.
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::with_capacity(2 * BLOCK_BYTES);
+        out.put_slice(&MAGIC);
+        out.put_u16_le(VERSION);
+        out.put_u16_le(0);
+        out.put_u32_le(0); // CRC, below
+        out.put_i32_le(self.node.0);
+        out.put_slice(&self.directory.0.0);
+        out.put_u64_le(self.boot.0);
+        out.put_u64_le(self.wal_key.0);
+        out.put_u8(self.flags());
+        out.put_slice(&self.cluster.unwrap_or_default().0.0);
+        out.put_u32_le(u32::try_from(self.formation.len()).expect("checked when it was set"));
+        out.put_slice(&self.formation);
+        out.put_u64_le(self.life.first_file.0);
+        out.put_u64_le(self.life.first_checkpoint.0);
+        if let Some(before) = &self.before {
+            out.put_slice(&before.directory.0.0);
+            out.put_u64_le(before.wal_key.0);
+            out.put_u64_le(before.first_file.0);
+            out.put_u64_le(before.first_checkpoint.0);
+        }
+        out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
+        let crc = crc(&out);
+        out[PREFIX_BYTES - 4..PREFIX_BYTES].copy_from_slice(&crc.to_le_bytes());
+        out.extend_from_within(..);
+        out.into()
+    }
+
+    fn flags(&self) -> u8 {
+        let bit = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
+        let trust = match self.trust {
+            Trust::Sound => 0,
+            Trust::Suspect => 1,
+            Trust::Unexplained => 2,
+            Trust::Forgotten => 3,
+            Trust::Barred => 4,
+        };
+        bit(self.has_wal, HAS_WAL)
+            | bit(self.cluster.is_some(), HAS_CLUSTER)
+            | bit(self.life.has_earlier, HAS_EARLIER)
+            | bit(self.is_needed, IS_NEEDED)
+            | trust << TRUST_SHIFT
+    }
+
+    /// Takes whichever copy is intact.
+    ///
+    /// # Errors
+    ///
+    /// [`Exit::Damaged`] or, for a version this build does not know, [`Exit::Refused`].
+    pub fn decode(bytes: &Bytes) -> Result<Self, Exit> {
+        let middle = bytes.len() / 2;
+        if middle == 0 || !bytes.len().is_multiple_of(2 * BLOCK_BYTES) {
+            return Err(damaged(bytes.len(), "the file does not end where it should"));
+        }
+        decode_copy(&bytes.slice(..middle), 0)
+            .or_else(|first| decode_copy(&bytes.slice(middle..), middle).map_err(|_| first))
+    }
+}
+
+fn damaged(offset: usize, what: &str) -> Exit {
+    Exit::Damaged { file: FileName::Identity.path(), offset: offset as u64, what: what.to_owned() }
+}
+
+/// `at`: where the copy begins in the file.
+fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
+    let damaged = |offset: usize, what: &str| damaged(at + offset, what);
+    let mut prefix = bytes.get(..PREFIX_BYTES).ok_or_else(|| damaged(bytes.len(), "the file is too short"))?;
+    if prefix[..8] != MAGIC {
+        return Err(damaged(0, "this is not an identity file"));
+    }
+    prefix.advance(8);
+    let version = prefix.get_u16_le();
+    if !crc_holds(bytes) {
+        return Err(damaged(PREFIX_BYTES, "the checksum does not match"));
+    }
+    if version < VERSION {
+        return Err(Exit::Refused(format!(
+            "the data directory has format {version}, from a build before the first release: use that build to copy \
+             its records out, or start with an empty directory"
+        )));
+    }
+    if version > VERSION {
+        return Err(Exit::Refused(format!(
+            "the file identity has version {version}, which this build does not know: start a newer one"
+        )));
+    }
+    let mut body = bytes.slice(PREFIX_BYTES..);
+    let short = || damaged(bytes.len(), "the file is too short");
+    let node = NodeId(body.try_get_i32_le().map_err(|_| short())?);
+    let directory = DirectoryId(Uuid(take16(&mut body).ok_or_else(short)?));
+    let boot = BootNumber(body.try_get_u64_le().map_err(|_| short())?);
+    let wal_key = WalKey(body.try_get_u64_le().map_err(|_| short())?);
+    let flags = body.try_get_u8().map_err(|_| short())?;
+    let cluster = ClusterId(Uuid(take16(&mut body).ok_or_else(short)?));
+    let length = body.try_get_u32_le().map_err(|_| short())? as usize;
+    if body.len() < length {
+        return Err(short());
+    }
+    let formation = body.split_to(length);
+
+    let first_file = FileSequence(body.try_get_u64_le().map_err(|_| short())?);
+    let first_checkpoint = CheckpointNumber(body.try_get_u64_le().map_err(|_| short())?);
+    if first_file.0 == 0 || first_checkpoint.0 == 0 {
+        return Err(damaged(bytes.len(), "files are counted from 1"));
+    }
+    let life = Life { first_file, first_checkpoint, has_earlier: flags & HAS_EARLIER != 0 };
+    let before = take_before(&mut body);
+    if body.iter().any(|byte| *byte != 0) {
+        return Err(damaged(bytes.len(), "the file does not end where it should"));
+    }
+    let trust = match flags >> TRUST_SHIFT {
+        0 => Trust::Sound,
+        1 => Trust::Suspect,
+        2 => Trust::Unexplained,
+        3 => Trust::Forgotten,
+        4 => Trust::Barred,
+        _ => return Err(damaged(bytes.len(), "what it says of itself makes no sense")),
+    };
+    Ok(Identity {
+        node,
+        directory,
+        boot,
+        wal_key,
+        has_wal: flags & HAS_WAL != 0,
+        cluster: (flags & HAS_CLUSTER != 0).then_some(cluster),
+        formation,
+        life,
+        trust,
+        is_needed: flags & IS_NEEDED != 0,
+        before,
+    })
+}
+
+/// None if there are zeros, or no room for one.
+fn take_before(body: &mut Bytes) -> Option<Before> {
+    let directory = DirectoryId(Uuid(take16(body)?));
+    let wal_key = WalKey(body.try_get_u64_le().ok()?);
+    let first_file = FileSequence(body.try_get_u64_le().ok()?);
+    let first_checkpoint = CheckpointNumber(body.try_get_u64_le().ok()?);
+    (first_file.0 > 0).then_some(Before { directory, wal_key, first_file, first_checkpoint })
+}
+
+fn crc_holds(copy: &[u8]) -> bool {
+    crc(copy).to_le_bytes() == copy[PREFIX_BYTES - 4..PREFIX_BYTES]
+}
+
+fn crc(copy: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&copy[..PREFIX_BYTES - 4]), &copy[PREFIX_BYTES..])
+}
+
+fn take16(body: &mut Bytes) -> Option<[u8; 16]> {
+    let (head, _) = body.split_first_chunk::<16>()?;
+    let head = *head;
+    body.advance(16);
+    Some(head)
+}

@@ -1,0 +1,401 @@
+//! Who a data directory belongs to: the file `identity`.
+//!
+//! Owns the ids of this directory, the number of its starts, and what is known about the cluster's formation.
+//! Invariants: the number of a start is durable before anything else happens in it; the file is replaced as a whole
+//! (write beside it, sync, rename, sync the directory), so a crash leaves the old or the new one; a damaged file, one
+//! of another node, or data without a file is refused and never overwritten. The file beside it, `identity.new`, is made
+//! ahead of the change that needs it, in the room that the last one left, so that a node starts on a full disk, too.
+//!
+//! A directory whose node cannot know any more what it had promised begins another [`Life`]: a new id and a log of its own,
+//! beside what the life before left. Does not decide when that is, nor when a cluster forms.
+
+mod format;
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::{BootNumber, CheckpointNumber, ClusterId, DirectoryId, FileSequence, NodeId, OperationId, Uuid},
+    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    limits::{IDENTITY_AHEAD_BYTES, IDENTITY_BYTES_MAX, SECTOR_BYTES},
+    rng::Stream,
+};
+
+use super::{
+    wal::WalKey,
+    window::{Fetched, Window},
+};
+
+/// What the file says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    pub node: NodeId,
+    pub directory: DirectoryId,
+    /// The number of this start, from 1.
+    pub boot: BootNumber,
+    pub wal_key: WalKey,
+    /// A WAL was opened here before: its absence is damage.
+    pub has_wal: bool,
+    /// Set once this node knows that the cluster has formed.
+    pub cluster: Option<ClusterId>,
+    /// What the cluster was formed with; opaque here. Empty until then.
+    pub formation: Bytes,
+    pub life: Life,
+    pub trust: Trust,
+    /// Some replica here has no majority of others: the directory is not given up by itself.
+    pub is_needed: bool,
+    /// The life before, as long as there is a way back to it.
+    pub before: Option<Before>,
+}
+
+/// Who a directory was, for a way back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Before {
+    pub directory: DirectoryId,
+    pub wal_key: WalKey,
+    pub first_file: FileSequence,
+    pub first_checkpoint: CheckpointNumber,
+}
+
+/// What belongs to the present id of a directory. What lies before these was left by an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Life {
+    pub first_file: FileSequence,
+    pub first_checkpoint: CheckpointNumber,
+    /// Files of an earlier life are still here. They go when other nodes have filled this one again.
+    pub has_earlier: bool,
+}
+
+/// Whether the node can rely on what it finds in the directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Trust {
+    #[default]
+    Sound,
+    /// The last start found damage that it could not explain. Perhaps it was misread: the next one looks again.
+    Suspect,
+    /// So did the one after it: the next start begins another life.
+    Unexplained,
+    /// Others know of promises that are missing here, although nothing looks damaged. The next start begins another life,
+    /// and nothing leads back.
+    Forgotten,
+    /// As [`Trust::Forgotten`], of a directory that is needed: no start goes on until somebody decides.
+    Barred,
+}
+
+impl Identity {
+    fn as_before(&self) -> Before {
+        let Life { first_file, first_checkpoint, .. } = self.life;
+        Before { directory: self.directory, wal_key: self.wal_key, first_file, first_checkpoint }
+    }
+
+    /// The directory as it was in the life before. It is to be read again as it is, by a build that may explain it.
+    pub fn taken_back(&self) -> Option<Self> {
+        let Before { directory, wal_key, first_file, first_checkpoint } = self.before?;
+        let life = Life { first_file, first_checkpoint, has_earlier: false };
+        Some(Self { directory, wal_key, has_wal: true, life, trust: Trust::Sound, before: None, ..self.clone() })
+    }
+}
+
+impl Life {
+    /// Whether a file belongs to this life. Segments do not tell: their bytes are the same in all of them.
+    pub fn has(&self, file: FileName) -> bool {
+        match file {
+            FileName::Wal(sequence) => sequence >= self.first_file,
+            FileName::Checkpoint(number) | FileName::Image { checkpoint: number, .. } => {
+                number >= self.first_checkpoint
+            }
+            FileName::Identity | FileName::IdentityNew | FileName::Segment { .. } | FileName::Compacted { .. } => true,
+        }
+    }
+}
+
+impl Default for Life {
+    fn default() -> Self {
+        Self { first_file: FileSequence(1), first_checkpoint: CheckpointNumber(1), has_earlier: false }
+    }
+}
+
+/// Reads the file, counts the start, and writes later changes. Call [`IdentityKeeper::poll`] after any other call.
+#[derive(Debug)]
+pub struct IdentityKeeper {
+    node: NodeId,
+    fresh: Fresh,
+    /// What is on the disk.
+    durable: Option<Identity>,
+    /// What should be.
+    wanted: Option<Identity>,
+    step: Step,
+    operation: Option<OperationId>,
+    window: Window,
+}
+
+/// As many as one copy takes in an ordinary file.
+const UNREADABLE_SECTORS_MAX: usize = 8;
+
+/// What a new directory is given.
+#[derive(Clone, Copy, Debug)]
+struct Fresh {
+    directory: DirectoryId,
+    wal_key: WalKey,
+}
+
+/// What is done next, or is under way if there is an operation.
+#[derive(Debug)]
+enum Step {
+    Read,
+    /// There is no file: is there a WAL?
+    List,
+    Idle,
+    Write(Identity),
+    /// What was made ahead would show behind a shorter text.
+    Cut(Identity),
+    Sync(Identity),
+    Rename(Identity),
+    SyncDirectory(Identity),
+    /// Room for the next change. Without it, that needs free room.
+    MakeAhead,
+    SyncAhead,
+}
+
+impl IdentityKeeper {
+    /// `random` gives a new directory its id and the key of its WAL; it must differ from start to start.
+    pub fn start(node: NodeId, random: &mut Stream) -> Self {
+        let fresh = Fresh { directory: DirectoryId(Uuid(random.bytes16())), wal_key: WalKey(random.next_u64()) };
+        Self { node, fresh, durable: None, wanted: None, step: Step::Read, operation: None, window: window() }
+    }
+
+    /// After the file was found damaged: reads it once more, because perhaps it is not the disk that is wrong.
+    pub fn read_again(&mut self) {
+        assert!(self.wanted.is_none(), "what was read is believed");
+        (self.step, self.window) = (Step::Read, window());
+    }
+
+    /// After the start was counted: the directory goes on as a new one in the cluster it belongs to.
+    pub fn begin_life(&mut self, life: Life) {
+        let known = self.wanted.clone().expect("the start is counted first");
+        let before = match known.trust {
+            Trust::Sound | Trust::Suspect | Trust::Unexplained => {
+                // Of several that nobody took in the first was the last that had everything.
+                Some(known.before.unwrap_or(known.as_before()))
+            }
+            Trust::Forgotten | Trust::Barred => None,
+        };
+        let Fresh { directory, wal_key } = self.fresh;
+        self.wanted = Some(Identity {
+            directory,
+            wal_key,
+            has_wal: false,
+            life,
+            trust: Trust::Sound,
+            is_needed: false,
+            before,
+            ..known
+        });
+    }
+
+    /// The cluster gave this directory replicas of its own: the life before has no place in it any more.
+    pub fn forget_before(&mut self) {
+        self.wanted.as_mut().expect("the start is counted first").before = None;
+    }
+
+    /// See [`Identity::is_needed`].
+    pub fn set_needed(&mut self, is_needed: bool) {
+        self.wanted.as_mut().expect("the start is counted first").is_needed = is_needed;
+    }
+
+    /// After the start was counted. Durable once [`IdentityKeeper::is_durable`] says so.
+    pub fn set_trust(&mut self, trust: Trust) {
+        self.wanted.as_mut().expect("the start is counted first").trust = trust;
+    }
+
+    /// Nothing of earlier lives is left.
+    pub fn forget_earlier(&mut self) {
+        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        (wanted.life.has_earlier, wanted.before) = (false, None);
+    }
+
+    fn new_identity(&self) -> Identity {
+        Identity {
+            node: self.node,
+            directory: self.fresh.directory,
+            boot: BootNumber(1),
+            wal_key: self.fresh.wal_key,
+            has_wal: false,
+            cluster: None,
+            formation: Bytes::new(),
+            life: Life::default(),
+            trust: Trust::Sound,
+            is_needed: false,
+            before: None,
+        }
+    }
+
+    /// What is durable: `None` until the number of this start is.
+    pub fn identity(&self) -> Option<&Identity> {
+        self.durable.as_ref().filter(|identity| Some(identity.boot) == self.wanted.as_ref().map(|wanted| wanted.boot))
+    }
+
+    /// Everything that was set is durable.
+    pub fn is_durable(&self) -> bool {
+        self.wanted.is_some() && self.durable == self.wanted
+    }
+
+    /// The cluster has formed. Durable once [`IdentityKeeper::is_durable`] says so. Only after the start was counted.
+    pub fn set_cluster(&mut self, cluster: ClusterId, formation: Bytes) {
+        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        assert!(wanted.cluster.is_none_or(|known| known == cluster), "a directory never changes its cluster");
+        assert!(formation.len() <= IDENTITY_BYTES_MAX / 4, "a formation fits into the file, twice");
+        wanted.cluster = Some(cluster);
+        wanted.formation = formation;
+    }
+
+    /// The first write of the WAL is durable. From the next start on a missing WAL is damage.
+    pub fn set_has_wal(&mut self) {
+        self.wanted.as_mut().expect("the start is counted first").has_wal = true;
+    }
+
+    pub fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
+        if self.operation.is_some() {
+            return;
+        }
+        if matches!(self.step, Step::Idle) && self.durable != self.wanted {
+            self.step = Step::Write(self.wanted.clone().expect("something is to be written"));
+        }
+        let action = match &self.step {
+            Step::Idle => return,
+            Step::Read => {
+                if let Fetched::Wait = self.window.bytes(FileName::Identity, 0, IDENTITY_BYTES_MAX + 1) {
+                    self.window.poll(effects, ids);
+                }
+                return;
+            }
+            Step::List => DiskAction::List { directory: Directory::Wal },
+            Step::Write(identity) => {
+                let slices = vec![identity.encode()];
+                DiskAction::Write { file: FileName::IdentityNew, offset: 0, slices }
+            }
+            Step::Cut(identity) => {
+                DiskAction::Truncate { file: FileName::IdentityNew, length: identity.encode().len() as u64 }
+            }
+            Step::Sync(_) | Step::SyncAhead => DiskAction::Sync { file: FileName::IdentityNew },
+            Step::Rename(_) => DiskAction::Rename { from: FileName::IdentityNew, to: FileName::Identity },
+            Step::MakeAhead => {
+                let slices = vec![Bytes::from_static(&[0; IDENTITY_AHEAD_BYTES])];
+                DiskAction::Write { file: FileName::IdentityNew, offset: 0, slices }
+            }
+            Step::SyncDirectory(_) => DiskAction::SyncDirectory { directory: Directory::Root },
+        };
+        let id = ids.next_id();
+        self.operation = Some(id);
+        effects.disk.push(DiskOperation { id, action });
+    }
+
+    /// False if the operation is not the keeper's.
+    ///
+    /// # Errors
+    ///
+    /// [`Exit::Damaged`], [`Exit::Refused`] if the directory is another node's, and [`Exit::DiskFailed`].
+    pub fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+        if self.window.handle(operation, result) {
+            self.has_read()?;
+            return Ok(true);
+        }
+        if self.operation != Some(operation) {
+            return Ok(false);
+        }
+        self.operation = None;
+        let failed = |operation, file: FileName| {
+            move |error: &DiskError| Exit::DiskFailed { operation, file: file.path(), error: *error }
+        };
+        self.step = match std::mem::replace(&mut self.step, Step::Idle) {
+            Step::List => {
+                refuse_data_without_identity(result)?;
+                self.wanted = Some(self.new_identity());
+                Step::Idle
+            }
+            Step::Write(identity) => {
+                result.as_ref().map_err(failed("write", FileName::IdentityNew))?;
+                Step::Cut(identity)
+            }
+            Step::Cut(identity) => {
+                result.as_ref().map_err(failed("truncation", FileName::IdentityNew))?;
+                Step::Sync(identity)
+            }
+            Step::Sync(identity) => {
+                result.as_ref().map_err(failed("sync", FileName::IdentityNew))?;
+                Step::Rename(identity)
+            }
+            Step::Rename(identity) => {
+                result.as_ref().map_err(failed("rename", FileName::IdentityNew))?;
+                Step::SyncDirectory(identity)
+            }
+            Step::SyncDirectory(identity) => {
+                result.as_ref().map_err(failed("directory sync", FileName::Identity))?;
+                self.durable = Some(identity);
+                Step::MakeAhead
+            }
+            Step::MakeAhead | Step::SyncAhead if matches!(result, Err(DiskError::Full)) => Step::Idle,
+            Step::MakeAhead => {
+                result.as_ref().map_err(failed("write", FileName::IdentityNew))?;
+                Step::SyncAhead
+            }
+            Step::SyncAhead => {
+                result.as_ref().map_err(failed("sync", FileName::IdentityNew))?;
+                Step::Idle
+            }
+            Step::Read | Step::Idle => panic!("no operation is under way"),
+        };
+        Ok(true)
+    }
+
+    /// A read of the file is over, unless it goes on around sectors that cannot be read.
+    fn has_read(&mut self) -> Result<(), Exit> {
+        match self.window.bytes(FileName::Identity, 0, IDENTITY_BYTES_MAX + 1) {
+            Fetched::Wait => {}
+            Fetched::Bytes(bytes) => {
+                self.step = Step::Idle;
+                self.take_over(&bytes)?;
+            }
+            Fetched::Failed(DiskError::NotFound) => self.step = Step::List,
+            Fetched::Failed(error) => {
+                return Err(Exit::DiskFailed { operation: "read", file: FileName::Identity.path(), error });
+            }
+        }
+        Ok(())
+    }
+
+    /// The file exists: checks it and counts this start.
+    fn take_over(&mut self, bytes: &Bytes) -> Result<(), Exit> {
+        let found = Identity::decode(bytes)?;
+        if found.node != self.node {
+            return Err(Exit::Refused(format!(
+                "this data directory belongs to node {}, but the configuration says node {}: use the directory of node \
+                 {}, or correct the node id",
+                found.node, self.node, self.node
+            )));
+        }
+        let boot = BootNumber(found.boot.0 + 1);
+        self.wanted = Some(Identity { boot, ..found.clone() });
+        self.durable = Some(found);
+        Ok(())
+    }
+}
+
+/// All of the file at once, with zeros for what the device cannot read.
+fn window() -> Window {
+    // A device that cannot read most of so small a file is broken.
+    Window::new(IDENTITY_BYTES_MAX + 1).with_rescue(SECTOR_BYTES, UNREADABLE_SECTORS_MAX)
+}
+
+/// Without the file nobody knows whose data this is; a new identity over it would make a node that voted and
+/// acknowledged under another one forget that it did.
+fn refuse_data_without_identity(result: &Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    match result {
+        Ok(DiskOutput::List(files)) if files.is_empty() => Ok(()),
+        Ok(DiskOutput::List(files)) => Err(Exit::Refused(format!(
+            "this data directory holds {} but no file named identity: restore that file, or empty the directory to \
+             start as a new one",
+            files[0].0.path()
+        ))),
+        Ok(DiskOutput::Done | DiskOutput::Read(_)) => panic!("a listing is answered by a list"),
+        Err(error) => Err(Exit::DiskFailed { operation: "listing", file: Directory::Wal.path(), error: *error }),
+    }
+}

@@ -1,0 +1,101 @@
+//! Checks a compacted file, offline.
+
+use kauri_base::{ids::GroupId, io::FileName, limits::SEGMENT_CHUNK_BYTES};
+
+use super::{
+    super::damage::DamageKind,
+    Compaction,
+    format::{Chunk, Head, TRAILER_BYTES, decode_head, decode_index, tail_bytes},
+};
+use crate::offline::Finding;
+
+/// One compacted file: read what [`CompactedCheck::wanted`] asks for, one piece after the other, then finish.
+#[derive(Debug)]
+pub struct CompactedCheck {
+    file: FileName,
+    group: GroupId,
+    length: u64,
+    stage: Stage,
+    findings: Vec<Finding>,
+}
+
+#[derive(Debug)]
+enum Stage {
+    End,
+    Index(Head),
+    Chunks {
+        head: Head,
+        chunks: Vec<Chunk>,
+        checked: usize,
+    },
+    /// Its end says nothing, so there is nothing to compare with.
+    Unknown,
+}
+
+impl CompactedCheck {
+    /// `length`: of the file.
+    ///
+    /// # Panics
+    /// If it is the name of another file.
+    pub fn new(file: FileName, length: u64) -> Self {
+        let FileName::Compacted { group, .. } = file else { panic!("{} is no compacted file", file.path()) };
+        Self { file, group, length, stage: Stage::End, findings: Vec::new() }
+    }
+
+    /// Place and length of the next piece to read; `None` when all were checked.
+    pub fn wanted(&self) -> Option<(u64, usize)> {
+        let tail = |bytes: u64| {
+            let bytes = bytes.min(self.length);
+            (self.length - bytes, usize::try_from(bytes).expect("an index fits into memory"))
+        };
+        match &self.stage {
+            Stage::End => Some(tail(TRAILER_BYTES as u64)),
+            Stage::Index(head) => Some(tail(tail_bytes(head.data_bytes))),
+            Stage::Chunks { head, chunks, checked } if *checked < chunks.len() => {
+                let place = (checked * SEGMENT_CHUNK_BYTES) as u64;
+                let length = (head.data_bytes - place).min(SEGMENT_CHUNK_BYTES as u64);
+                Some((place, usize::try_from(length).expect("at most a chunk")))
+            }
+            Stage::Chunks { .. } | Stage::Unknown => None,
+        }
+    }
+
+    /// What was asked for, or fewer bytes if the file ends before.
+    pub fn take(&mut self, bytes: &[u8]) {
+        self.stage = match std::mem::replace(&mut self.stage, Stage::Unknown) {
+            Stage::End => decode_head(self.group, bytes, self.length).map_or(Stage::Unknown, Stage::Index),
+            Stage::Index(head) => match decode_index(head, bytes) {
+                Some(chunks) => Stage::Chunks { head, chunks, checked: 0 },
+                None => Stage::Unknown,
+            },
+            Stage::Chunks { head, chunks, checked } => {
+                let wanted = (head.data_bytes - (checked * SEGMENT_CHUNK_BYTES) as u64).min(SEGMENT_CHUNK_BYTES as u64);
+                if bytes.len() as u64 != wanted || crc32c::crc32c(bytes) != chunks[checked].crc {
+                    self.find((checked * SEGMENT_CHUNK_BYTES) as u64, DamageKind::ChunkChecksum);
+                }
+                Stage::Chunks { head, chunks, checked: checked + 1 }
+            }
+            Stage::Unknown => unreachable!("nothing was wanted"),
+        };
+        if matches!(self.stage, Stage::Unknown) {
+            self.find(self.length.saturating_sub(TRAILER_BYTES as u64), DamageKind::CompactedEnd);
+        }
+    }
+
+    fn find(&mut self, offset: u64, what: DamageKind) {
+        self.findings.push(Finding { file: self.file, offset, what: what.to_string(), entry: None });
+    }
+
+    /// How far the log was compacted that this file is of, and bytes of the batches in it; `None` if its end is damaged.
+    pub fn compaction(&self) -> Option<(Compaction, u64)> {
+        match &self.stage {
+            Stage::Index(head) | Stage::Chunks { head, .. } => Some((head.compaction, head.data_bytes)),
+            Stage::End | Stage::Unknown => None,
+        }
+    }
+
+    pub fn finish(self) -> Vec<Finding> {
+        assert_eq!(self.wanted(), None, "everything that can be checked is");
+        self.findings
+    }
+}

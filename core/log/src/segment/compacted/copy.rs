@@ -1,0 +1,86 @@
+//! Takes over the compacted file of another replica, byte by byte.
+//!
+//! Invariant: it is taken for what it says only when every chunk has the checksum that its end names.
+
+use bytes::Bytes;
+use kauri_base::ids::{GroupId, Offset};
+
+use super::{
+    format::{Chunk, Head, decode_head, decode_index, tail_bytes},
+    writer::{Chunks, Writer},
+};
+
+/// A compacted file that another replica has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Offer {
+    /// There.
+    pub number: u64,
+    /// Everything before this offset is in it, as far as it is left.
+    pub until: Offset,
+    /// Bytes of its batches.
+    pub data_bytes: u64,
+}
+
+/// The bytes that came are not the file that was offered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NotTheFile;
+
+#[derive(Debug)]
+pub(super) struct Copy {
+    group: GroupId,
+    offer: Offer,
+    /// Of the batches, as they came.
+    chunks: Chunks,
+    /// What follows them.
+    tail: Vec<u8>,
+    found: Option<(Head, Vec<Chunk>)>,
+}
+
+impl Offer {
+    /// Length of the file.
+    pub fn file_bytes(&self) -> u64 {
+        self.data_bytes + tail_bytes(self.data_bytes)
+    }
+}
+
+impl Copy {
+    pub(super) fn new(group: GroupId, offer: Offer) -> Self {
+        Self { group, offer, chunks: Chunks::default(), tail: Vec::new(), found: None }
+    }
+
+    /// So many bytes came.
+    pub(super) fn taken(&self) -> u64 {
+        self.chunks.data_bytes + self.tail.len() as u64
+    }
+
+    pub(super) fn take(&mut self, bytes: Bytes, writer: &mut Writer) -> Result<(), NotTheFile> {
+        if bytes.len() as u64 > self.offer.file_bytes() - self.taken() {
+            return Err(NotTheFile);
+        }
+        let data_left = usize::try_from(self.offer.data_bytes - self.chunks.data_bytes).unwrap_or(usize::MAX);
+        let mut data = bytes;
+        self.tail.extend_from_slice(&data.split_off(data_left.min(data.len())));
+        if !data.is_empty() {
+            self.chunks.append(&data);
+            writer.append(data);
+        }
+        if self.taken() < self.offer.file_bytes() {
+            return Ok(());
+        }
+        self.chunks.finish();
+        let head = decode_head(self.group, &self.tail, self.taken()).ok_or(NotTheFile)?;
+        let chunks = decode_index(head, &self.tail).ok_or(NotTheFile)?;
+        let is_whole = chunks.iter().map(|chunk| chunk.crc).eq(self.chunks.finished.iter().map(|chunk| chunk.crc));
+        if !is_whole || head.compaction.until != self.offer.until {
+            return Err(NotTheFile);
+        }
+        self.found = Some((head, chunks));
+        writer.close(std::mem::take(&mut self.tail).into());
+        Ok(())
+    }
+
+    /// What the whole file says.
+    pub(super) fn into_found(self) -> Option<(Head, Vec<Chunk>)> {
+        self.found
+    }
+}

@@ -1,0 +1,41 @@
+//! Whether it is worth while to compact a log, and how far.
+//!
+//! By Kafka's rules: never the segment that is written, nothing that is too young, and not before enough of the log was
+//! written since the last time.
+
+use kauri_base::ids::Offset;
+
+use super::super::{PartitionLog, file::Segment};
+
+/// What a topic says about compaction, at one time.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Dirt {
+    /// More than this share of a log must never have been compacted.
+    pub ratio: f64,
+    /// Segments with a younger record stay as they are. Milliseconds since 1970.
+    pub settled_before: Option<i64>,
+    /// Unless something is older than this, and was never compacted.
+    pub due_before: i64,
+}
+
+impl PartitionLog {
+    /// How far the log should be compacted now; nothing if that is not worth while.
+    pub fn compaction_due(&self, dirt: Dirt) -> Option<Offset> {
+        let compacted = self.compacted.until();
+        let (_, closed) = self.segments.split_last()?;
+        let is_settled = |segment: &&Segment| {
+            let last = segment.max_timestamp.map_or(i64::MAX, |(last, _)| last);
+            dirt.settled_before.is_none_or(|before| last < before)
+        };
+        let dirty = || {
+            let new = closed.iter().filter(|segment| segment.next_offset > compacted.max(self.log_start));
+            new.take_while(is_settled)
+        };
+        let until = dirty().last()?.next_offset;
+        let dirty_bytes: u64 = dirty().map(|segment| segment.bytes).sum();
+        let all_bytes = self.compacted.bytes() + dirty_bytes;
+        let oldest = dirty().next()?.first_timestamp.filter(|first| *first >= 0);
+        let is_late = oldest.is_some_and(|first| first < dirt.due_before);
+        (is_late || dirty_bytes as f64 > dirt.ratio * all_bytes as f64).then_some(until)
+    }
+}

@@ -1,0 +1,174 @@
+//! The end of a compacted file: what of it is where, and whether it is whole.
+//!
+//! Invariant: these bytes are written when all before them are synced. They say how many there are and prove the index, which
+//! proves every chunk; so a file is whole or it is none. The layout (version 1) is in docs/segment-format.md.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use kauri_base::{
+    ids::{GroupId, Offset},
+    limits::SEGMENT_CHUNK_BYTES,
+};
+
+use super::Compaction;
+
+pub(super) const TRAILER_BYTES: usize = 72;
+const ENTRY_BYTES: usize = 24;
+const MAGIC: [u8; 4] = *b"KCMP";
+const VERSION: u16 = 1;
+/// In place of a position: no batch begins in the chunk.
+const NO_BATCH: u32 = u32::MAX;
+
+/// What a compacted file says of itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Head {
+    pub(super) compaction: Compaction,
+    /// Behind the last batch; nothing lies between it and `until` any more.
+    pub(super) end: Offset,
+    /// Bytes of all batches.
+    pub(super) data_bytes: u64,
+}
+
+/// What is recorded of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Chunk {
+    pub(super) crc: u32,
+    pub(super) first: Option<First>,
+}
+
+/// The batches that begin in a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct First {
+    /// Of the first of them, in the chunk.
+    pub(super) place: u32,
+    pub(super) offset: Offset,
+    /// Of all of them, in milliseconds since 1970.
+    pub(super) max_timestamp: i64,
+}
+
+/// Bytes of the index and what follows it, of a file with so many bytes of batches.
+pub(super) fn tail_bytes(data_bytes: u64) -> u64 {
+    data_bytes.div_ceil(SEGMENT_CHUNK_BYTES as u64) * ENTRY_BYTES as u64 + TRAILER_BYTES as u64
+}
+
+/// What follows the batches.
+pub(super) fn encode(group: GroupId, head: Head, chunks: &[Chunk]) -> Bytes {
+    let mut out = BytesMut::with_capacity(chunks.len() * ENTRY_BYTES + TRAILER_BYTES);
+    for chunk in chunks {
+        out.put_u32_le(chunk.crc);
+        out.put_u32_le(chunk.first.map_or(NO_BATCH, |first| first.place));
+        out.put_i64_le(chunk.first.map_or(0, |first| first.offset.0));
+        out.put_i64_le(chunk.first.map_or(0, |first| first.max_timestamp));
+    }
+    let index = out.len();
+    let index_crc = crc32c::crc32c(&out);
+    out.put_slice(&MAGIC);
+    out.put_u16_le(VERSION);
+    out.put_u16_le(0);
+    out.put_u32_le(SEGMENT_CHUNK_BYTES as u32);
+    out.put_u32_le(u32::try_from(chunks.len()).expect("a partition has fewer than 2^32 chunks"));
+    out.put_u64_le(group.0);
+    out.put_i64_le(head.compaction.until.0);
+    out.put_i64_le(head.compaction.tombstones.0);
+    out.put_i64_le(head.end.0);
+    out.put_u64_le(head.data_bytes);
+    out.put_u64_le(0);
+    out.put_u32_le(index_crc);
+    let crc = crc32c::crc32c(&out[index..]);
+    out.put_u32_le(crc);
+    out.freeze()
+}
+
+/// The head of a file of which `tail` are the last bytes; `None` if it is not whole, or not ours.
+pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Option<Head> {
+    let trailer: &[u8; TRAILER_BYTES] = tail.last_chunk()?;
+    let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("four bytes"));
+    let u64_at = |at: usize| u64::from_le_bytes(trailer[at..at + 8].try_into().expect("eight bytes"));
+    let checked = TRAILER_BYTES - 4;
+    let is_ours = trailer[..4] == MAGIC
+        && trailer[4..8] == [VERSION as u8, (VERSION >> 8) as u8, 0, 0]
+        && u32_at(8) == SEGMENT_CHUNK_BYTES as u32
+        && u64_at(16) == group.0
+        && u32_at(checked) == crc32c::crc32c(&trailer[..checked]);
+    let offset_at = |at: usize| Offset(u64_at(at).cast_signed());
+    let (until, tombstones, end, data_bytes) = (offset_at(24), offset_at(32), offset_at(40), u64_at(48));
+    let is_possible = data_bytes <= file_bytes
+        && data_bytes + tail_bytes(data_bytes) == file_bytes
+        && (end > Offset(0)) == (data_bytes > 0)
+        && Offset(0) <= end
+        && end <= until;
+    let head = Head { compaction: Compaction { until, tombstones }, end, data_bytes };
+    (is_ours && is_possible).then_some(head)
+}
+
+/// The index of a file of which `tail` are the index and what follows it.
+pub(super) fn decode_index(head: Head, tail: &[u8]) -> Option<Vec<Chunk>> {
+    let index = tail.get(..tail.len().checked_sub(TRAILER_BYTES)?)?;
+    let crc = &tail[tail.len() - 8..tail.len() - 4];
+    if tail.len() as u64 != tail_bytes(head.data_bytes) || crc32c::crc32c(index).to_le_bytes() != crc {
+        return None;
+    }
+    let chunks: Vec<Chunk> = index
+        .chunks_exact(ENTRY_BYTES)
+        .map(|entry| {
+            let u32_at = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("four bytes"));
+            let i64_at = |at: usize| i64::from_le_bytes(entry[at..at + 8].try_into().expect("eight bytes"));
+            let place = u32_at(4);
+            let first = First { place, offset: Offset(i64_at(8)), max_timestamp: i64_at(16) };
+            Chunk { crc: u32_at(0), first: (place != NO_BATCH).then_some(first) }
+        })
+        .collect();
+    // It may come from another replica: whoever looks for a batch relies on this.
+    let firsts = || chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?)));
+    let is_inside = |(number, first): (usize, First)| {
+        let place = (number * SEGMENT_CHUNK_BYTES) as u64 + u64::from(first.place);
+        (first.place as usize) < SEGMENT_CHUNK_BYTES && place < head.data_bytes
+    };
+    let begins = chunks.first().is_none_or(|chunk| chunk.first.is_some_and(|first| first.place == 0));
+    let is_sorted = firsts().is_sorted_by(|(_, one), (_, next)| one.offset < next.offset);
+    (begins && is_sorted && firsts().all(is_inside)).then_some(chunks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: Head = Head {
+        compaction: Compaction { until: Offset(1000), tombstones: Offset(90) },
+        end: Offset(980),
+        data_bytes: SEGMENT_CHUNK_BYTES as u64 + 5,
+    };
+
+    fn chunks() -> Vec<Chunk> {
+        let first = First { place: 0, offset: Offset(30), max_timestamp: -1 };
+        vec![Chunk { crc: 1, first: Some(first) }, Chunk { crc: 2, first: None }]
+    }
+
+    /// Files on disks end like this.
+    #[test]
+    fn golden_bytes() {
+        let hex: String = encode(GroupId(9), HEAD, &chunks()).iter().map(|byte| format!("{byte:02x}")).collect();
+        let index = "01000000000000001e00000000000000ffffffffffffffff02000000ffffffff00000000000000000000000000000000";
+        let trailer = "4b434d50010000000000010002000000090000000000000\
+                       0e8030000000000005a00000000000000d40300000000000005000100000000000000000000000000";
+        let checks = &hex[index.len() + trailer.len()..];
+        assert_eq!(hex, format!("{index}{trailer}{checks}"));
+        assert_eq!(checks.len(), 16);
+    }
+
+    #[test]
+    fn what_was_written_is_read_and_nothing_else() {
+        let tail = encode(GroupId(9), HEAD, &chunks());
+        let bytes = HEAD.data_bytes + tail.len() as u64;
+        assert_eq!(decode_head(GroupId(9), &tail, bytes), Some(HEAD));
+        assert_eq!(decode_index(HEAD, &tail), Some(chunks()));
+        assert_eq!(decode_head(GroupId(8), &tail, bytes), None, "of another group");
+        assert_eq!(decode_head(GroupId(9), &tail, bytes - 1), None, "a part of a file");
+        assert_eq!(decode_head(GroupId(9), &tail[..20], bytes), None);
+        for at in 0..tail.len() {
+            let mut damaged = tail.to_vec();
+            damaged[at] ^= 1;
+            let head = decode_head(GroupId(9), &damaged, bytes);
+            assert_eq!(head.and_then(|head| decode_index(head, &damaged)), None, "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! What compaction left of the beginning of a log: one file that is written once, then read until the next one takes its
+//! place.
+//!
+//! A log is this file up to `until`, and segments from there on. Invariant: segments go because of it only when it is
+//! durable and the state machine has come past its end, so at any time everything is in one of them; and it goes only when
+//! a newer one is durable and nobody reads it. Positions of the partition count what was compacted as if it were still
+//! there, so segments are the same on all replicas as before, whichever of them are compacted already.
+//!
+//! Does not decide when to compact, nor how far: that is a command of the partition.
+
+mod check;
+mod copy;
+mod due;
+mod format;
+mod keys;
+mod opening;
+mod part;
+mod pass;
+mod reading;
+mod writer;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::{Offset, OperationId},
+    io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    limits::{COMPACTED_OFFER, COMPACTION_READ_BYTES},
+    time::Monotonic,
+};
+
+pub use self::{
+    check::CompactedCheck,
+    copy::{NotTheFile, Offer},
+    due::Dirt,
+    reading::PartPlan,
+};
+use self::{
+    copy::Copy,
+    format::{Chunk, Head},
+    part::Part,
+    pass::Pass,
+    writer::Writer,
+};
+pub(super) use self::{opening::Opening, part::Stretch};
+use super::{Batches, LogSettings, PartitionLog, Read, ReadResult, operations::Operations};
+
+/// How far a log is compacted: what is left follows from this and the log alone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Compaction {
+    /// Of records before this offset only the newest of each key stays.
+    pub until: Offset,
+    /// Of those that delete their key and lie before this offset none does.
+    pub tombstones: Offset,
+}
+
+/// See the module head.
+#[derive(Debug, Default)]
+pub(super) struct Compacted {
+    part: Option<Part>,
+    making: Option<Making>,
+    /// The newest file that there ever was in this directory.
+    last_number: u64,
+    /// Reads under way.
+    lent: BTreeMap<FileName, usize>,
+    /// The one that counts, and older ones, as long as another replica copies them: with their lengths, and when somebody
+    /// asked for a part of them last.
+    offered: Vec<(FileName, u64, Monotonic)>,
+    /// Files that are not whole, and perhaps the last that is left of what they were.
+    damaged: Vec<FileName>,
+    /// They go when nobody reads them.
+    useless: BTreeSet<FileName>,
+    removals: Operations,
+    /// Nothing is left anywhere of what lies before this offset.
+    known_gone: Offset,
+    /// Segments are damaged that had to be compacted up to here.
+    unreadable_before: Offset,
+}
+
+/// The next file.
+#[derive(Debug)]
+struct Making {
+    writer: Writer,
+    source: Source,
+}
+
+#[derive(Debug)]
+enum Source {
+    Pass(Box<Pass>),
+    Copy(Box<Copy>),
+}
+
+/// What a pass needs to go on.
+#[derive(Debug)]
+#[must_use]
+pub enum PassStep {
+    /// These batches are to be given back with [`PartitionLog::feed_pass`]; or a plan is to be carried out first.
+    Read(ReadResult),
+    /// What it wrote is on its way to the disk.
+    Writes,
+    /// There is none: it is over, or was given up.
+    Over,
+}
+
+impl Compacted {
+    /// Everything before this offset is compacted.
+    pub(super) fn until(&self) -> Offset {
+        self.part.as_ref().map_or(Offset(0), |part| part.head.compaction.until)
+    }
+
+    /// Bytes of the file that counts.
+    pub(super) fn bytes(&self) -> u64 {
+        self.part.as_ref().map_or(0, Part::file_bytes)
+    }
+
+    pub(super) fn stretches(&self) -> impl Iterator<Item = Stretch> {
+        self.part.iter().flat_map(Part::stretches)
+    }
+
+    /// See [`PartitionLog::max_timestamp`].
+    pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
+        self.part.as_ref()?.max_timestamp(from)
+    }
+
+    pub(super) fn damaged_chunks(&self) -> usize {
+        self.part.as_ref().map_or(0, Part::damaged_chunks)
+    }
+
+    pub(super) fn reads(&self) -> usize {
+        self.lent.values().sum()
+    }
+
+    pub(super) fn in_flight(&self) -> bool {
+        !self.removals.is_empty() || self.making.as_ref().is_some_and(|making| making.writer.in_flight())
+    }
+
+    pub(super) fn owns(&self, id: OperationId) -> bool {
+        self.removals.holds(id) || self.making.as_ref().is_some_and(|making| making.writer.owns(id))
+    }
+
+    /// An operation that is [owned](Self::owns) is over; [`Compacted::poll`] must follow.
+    pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+        match self.removals.take(id) {
+            Some(removal) => removal.check(result).map(|_| ()),
+            None => {
+                let making = self.making.as_mut().expect("the caller asked whose it is");
+                making.writer.handle(id, result)?;
+                if making.writer.is_durable() {
+                    let Making { writer, source } = self.making.take().expect("looked at above");
+                    let (head, chunks) = source.into_found().expect("a file that is closed is whole");
+                    self.adopt(writer.file, head, &chunks);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
+        if let Some(making) = &mut self.making {
+            making.writer.poll(effects, ids);
+            if making.writer.is_over() {
+                self.useless.insert(making.writer.file);
+                self.making = None;
+            }
+        }
+        let Self { useless, lent, removals, .. } = self;
+        useless.retain(|file| {
+            let is_read = lent.contains_key(file);
+            if !is_read {
+                removals.start(DiskAction::Remove { file: *file }, effects, ids);
+            }
+            is_read
+        });
+    }
+
+    /// From now on this file counts.
+    fn adopt(&mut self, file: FileName, head: Head, chunks: &[Chunk]) {
+        sometimes!(LogCompacted);
+        let FileName::Compacted { group, .. } = file else { unreachable!("a compacted file has a number") };
+        let before = self.part.replace(Part::new(file, group, head, chunks));
+        let before = before.map(|part| part.file);
+        self.useless.extend(before.filter(|file| !self.is_offered(*file)));
+        self.useless.extend(self.damaged.drain(..));
+    }
+
+    fn is_offered(&self, file: FileName) -> bool {
+        self.offered.iter().any(|(offered, ..)| *offered == file)
+    }
+
+    /// The file with this number, and its length: another replica copies it.
+    fn offered(&mut self, now: Monotonic, number: u64) -> Option<(FileName, u64)> {
+        let is_it = |file: FileName| matches!(file, FileName::Compacted { number: here, .. } if here == number);
+        if let Some(part) = self.part.as_ref().filter(|part| is_it(part.file) && !self.is_offered(part.file)) {
+            self.offered.push((part.file, part.file_bytes(), now));
+        }
+        let (file, bytes, asked) = self.offered.iter_mut().find(|(file, ..)| is_it(*file))?;
+        *asked = now;
+        Some((*file, *bytes))
+    }
+
+    fn begin(&mut self, settings: &LogSettings, source: Source) {
+        assert!(self.making.is_none(), "one file is made at a time");
+        self.last_number += 1;
+        let (group, replica, number) = (settings.group, settings.replica, self.last_number);
+        let file = FileName::Compacted { group, replica, number };
+        self.making = Some(Making { writer: Writer::new(file), source });
+    }
+
+    /// What is being made is not wanted any more.
+    pub(super) fn abandon(&mut self) {
+        if let Some(making) = &mut self.making {
+            making.writer.abandon();
+        }
+    }
+
+    /// Lets go of what lies before the start of the log, or is damaged and still in segments.
+    pub(super) fn forget_before(&mut self, log_start: Offset, begin: Offset) {
+        let is_damaged = self.part.as_ref().is_some_and(Part::is_damaged);
+        if self.until() <= log_start || is_damaged && begin <= log_start {
+            self.useless.extend(self.part.take().map(|part| part.file));
+        }
+    }
+
+    fn lend(&mut self, file: FileName) {
+        *self.lent.entry(file).or_default() += 1;
+    }
+
+    pub(super) fn given_back(&mut self, file: FileName) {
+        let reads = self.lent.get_mut(&file).expect("every plan is given back once");
+        *reads -= 1;
+        if *reads == 0 {
+            self.lent.remove(&file);
+        }
+    }
+}
+
+impl Source {
+    fn into_found(self) -> Option<(Head, Vec<Chunk>)> {
+        match self {
+            Self::Pass(pass) => pass.into_found(),
+            Self::Copy(copy) => copy.into_found(),
+        }
+    }
+}
+
+impl PartitionLog {
+    /// Everything before this offset is compacted here.
+    pub fn compacted_until(&self) -> Offset {
+        self.compacted.until()
+    }
+
+    /// Whether it is an operation of a compacted file.
+    pub fn compacts(&self, operation: OperationId) -> bool {
+        self.compacted.owns(operation)
+    }
+
+    /// Whether a compacted file is being made.
+    pub fn is_compacting(&self) -> bool {
+        self.compacted.making.is_some()
+    }
+
+    /// Begins to compact. The state machine is behind `target.until`, and nothing is lacking.
+    pub fn begin_pass(&mut self, target: Compaction) {
+        let pass = Pass::new(self.settings.group, target, self.log_start, self.compacted.until());
+        self.compacted.begin(&self.settings, Source::Pass(Box::new(pass)));
+    }
+
+    /// Goes on with a pass: to be called until it says that it waits or is over, and when that has changed.
+    pub fn advance_pass(&mut self) -> PassStep {
+        let Some(Making { writer, source: Source::Pass(pass) }) = &self.compacted.making else { return PassStep::Over };
+        let Some((from, upper)) = pass.wants().filter(|_| writer.has_room()) else { return PassStep::Writes };
+        let from = from.max(self.log_start);
+        let read = Read { from, upper, max_bytes: COMPACTION_READ_BYTES, at_least_one: true };
+        PassStep::Read(self.read(read))
+    }
+
+    /// Gives a pass what was read for it; returns how many bytes of records it looked at.
+    pub fn feed_pass(&mut self, batches: &Batches) -> usize {
+        let log_start = self.log_start;
+        if let Some(Making { writer, source: Source::Pass(pass) }) = &mut self.compacted.making
+            && pass.wants().is_some()
+            && writer.has_room()
+        {
+            return pass.take(batches, log_start, writer);
+        }
+        0
+    }
+
+    /// Gives up what is being made.
+    pub fn abandon_compaction(&mut self) {
+        self.compacted.abandon();
+    }
+
+    /// Gives up a pass because it came to something damaged. Others may have let go of what would repair that, because they
+    /// have compacted it: then this log can do with what they have, too.
+    pub fn abandon_damaged_pass(&mut self, target: Compaction) {
+        self.compacted.unreadable_before = target.until;
+        self.compacted.abandon();
+    }
+
+    /// The offset before which something is missing here that others may have compacted: it is to be copied from one of
+    /// them.
+    pub fn lacks_before(&self) -> Option<Offset> {
+        if planted!(CompactedNotCopied) {
+            return None;
+        }
+        let begin = self.begin.offset;
+        let part = self.compacted.part.as_ref();
+        let is_whole = part.is_some_and(|part| part.head.compaction.until >= begin && !part.is_damaged());
+        let is_needed = begin > self.log_start.max(self.compacted.known_gone);
+        let lacking = (is_needed && !is_whole).then_some(begin);
+        let gone = self.log_start.max(self.compacted.known_gone);
+        let there = gone.max(self.compacted.until());
+        let unreadable = Some(self.compacted.unreadable_before).filter(|before| *before > there);
+        lacking.max(unreadable)
+    }
+
+    /// Whether everything from an offset on is here.
+    pub fn reaches_back_to(&self, log_start: Offset) -> bool {
+        self.begin.offset <= log_start.max(self.compacted.until()) || planted!(CompactedNotCopied)
+    }
+
+    /// Another replica, which lacks nothing, has nothing before this offset.
+    pub fn known_gone_before(&mut self, offset: Offset) {
+        self.compacted.known_gone = self.compacted.known_gone.max(offset);
+    }
+
+    /// Nobody has another copy: whoever reads it next finds out whether it is still damaged.
+    pub fn forget_compacted_damage(&mut self) {
+        self.compacted.unreadable_before = Offset(0);
+        if let Some(part) = &mut self.compacted.part {
+            part.forget_damage();
+        }
+    }
+
+    /// The compacted file that is here, for another replica that lacks what lies before an offset.
+    pub fn offer(&self, before: Offset) -> Option<Offer> {
+        let part = self.compacted.part.as_ref().filter(|part| part.head.compaction.until >= before)?;
+        let FileName::Compacted { number, .. } = part.file else { unreachable!("a compacted file has a number") };
+        Some(Offer { number, until: part.head.compaction.until, data_bytes: part.head.data_bytes })
+    }
+
+    /// Forgets the copies that others began and did not go on with; whether files can go.
+    pub fn forget_offers(&mut self, now: Monotonic) -> bool {
+        let current = self.compacted.part.as_ref().map(|part| part.file);
+        let is_over = |(_, _, asked): &mut (FileName, u64, Monotonic)| now.since(*asked) >= COMPACTED_OFFER;
+        let over = self.compacted.offered.extract_if(.., is_over).map(|(file, ..)| file);
+        let old: Vec<FileName> = over.filter(|file| Some(*file) != current).collect();
+        self.compacted.useless.extend(&old);
+        !old.is_empty()
+    }
+
+    /// Begins to copy what another replica has. Nothing else is being made.
+    pub fn begin_copy(&mut self, offer: Offer) {
+        let copy = Copy::new(self.settings.group, offer);
+        self.compacted.begin(&self.settings, Source::Copy(Box::new(copy)));
+    }
+
+    /// Where a copy goes on; `None` if there is none, or if it waits for the disk.
+    pub fn copied(&self) -> Option<u64> {
+        match &self.compacted.making {
+            Some(Making { writer, source: Source::Copy(copy) }) if writer.has_room() => Some(copy.taken()),
+            Some(_) | None => None,
+        }
+    }
+
+    /// The next bytes of a copy.
+    pub fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
+        let Some(Making { writer, source: Source::Copy(copy) }) = &mut self.compacted.making else { return Ok(()) };
+        let taken = if writer.has_room() { copy.take(bytes, writer) } else { Ok(()) };
+        taken.inspect_err(|_| writer.abandon())
+    }
+}

@@ -1,0 +1,137 @@
+//! A finished compacted file: where in it to look for a batch.
+//!
+//! Invariant: its batches are in the order of their offsets, with gaps; a chunk that is known to be damaged is not handed
+//! to readers.
+
+use std::{collections::BTreeSet, ops::Range};
+
+use kauri_base::{
+    ids::{GroupId, Offset},
+    io::FileName,
+    limits::{FETCH_BYTES_MAX, SEGMENT_CHUNK_BYTES},
+};
+
+use super::{
+    super::read::{Goal, ReadPlan},
+    format::{Chunk, First, Head},
+};
+
+const CHUNK: u64 = SEGMENT_CHUNK_BYTES as u64;
+
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) file: FileName,
+    group: GroupId,
+    pub(super) head: Head,
+    /// Of all chunks.
+    crcs: Vec<u32>,
+    /// The chunks in which a batch begins, by their numbers.
+    firsts: Vec<(usize, First)>,
+    damaged: BTreeSet<usize>,
+}
+
+/// Batches that begin in one chunk, as retention counts them.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct Stretch {
+    /// No record of it is at or behind this offset.
+    pub(in super::super) next_offset: Offset,
+    pub(in super::super) bytes: u64,
+    pub(in super::super) max_timestamp: i64,
+}
+
+impl Part {
+    pub(super) fn new(file: FileName, group: GroupId, head: Head, chunks: &[Chunk]) -> Self {
+        let firsts = chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?))).collect();
+        let crcs = chunks.iter().map(|chunk| chunk.crc).collect();
+        Self { file, group, head, crcs, firsts, damaged: BTreeSet::new() }
+    }
+
+    /// Length of the file.
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.head.data_bytes + super::format::tail_bytes(self.head.data_bytes)
+    }
+
+    /// The last of the chunks in which a batch begins at or before an offset; the first one if there is none.
+    fn first_of(&self, from: Offset) -> usize {
+        self.firsts.partition_point(|(_, first)| first.offset <= from).saturating_sub(1)
+    }
+
+    /// Where to begin looking for the batch that holds an offset, or for the next one.
+    pub(super) fn place_of(&self, from: Offset) -> u64 {
+        place(self.firsts[self.first_of(from)])
+    }
+
+    /// Where to begin looking, from an offset and a chunk on, for a batch with a timestamp of at least this.
+    pub(super) fn find_timestamp(&self, from: Offset, chunk: usize, timestamp: i64) -> Option<u64> {
+        let later = self.firsts.get(self.first_of(from)..)?;
+        later.iter().find(|(number, first)| *number >= chunk && first.max_timestamp >= timestamp).copied().map(place)
+    }
+
+    /// The largest timestamp from an offset on, and the offset of a batch at or before the one that has it.
+    pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
+        let later = self.firsts.iter().filter(|(_, first)| first.offset >= from);
+        let latest = later.map(|(_, first)| (first.max_timestamp, first.offset));
+        latest.reduce(|best, next| if next.0 > best.0 { next } else { best })
+    }
+
+    pub(super) fn stretches(&self) -> impl Iterator<Item = Stretch> + '_ {
+        let next = self.firsts.iter().skip(1).map(|(_, first)| first.offset).chain([self.head.compaction.until]);
+        self.firsts.iter().zip(next).map(|((number, first), next_offset)| Stretch {
+            next_offset,
+            bytes: (self.head.data_bytes - *number as u64 * CHUNK).min(CHUNK),
+            max_timestamp: first.max_timestamp,
+        })
+    }
+
+    /// A read from the batch at `place` on; at least `needed` bytes of it. `None` if these are damaged.
+    pub(super) fn plan(&self, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<ReadPlan> {
+        let wanted = match goal {
+            Goal::Batches(allowance) => allowance.max_bytes.min(FETCH_BYTES_MAX).max(needed),
+            Goal::Timestamp { .. } => needed,
+        };
+        let begin = place / CHUNK * CHUNK;
+        let needed_end = (place + needed.max(1) as u64).min(self.head.data_bytes);
+        let end = (place + wanted.max(1) as u64).next_multiple_of(CHUNK).min(self.head.data_bytes);
+        let first = chunk_at(begin);
+        let sound_end = self.damaged.range(first..).next().map_or(u64::MAX, |chunk| *chunk as u64 * CHUNK);
+        if sound_end < needed_end {
+            return None;
+        }
+        let end = end.min(sound_end);
+        let checksums = self.crcs[first..chunk_at(end.next_multiple_of(CHUNK))].to_vec();
+        Some(ReadPlan::of_part(self.file, self.group, begin..end, checksums, place, from, goal))
+    }
+
+    /// The chunks of a read that failed.
+    pub(super) fn damage(&mut self, chunks: Range<usize>) {
+        self.damaged.extend(chunks);
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
+    pub(super) fn damaged_chunks(&self) -> usize {
+        self.damaged.len()
+    }
+
+    /// Nobody has another copy: whoever reads it next finds out whether it is still damaged.
+    pub(super) fn forget_damage(&mut self) {
+        self.damaged.clear();
+    }
+
+    /// Checksums of the next chunks for a walk over the file, with their place; `None` behind the last one.
+    pub(super) fn chunks_from(&self, chunk: usize, most: usize) -> Option<(Range<u64>, Vec<u32>)> {
+        let end = self.crcs.len().min(chunk + most);
+        let crcs = self.crcs.get(chunk..end).filter(|crcs| !crcs.is_empty())?;
+        Some((chunk as u64 * CHUNK..(end as u64 * CHUNK).min(self.head.data_bytes), crcs.to_vec()))
+    }
+}
+
+fn place((number, first): (usize, First)) -> u64 {
+    number as u64 * CHUNK + u64::from(first.place)
+}
+
+fn chunk_at(place: u64) -> usize {
+    usize::try_from(place / CHUNK).expect("a file has fewer chunks than memory has bytes")
+}

@@ -1,0 +1,177 @@
+//! Writes a compacted file from its first byte to its last.
+//!
+//! Invariant: one write at a time, in order; its end, which proves the rest, is written when that is synced, and it counts
+//! when all of it is, with the directories above it. Whoever gives it bytes asks first whether there is room.
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::{Offset, OperationId},
+    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    limits::{COMPACTION_WRITE_BYTES, SEGMENT_CHUNK_BYTES},
+};
+
+use super::{
+    super::operations::Operations,
+    format::{Chunk, First},
+};
+
+#[derive(Debug)]
+pub(super) struct Writer {
+    pub(super) file: FileName,
+    /// Bytes that are written or on their way.
+    written: u64,
+    pending: Vec<Bytes>,
+    pending_bytes: usize,
+    /// What proves the rest.
+    end: Bytes,
+    stage: Stage,
+    operations: Operations,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Open,
+    /// Nothing but the end follows what is pending.
+    Closed,
+    SyncingData,
+    WritingEnd,
+    SyncingEnd,
+    /// Nobody wants it any more, or there is no room for it.
+    Abandoned,
+}
+
+impl Writer {
+    pub(super) fn new(file: FileName) -> Self {
+        let (pending, end, operations) = Default::default();
+        Self { file, written: 0, pending, pending_bytes: 0, end, stage: Stage::Open, operations }
+    }
+
+    /// Whether more should come now.
+    pub(super) fn has_room(&self) -> bool {
+        self.stage == Stage::Open && self.pending_bytes < COMPACTION_WRITE_BYTES
+    }
+
+    pub(super) fn append(&mut self, slice: Bytes) {
+        assert_eq!(self.stage, Stage::Open, "nothing follows the end");
+        self.pending_bytes += slice.len();
+        self.pending.push(slice);
+    }
+
+    /// Nothing follows but this.
+    pub(super) fn close(&mut self, end: Bytes) {
+        (self.end, self.stage) = (end, Stage::Closed);
+    }
+
+    pub(super) fn abandon(&mut self) {
+        self.stage = Stage::Abandoned;
+    }
+
+    pub(super) fn is_durable(&self) -> bool {
+        self.stage == Stage::SyncingEnd && !self.in_flight()
+    }
+
+    /// Whether it was abandoned, and nothing is under way any more.
+    pub(super) fn is_over(&self) -> bool {
+        self.stage == Stage::Abandoned && !self.in_flight()
+    }
+
+    pub(super) fn in_flight(&self) -> bool {
+        !self.operations.is_empty()
+    }
+
+    pub(super) fn owns(&self, id: OperationId) -> bool {
+        self.operations.holds(id)
+    }
+
+    pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
+        if self.in_flight() {
+            return;
+        }
+        match self.stage {
+            Stage::Open if self.pending_bytes < COMPACTION_WRITE_BYTES => {}
+            Stage::Open | Stage::Closed if self.pending_bytes > 0 => {
+                let (file, offset) = (self.file, self.written);
+                self.written += std::mem::take(&mut self.pending_bytes) as u64;
+                let slices = std::mem::take(&mut self.pending);
+                self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
+            }
+            // Nothing was written that could be synced.
+            Stage::Closed if self.written == 0 => self.write_end(effects, ids),
+            Stage::Closed => {
+                self.operations.start(DiskAction::Sync { file: self.file }, effects, ids);
+                self.stage = Stage::SyncingData;
+            }
+            Stage::SyncingData => self.write_end(effects, ids),
+            Stage::WritingEnd => {
+                self.operations.start(DiskAction::Sync { file: self.file }, effects, ids);
+                for directory in [self.file.directory(), Directory::Groups, Directory::Root] {
+                    self.operations.start(DiskAction::SyncDirectory { directory }, effects, ids);
+                }
+                self.stage = Stage::SyncingEnd;
+            }
+            Stage::Open | Stage::SyncingEnd | Stage::Abandoned => {}
+        }
+    }
+
+    fn write_end(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
+        let (file, offset, slices) = (self.file, self.written, vec![std::mem::take(&mut self.end)]);
+        self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
+        self.stage = Stage::WritingEnd;
+    }
+
+    /// An operation that is [owned](Self::owns) is over; [`Writer::poll`] must follow.
+    pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+        let operation = self.operations.take(id).expect("the caller asked whose it is");
+        if let Err(DiskError::Full) = result {
+            self.abandon();
+            return Ok(());
+        }
+        operation.check(result).map(|_| ())
+    }
+}
+
+/// The checksums and the index of the batches of a file, as they are written.
+#[derive(Debug, Default)]
+pub(super) struct Chunks {
+    pub(super) finished: Vec<Chunk>,
+    open: Open,
+    pub(super) data_bytes: u64,
+}
+
+/// The chunk in which the file ends.
+#[derive(Debug, Default)]
+struct Open {
+    crc: u32,
+    bytes: usize,
+    first: Option<First>,
+}
+
+impl Chunks {
+    /// A batch begins where the next byte goes.
+    pub(super) fn begin_batch(&mut self, offset: Offset, max_timestamp: i64) {
+        let place = u32::try_from(self.open.bytes).expect("less than a chunk");
+        let first = self.open.first.get_or_insert(First { place, offset, max_timestamp });
+        first.max_timestamp = first.max_timestamp.max(max_timestamp);
+    }
+
+    pub(super) fn append(&mut self, mut bytes: &[u8]) {
+        self.data_bytes += bytes.len() as u64;
+        while !bytes.is_empty() {
+            let (now, later) = bytes.split_at(bytes.len().min(SEGMENT_CHUNK_BYTES - self.open.bytes));
+            self.open.crc = crc32c::crc32c_append(self.open.crc, now);
+            self.open.bytes += now.len();
+            bytes = later;
+            if self.open.bytes == SEGMENT_CHUNK_BYTES {
+                self.finish();
+            }
+        }
+    }
+
+    /// Ends the last chunk, if one is open.
+    pub(super) fn finish(&mut self) {
+        let Open { crc, bytes, first } = std::mem::take(&mut self.open);
+        if bytes > 0 {
+            self.finished.push(Chunk { crc, first });
+        }
+    }
+}

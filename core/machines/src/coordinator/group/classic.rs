@@ -1,0 +1,440 @@
+//! A group that shares work by the classic protocol: members join, one of them assigns, all are told.
+//!
+//! Owns the way from one generation to the next, whatever command sets it in motion. Invariant ([`ClassicGroup::check`]):
+//! a group without members is empty, has no protocol and no leader; in a generation that is formed the leader is a member
+//! and the protocol is one that all members know; who waits for an assignment does so only until the leader has said it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::PartitionIndex,
+    time::Wall,
+};
+
+use super::{
+    answer::{Answers, Assigned, GroupAnswer, Joined, JoinedMember, Refusal, Waiter},
+    member::{Member, Place, Profile},
+    names::{InstanceId, MemberId, decode_option, encode_option},
+    offsets::{Committed, Offsets},
+    subscription,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClassicGroup {
+    pub(super) phase: Phase,
+    /// Counted from 1; 0 before the first.
+    pub(super) generation: i32,
+    pub(super) protocol_type: Box<str>,
+    /// Of the last generation that had members; `None` before the first, and when there are no more.
+    pub(super) protocol: Option<Box<str>>,
+    pub(super) leader: Option<MemberId>,
+    pub(super) members: BTreeMap<MemberId, Member>,
+    pub(super) offsets: Offsets,
+    /// Since when it has had no members; the beginning of time if it never had any.
+    pub(super) empty_since: Wall,
+}
+
+impl Default for ClassicGroup {
+    fn default() -> Self {
+        Self {
+            phase: Phase::Empty,
+            generation: 0,
+            protocol_type: "".into(),
+            protocol: None,
+            leader: None,
+            members: BTreeMap::new(),
+            offsets: Offsets::default(),
+            empty_since: Wall(0),
+        }
+    }
+}
+
+/// Kafka's names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Without members. It may have offsets.
+    Empty,
+    /// Members join the next generation.
+    PreparingRebalance,
+    /// They are told of it, and wait for what the leader assigns.
+    CompletingRebalance,
+    Stable,
+}
+
+impl Phase {
+    /// As DescribeGroups says it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Empty => "Empty",
+            Self::PreparingRebalance => "PreparingRebalance",
+            Self::CompletingRebalance => "CompletingRebalance",
+            Self::Stable => "Stable",
+        }
+    }
+
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
+        out.put_u8(match self {
+            Self::Empty => 0,
+            Self::PreparingRebalance => 1,
+            Self::CompletingRebalance => 2,
+            Self::Stable => 3,
+        });
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(match from.u8()? {
+            0 => Self::Empty,
+            1 => Self::PreparingRebalance,
+            2 => Self::CompletingRebalance,
+            3 => Self::Stable,
+            _ => return Err(CodecError::Value("the phase of a group")),
+        })
+    }
+}
+
+impl ClassicGroup {
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    pub fn generation(&self) -> i32 {
+        self.generation
+    }
+
+    pub fn protocol_type(&self) -> &str {
+        &self.protocol_type
+    }
+
+    pub fn protocol(&self) -> Option<&str> {
+        self.protocol.as_deref()
+    }
+
+    pub fn leader(&self) -> Option<&MemberId> {
+        self.leader.as_ref()
+    }
+
+    pub fn members(&self) -> &BTreeMap<MemberId, Member> {
+        &self.members
+    }
+
+    pub fn offsets(&self) -> &Offsets {
+        &self.offsets
+    }
+
+    /// Whether no generation before the one that is forming had members: then others may be about to join, and it is
+    /// better to wait for them a little (`group.initial.rebalance.delay.ms`).
+    pub fn is_first_generation(&self) -> bool {
+        self.phase == Phase::PreparingRebalance && self.protocol.is_none()
+    }
+
+    /// Whether everybody has joined the generation that is forming.
+    pub fn has_all_joined(&self) -> bool {
+        self.phase == Phase::PreparingRebalance
+            && self.members.values().all(|member| matches!(member.place, Place::Joined(_)))
+    }
+
+    /// How long members may take to join, or to ask what they are assigned: as long as the slowest says, in milliseconds.
+    pub fn rebalance_timeout(&self) -> u32 {
+        self.members.values().map(|member| member.profile.rebalance_timeout).max().unwrap_or(0)
+    }
+
+    /// The member that goes by this instance id now.
+    pub fn static_member(&self, instance: &InstanceId) -> Option<&MemberId> {
+        let goes_by = |(_, member): &(&MemberId, &Member)| member.profile.instance.as_ref() == Some(instance);
+        self.members.iter().find(goes_by).map(|(id, _)| id)
+    }
+
+    /// Whether a request comes from a member, and from its present life if it is a static one.
+    pub fn check_member(&self, member: &MemberId, instance: Option<&InstanceId>) -> Result<(), Refusal> {
+        if let Some(instance) = instance {
+            return match self.static_member(instance) {
+                Some(current) if current == member => Ok(()),
+                Some(_) => Err(Refusal::FencedInstance),
+                None => Err(Refusal::UnknownMember),
+            };
+        }
+        if self.members.contains_key(member) { Ok(()) } else { Err(Refusal::UnknownMember) }
+    }
+
+    /// The same for one that says which generation it knows.
+    pub fn check_generation(
+        &self,
+        generation: i32,
+        member: &MemberId,
+        instance: Option<&InstanceId>,
+    ) -> Result<(), Refusal> {
+        self.check_member(member, instance)?;
+        if generation == self.generation { Ok(()) } else { Err(Refusal::IllegalGeneration) }
+    }
+
+    /// What a heartbeat is answered.
+    pub fn heartbeat(&self, generation: i32, member: &MemberId, instance: Option<&InstanceId>) -> Result<(), Refusal> {
+        self.check_generation(generation, member, instance)?;
+        if self.phase == Phase::PreparingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
+    }
+
+    /// The topics that members read; `None` if nobody but the members can tell.
+    pub fn topics_read(&self) -> Option<BTreeSet<&str>> {
+        let mut read = BTreeSet::new();
+        for protocol in self.members.values().flat_map(|member| &member.profile.protocols) {
+            let topics = subscription::topics(&protocol.metadata);
+            read.extend(topics.filter(|_| &*self.protocol_type == subscription::CONSUMER)?);
+        }
+        Some(read)
+    }
+
+    /// Offsets that nobody has needed since `old` (KIP-211): of a group without members those that were not committed
+    /// since, if the last member left before; of one with members those of topics that none of them reads.
+    pub(super) fn idle_offsets(&self, old: Wall) -> impl Iterator<Item = (&str, PartitionIndex, &Committed)> {
+        let read = match self.phase {
+            Phase::Empty if self.empty_since < old => Some(BTreeSet::new()),
+            Phase::Stable => self.topics_read(),
+            Phase::Empty | Phase::PreparingRebalance | Phase::CompletingRebalance => None,
+        };
+        let is_idle = move |(topic, _, committed): &(&str, PartitionIndex, &Committed)| {
+            committed.at < old && read.as_ref().is_some_and(|read| !read.contains(topic))
+        };
+        self.offsets.iter().filter(is_idle)
+    }
+
+    /// Whether the group may have this member, or keep it, if it has at most `members_max`. Members beyond the limit are
+    /// turned away while they join, so that a group also shrinks to a limit that was lowered; the first to join again stay.
+    pub fn has_room_for(&self, member: &MemberId, members_max: u32) -> bool {
+        let is_member = self.members.get(member);
+        let members_max = members_max as usize;
+        let has_joined = |member: &Member| matches!(member.place, Place::Joined(_));
+        match self.phase {
+            Phase::Empty => true,
+            Phase::PreparingRebalance => {
+                is_member.is_some_and(has_joined)
+                    || self.members.values().filter(|member| has_joined(member)).count() < members_max
+            }
+            Phase::CompletingRebalance | Phase::Stable => is_member.is_some() || self.members.len() < members_max,
+        }
+    }
+
+    /// Whether members can share work with one of this type that knows these protocols.
+    pub(super) fn accepts(&self, protocol_type: &str, profile: &Profile) -> bool {
+        if protocol_type.is_empty() || profile.protocols.is_empty() {
+            return false;
+        }
+        let by_all = |name: &str| self.members.values().all(|member| member.profile.metadata(name).is_some());
+        self.members.is_empty()
+            || (*self.protocol_type == *protocol_type && profile.protocols.iter().any(|known| by_all(&known.name)))
+    }
+
+    /// The protocol that most members like best, among those that all know; of equals the one that the first member likes
+    /// better. `None` without members.
+    pub(super) fn choose_protocol(&self) -> Option<Box<str>> {
+        let by_all = |name: &str| self.members.values().all(|member| member.profile.metadata(name).is_some());
+        let candidates = self.members.values().next()?.profile.protocols.iter().filter(|known| by_all(&known.name));
+        let mut votes: Vec<(&str, usize)> = candidates.map(|known| (&*known.name, 0)).collect();
+        for member in self.members.values() {
+            let mut liked = member.profile.protocols.iter();
+            let vote = liked.find_map(|liked| votes.iter().position(|(name, _)| *name == &*liked.name));
+            votes[vote.expect("a member that shares no protocol with the others was refused")].1 += 1;
+        }
+        let most = votes.iter().map(|(_, count)| *count).max()?;
+        votes.iter().find(|(_, count)| *count == most).map(|(name, _)| (*name).into())
+    }
+
+    /// Has everybody join again. Who waits for an assignment is told so; the others learn it from their next heartbeat.
+    pub(super) fn prepare_rebalance(&mut self, out: &mut Answers) {
+        self.phase = Phase::PreparingRebalance;
+        for member in self.members.values_mut() {
+            match member.place {
+                Place::Joined(_) => {}
+                Place::Asked(waiter) => {
+                    waiter.answer(Err(Refusal::RebalanceInProgress), out);
+                    member.place = Place::Away;
+                }
+                Place::Away | Place::Told | Place::Assigned => member.place = Place::Away,
+            }
+        }
+    }
+
+    /// Takes a member out. The others share its work anew, unless they are about to.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such member.
+    pub(super) fn remove(&mut self, id: &MemberId, out: &mut Answers) {
+        let member = self.members.remove(id).expect("the command looked the member up");
+        if let Place::Joined(waiter) | Place::Asked(waiter) = member.place {
+            waiter.answer(Err(Refusal::UnknownMember), out);
+        }
+        if self.leader.as_ref() == Some(id) {
+            self.leader = None;
+        }
+        if self.members.is_empty() {
+            self.become_empty();
+        } else if self.phase != Phase::PreparingRebalance {
+            self.prepare_rebalance(out);
+        }
+    }
+
+    /// A generation without members: there is nobody to wait for.
+    fn become_empty(&mut self) {
+        self.phase = Phase::Empty;
+        self.generation = next_generation(self.generation);
+        self.protocol = None;
+        self.leader = None;
+    }
+
+    /// Ends the joining: those who have joined are the next generation, with the static members who are away. Others are
+    /// out. If only static members are left, and all of them away, somebody has to come back first.
+    pub(super) fn complete_join(&mut self, out: &mut Answers) {
+        let has_joined = |member: &Member| matches!(member.place, Place::Joined(_));
+        self.members.retain(|_, member| has_joined(member) || member.profile.instance.is_some());
+        self.leader = self.leader.take().filter(|leader| self.members.contains_key(leader));
+        if self.members.is_empty() {
+            return self.become_empty();
+        }
+        if !self.members.values().any(has_joined) {
+            return;
+        }
+        let leads = self.leader.as_ref().and_then(|leader| self.members.get(leader)).is_some_and(has_joined);
+        if !leads {
+            self.leader = self.members.iter().find(|(_, member)| has_joined(member)).map(|(id, _)| id.clone());
+        }
+        self.protocol = self.choose_protocol();
+        self.generation = next_generation(self.generation);
+        self.phase = Phase::CompletingRebalance;
+        let ids: Vec<MemberId> = self.members.keys().cloned().collect();
+        for id in ids {
+            let member = self.members.get_mut(&id).expect("its id was just read");
+            member.assignment = Default::default();
+            if let Place::Joined(waiter) = member.place {
+                member.place = Place::Told;
+                waiter.answer(Ok(GroupAnswer::Joined(self.joined(&id))), out);
+            }
+        }
+    }
+
+    /// The present generation, as a member is told.
+    pub(super) fn joined(&self, member: &MemberId) -> Joined {
+        let (Some(protocol), Some(leader)) = (&self.protocol, &self.leader) else {
+            panic!("a generation that is formed has a protocol and a leader")
+        };
+        let describe = |(id, member): (&MemberId, &Member)| JoinedMember {
+            id: id.clone(),
+            instance: member.profile.instance.clone(),
+            metadata: member.profile.metadata(protocol).expect("all members know the protocol").clone(),
+        };
+        Joined {
+            generation: self.generation,
+            protocol_type: self.protocol_type.clone(),
+            protocol: protocol.clone(),
+            leader: leader.clone(),
+            member: member.clone(),
+            members: if leader == member { self.members.iter().map(describe).collect() } else { Vec::new() },
+            replaced: None,
+        }
+    }
+
+    /// What a member is assigned in the present generation.
+    pub(super) fn assigned(&self, member: &Member) -> Assigned {
+        Assigned {
+            protocol_type: self.protocol_type.clone(),
+            protocol: self.protocol.clone().expect("a stable group has a protocol"),
+            assignment: member.assignment.clone(),
+        }
+    }
+
+    /// Answers a member's question in a stable group.
+    pub(super) fn tell_assignment(&mut self, id: &MemberId, waiter: Waiter, out: &mut Answers) {
+        let assigned = self.assigned(&self.members[id]);
+        waiter.answer(Ok(GroupAnswer::Assigned(assigned)), out);
+        self.members.get_mut(id).expect("it was just read").place = Place::Assigned;
+    }
+
+    /// The invariant at the head of this file.
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        if self.members.is_empty() != (self.phase == Phase::Empty) {
+            return Err("a group is empty exactly if it has no members");
+        }
+        if self.phase == Phase::Empty && (self.protocol.is_some() || self.leader.is_some()) {
+            return Err("an empty group has neither protocol nor leader");
+        }
+        if self.leader.as_ref().is_some_and(|leader| !self.members.contains_key(leader)) {
+            return Err("the leader is a member");
+        }
+        let formed = matches!(self.phase, Phase::CompletingRebalance | Phase::Stable);
+        let Some(protocol) = &self.protocol else {
+            return if formed { Err("a generation that is formed has a protocol") } else { Ok(()) };
+        };
+        if formed && self.leader.is_none() {
+            return Err("a generation that is formed has a leader");
+        }
+        for member in self.members.values() {
+            let right = match member.place {
+                Place::Away => true,
+                Place::Joined(_) => !formed,
+                Place::Told => formed,
+                Place::Asked(_) => self.phase == Phase::CompletingRebalance,
+                Place::Assigned => self.phase == Phase::Stable,
+            };
+            if !right {
+                return Err("a member is where its group is");
+            }
+            if formed && member.profile.metadata(protocol).is_none() {
+                return Err("all members know the protocol");
+            }
+        }
+        Ok(())
+    }
+
+    /// The least that one takes in an image.
+    pub(super) const BYTES_MIN: usize = 17;
+
+    /// What it takes in an image beside its offsets.
+    pub(super) fn bytes_beside_offsets(&self) -> usize {
+        let mut out = Vec::new();
+        self.encode_members(&mut out);
+        out.len() + 4 + 8
+    }
+
+    /// Everything before the offsets.
+    fn encode_members(&self, out: &mut Vec<u8>) {
+        self.phase.encode(out);
+        out.put_i32(self.generation);
+        out.put_text(&self.protocol_type);
+        encode_option(self.protocol.as_ref(), out, |protocol, out| out.put_text(protocol));
+        encode_option(self.leader.as_ref(), out, MemberId::encode);
+        out.put_count(self.members.len());
+        for (id, member) in &self.members {
+            id.encode(out);
+            member.encode(out);
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_members(out);
+        self.offsets.encode(out);
+        out.put_i64(self.empty_since.0);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let group = Self {
+            phase: Phase::decode(from)?,
+            generation: from.i32()?,
+            protocol_type: from.text()?.into(),
+            protocol: decode_option(from, |from| Ok(from.text()?.into()))?,
+            leader: decode_option(from, MemberId::decode)?,
+            members: from
+                .list(2 + Member::BYTES_MIN, |from| Ok((MemberId::decode(from)?, Member::decode(from)?)))?
+                .into_iter()
+                .collect(),
+            offsets: Offsets::decode(from)?,
+            empty_since: Wall(from.i64()?),
+        };
+        group.check().map_err(CodecError::Value)?;
+        Ok(group)
+    }
+}
+
+/// Kafka's clients take a generation below zero for none.
+fn next_generation(generation: i32) -> i32 {
+    if generation == i32::MAX { 1 } else { generation + 1 }
+}

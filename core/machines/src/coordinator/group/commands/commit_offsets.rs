@@ -1,0 +1,83 @@
+//! A member says up to where it has read; or a client does that is no member of a group that has none.
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::PartitionIndex,
+};
+
+use super::{Circumstances, Verdict};
+use crate::coordinator::group::{
+    answer::{GroupAnswer, Refusal},
+    classic::{ClassicGroup, Phase},
+    names::{InstanceId, MemberId, decode_option, encode_option},
+    offsets::{Committed, Position, Positions},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommitOffsets {
+    /// Below zero without one.
+    pub generation: i32,
+    pub member: Option<MemberId>,
+    pub instance: Option<InstanceId>,
+    pub topics: Positions,
+}
+
+impl CommitOffsets {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i32(self.generation);
+        encode_option(self.member.as_ref(), out, MemberId::encode);
+        encode_option(self.instance.as_ref(), out, InstanceId::encode);
+        out.put_count(self.topics.len());
+        for (topic, partitions) in &self.topics {
+            out.put_text(topic);
+            out.put_count(partitions.len());
+            for (partition, position) in partitions {
+                out.put_i32(partition.0);
+                position.encode(out);
+            }
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let partition = |from: &mut Decoder<'_>| Ok((PartitionIndex(from.i32()?), Position::decode(from)?));
+        Ok(Self {
+            generation: from.i32()?,
+            member: decode_option(from, MemberId::decode)?,
+            instance: decode_option(from, InstanceId::decode)?,
+            topics: from.list(6, |from| {
+                let topic = from.text()?.into();
+                Ok((topic, from.list(4 + Position::BYTES_MIN, partition)?))
+            })?,
+        })
+    }
+
+    pub(super) fn apply(self, group: &mut ClassicGroup, at: Circumstances) -> Verdict {
+        self.check(group)?;
+        if let Some(member) = self.member.as_ref().and_then(|member| group.members.get_mut(member)) {
+            member.active = at.index;
+        }
+        for (topic, partitions) in self.topics {
+            for (partition, position) in partitions {
+                let committed = Committed { position, committed: at.index, at: at.now };
+                group.offsets.commit(topic.clone(), partition, committed);
+            }
+        }
+        Ok(Some(GroupAnswer::Done))
+    }
+
+    fn check(&self, group: &ClassicGroup) -> Result<(), Refusal> {
+        if self.generation < 0 && group.phase == Phase::Empty {
+            return Ok(());
+        }
+        if planted!(OldGenerationCommits) {
+            return Ok(());
+        }
+        let member = self.member.as_ref().ok_or(Refusal::UnknownMember)?;
+        group.check_generation(self.generation, member, self.instance.as_ref()).inspect_err(|_| {
+            sometimes!(StaleCommitRefused);
+        })?;
+        // A member that knows the new generation, and not yet what it is assigned there, has nothing to commit. While the
+        // next one forms, the last one's work may still be committed.
+        if group.phase == Phase::CompletingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
+    }
+}

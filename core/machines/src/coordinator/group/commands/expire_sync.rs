@@ -1,0 +1,38 @@
+//! Members who were told of their generation have not asked what they are assigned, and had time enough.
+
+use kauri_base::codec::{CodecError, Decoder, Encode};
+
+use super::Verdict;
+use crate::coordinator::group::{
+    answer::{Answers, GroupAnswer},
+    classic::{ClassicGroup, Phase},
+    member::Place,
+    names::MemberId,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpireSync {
+    pub generation: i32,
+}
+
+impl ExpireSync {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i32(self.generation);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self { generation: from.i32()? })
+    }
+
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Answers) -> Verdict {
+        let is_formed = matches!(group.phase, Phase::CompletingRebalance | Phase::Stable);
+        if is_formed && group.generation == self.generation {
+            let silent = group.members.iter().filter(|(_, member)| member.place == Place::Told);
+            let silent: Vec<MemberId> = silent.map(|(id, _)| id.clone()).collect();
+            for member in silent {
+                group.remove(&member, out);
+            }
+        }
+        Ok(Some(GroupAnswer::Done))
+    }
+}

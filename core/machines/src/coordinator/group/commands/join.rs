@@ -1,0 +1,138 @@
+//! A member enters the group, or joins its next generation.
+
+use kauri_base::codec::{CodecError, Decoder, Encode};
+
+use super::{Circumstances, Verdict};
+use crate::coordinator::group::{
+    answer::{Answers, GroupAnswer, Refusal},
+    classic::{ClassicGroup, Phase},
+    member::{Member, Place, Profile},
+    names::MemberId,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Join {
+    /// The one that the client gave, or a new one.
+    pub member: MemberId,
+    /// Whether the coordinator minted the id, and nobody has joined with it yet.
+    pub is_new: bool,
+    /// Kafka's `group.max.size`.
+    pub members_max: u32,
+    pub protocol_type: Box<str>,
+    pub profile: Profile,
+}
+
+impl Join {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        self.member.encode(out);
+        out.put_bool(self.is_new);
+        out.put_u32(self.members_max);
+        out.put_text(&self.protocol_type);
+        self.profile.encode(out);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            member: MemberId::decode(from)?,
+            is_new: from.bool()?,
+            members_max: from.u32()?,
+            protocol_type: from.text()?.into(),
+            profile: Profile::decode(from)?,
+        })
+    }
+
+    pub(super) fn apply(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+        if !group.has_room_for(&self.member, self.members_max) {
+            if group.members.contains_key(&self.member) {
+                group.remove(&self.member, out);
+            }
+            return Err(Refusal::GroupFull);
+        }
+        if !group.accepts(&self.protocol_type, &self.profile) {
+            return Err(Refusal::InconsistentProtocol);
+        }
+        if self.is_new && !group.members.contains_key(&self.member) {
+            let before = self.profile.instance.as_ref().and_then(|instance| group.static_member(instance)).cloned();
+            return match before {
+                Some(before) => self.replace(&before, group, at, out),
+                None => {
+                    self.enter(group, at, out);
+                    Ok(None)
+                }
+            };
+        }
+        group.check_member(&self.member, self.profile.instance.as_ref())?;
+        self.join_again(group, at, out)
+    }
+
+    fn enter(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) {
+        if group.phase == Phase::Empty {
+            group.protocol_type = self.protocol_type;
+        }
+        if group.phase != Phase::PreparingRebalance {
+            group.prepare_rebalance(out);
+        }
+        let place = Place::Joined(at.waiter);
+        let member = Member { profile: self.profile, place, assignment: Default::default(), active: at.index };
+        group.members.insert(self.member, member);
+    }
+
+    /// A static member is back under a new id, and the old one is fenced. If nothing changes for the others, they do not
+    /// even notice.
+    fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+        let old = group.members.remove(before).expect("the static member was just found");
+        if let Place::Joined(waiter) | Place::Asked(waiter) = old.place {
+            waiter.answer(Err(Refusal::FencedInstance), out);
+        }
+        let id = self.member;
+        if group.leader.as_ref() == Some(before) {
+            group.leader = Some(id.clone());
+        }
+        let place = if group.phase == Phase::Stable { Place::Assigned } else { Place::Joined(at.waiter) };
+        let member = Member { profile: self.profile, place, assignment: old.assignment, active: at.index };
+        group.members.insert(id.clone(), member);
+        if group.phase == Phase::Stable && group.choose_protocol() == group.protocol {
+            let mut joined = group.joined(&id);
+            joined.replaced = Some(before.clone());
+            return Ok(Some(GroupAnswer::Joined(joined)));
+        }
+        if group.phase != Phase::PreparingRebalance {
+            // The leader may be assigning work to the old id at this moment.
+            group.prepare_rebalance(out);
+            group.members.get_mut(&id).expect("it was just inserted").place = Place::Joined(at.waiter);
+        }
+        Ok(None)
+    }
+
+    fn join_again(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+        let leads = group.leader.as_ref() == Some(&self.member);
+        let member = group.members.get_mut(&self.member).expect("it was checked to be a member");
+        member.active = at.index;
+        let is_same = member.profile.protocols == self.profile.protocols;
+        // It did not hear the answer, or does not know that it need not ask. A leader that asks in a stable group has seen
+        // that there is something new to assign.
+        let is_told = match group.phase {
+            Phase::Empty | Phase::PreparingRebalance => false,
+            Phase::CompletingRebalance => is_same,
+            Phase::Stable => is_same && !leads,
+        };
+        if is_told {
+            if let Place::Asked(waiter) = member.place {
+                waiter.answer(Err(Refusal::RebalanceInProgress), out);
+            }
+            // In a stable group nobody waits for it to ask.
+            member.place = if group.phase == Phase::Stable { Place::Assigned } else { Place::Told };
+            return Ok(Some(GroupAnswer::Joined(group.joined(&self.member))));
+        }
+        if let Place::Joined(waiter) = member.place {
+            // The client gave that request up.
+            waiter.answer(Err(Refusal::RebalanceInProgress), out);
+        }
+        member.profile = self.profile;
+        if group.phase != Phase::PreparingRebalance {
+            group.prepare_rebalance(out);
+        }
+        group.members.get_mut(&self.member).expect("it is still a member").place = Place::Joined(at.waiter);
+        Ok(None)
+    }
+}

@@ -1,0 +1,58 @@
+//! Members go, or are sent away by an administrator.
+
+use kauri_base::codec::{CodecError, Decoder, Encode};
+
+use super::Verdict;
+use crate::coordinator::group::{
+    answer::{Answers, GroupAnswer, Refusal},
+    classic::ClassicGroup,
+    names::{InstanceId, MemberId, decode_option, encode_option},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Leave {
+    pub members: Vec<Leaving>,
+}
+
+/// Who goes: by id, or by instance id whatever its id is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Leaving {
+    pub member: Option<MemberId>,
+    pub instance: Option<InstanceId>,
+}
+
+impl Leave {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_count(self.members.len());
+        for leaving in &self.members {
+            encode_option(leaving.member.as_ref(), out, MemberId::encode);
+            encode_option(leaving.instance.as_ref(), out, InstanceId::encode);
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let members = from.list(2, |from| {
+            let member = decode_option(from, MemberId::decode)?;
+            Ok(Leaving { member, instance: decode_option(from, InstanceId::decode)? })
+        })?;
+        Ok(Self { members })
+    }
+
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Answers) -> Verdict {
+        let leave = |leaving: Leaving| {
+            let member = match leaving.member {
+                Some(member) => {
+                    group.check_member(&member, leaving.instance.as_ref())?;
+                    member
+                }
+                None => {
+                    let member = leaving.instance.and_then(|instance| group.static_member(&instance).cloned());
+                    member.ok_or(Refusal::UnknownMember)?
+                }
+            };
+            group.remove(&member, out);
+            Ok(())
+        };
+        Ok(Some(GroupAnswer::Each(self.members.into_iter().map(leave).collect())))
+    }
+}

@@ -1,0 +1,195 @@
+//! What can be done to groups: one file per command, with its fields, its encoding and what it does at apply.
+//!
+//! All commands that reach a coordinator in one turn are one entry, each with the request it answers. Their kinds and
+//! bytes are on every node's disk: a change needs a new version, and a higher level where old nodes would err.
+
+mod commit_offsets;
+mod complete_join;
+mod delete_group;
+mod delete_offsets;
+mod expire_member;
+mod expire_offsets;
+mod expire_sync;
+mod join;
+mod leave;
+mod sync;
+
+pub use commit_offsets::CommitOffsets;
+pub use complete_join::CompleteJoin;
+pub use delete_group::DeleteGroup;
+pub use delete_offsets::DeleteOffsets;
+pub use expire_member::ExpireMember;
+pub use expire_offsets::{ExpireOffsets, Seen, Unchanged};
+pub use expire_sync::ExpireSync;
+pub use join::Join;
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::LogIndex,
+    time::Wall,
+};
+pub use leave::{Leave, Leaving};
+pub use sync::Sync;
+
+use super::{
+    answer::{Answers, GroupAnswer, Refusal, Waiter},
+    classic::ClassicGroup,
+    names::GroupName,
+    state::{GroupsState, WatchGroup},
+};
+use crate::coordinator::batch::Command;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupCommand {
+    pub group: GroupName,
+    pub action: Action,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    Join(Join),
+    CompleteJoin(CompleteJoin),
+    Sync(Sync),
+    ExpireSync(ExpireSync),
+    Leave(Leave),
+    ExpireMember(ExpireMember),
+    CommitOffsets(CommitOffsets),
+    DeleteOffsets(DeleteOffsets),
+    ExpireOffsets(ExpireOffsets),
+    DeleteGroup(DeleteGroup),
+}
+
+/// What a command knows beside its own fields.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Circumstances {
+    pub(super) index: LogIndex,
+    pub(super) now: Wall,
+    /// Who is to be answered.
+    pub(super) waiter: Waiter,
+}
+
+/// What is said at once; `None` if a later command answers.
+type Verdict = Result<Option<GroupAnswer>, Refusal>;
+
+mod kind {
+    pub(super) const JOIN: u8 = 1;
+    pub(super) const COMPLETE_JOIN: u8 = 2;
+    pub(super) const SYNC: u8 = 3;
+    pub(super) const EXPIRE_SYNC: u8 = 4;
+    pub(super) const LEAVE: u8 = 5;
+    pub(super) const EXPIRE_MEMBER: u8 = 6;
+    pub(super) const COMMIT_OFFSETS: u8 = 7;
+    pub(super) const DELETE_OFFSETS: u8 = 8;
+    pub(super) const EXPIRE_OFFSETS: u8 = 9;
+    pub(super) const DELETE_GROUP: u8 = 10;
+}
+
+impl Command for GroupCommand {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.group.encode(out);
+        match &self.action {
+            Action::Join(action) => {
+                out.put_u8(kind::JOIN);
+                action.encode(out);
+            }
+            Action::CompleteJoin(action) => {
+                out.put_u8(kind::COMPLETE_JOIN);
+                action.encode(out);
+            }
+            Action::Sync(action) => {
+                out.put_u8(kind::SYNC);
+                action.encode(out);
+            }
+            Action::ExpireSync(action) => {
+                out.put_u8(kind::EXPIRE_SYNC);
+                action.encode(out);
+            }
+            Action::Leave(action) => {
+                out.put_u8(kind::LEAVE);
+                action.encode(out);
+            }
+            Action::ExpireMember(action) => {
+                out.put_u8(kind::EXPIRE_MEMBER);
+                action.encode(out);
+            }
+            Action::CommitOffsets(action) => {
+                out.put_u8(kind::COMMIT_OFFSETS);
+                action.encode(out);
+            }
+            Action::DeleteOffsets(action) => {
+                out.put_u8(kind::DELETE_OFFSETS);
+                action.encode(out);
+            }
+            Action::ExpireOffsets(action) => {
+                out.put_u8(kind::EXPIRE_OFFSETS);
+                action.encode(out);
+            }
+            Action::DeleteGroup(DeleteGroup) => out.put_u8(kind::DELETE_GROUP),
+        }
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let group = GroupName::decode(from)?;
+        let action = match from.u8()? {
+            kind::JOIN => Action::Join(Join::decode(from)?),
+            kind::COMPLETE_JOIN => Action::CompleteJoin(CompleteJoin::decode(from)?),
+            kind::SYNC => Action::Sync(Sync::decode(from)?),
+            kind::EXPIRE_SYNC => Action::ExpireSync(ExpireSync::decode(from)?),
+            kind::LEAVE => Action::Leave(Leave::decode(from)?),
+            kind::EXPIRE_MEMBER => Action::ExpireMember(ExpireMember::decode(from)?),
+            kind::COMMIT_OFFSETS => Action::CommitOffsets(CommitOffsets::decode(from)?),
+            kind::DELETE_OFFSETS => Action::DeleteOffsets(DeleteOffsets::decode(from)?),
+            kind::EXPIRE_OFFSETS => Action::ExpireOffsets(ExpireOffsets::decode(from)?),
+            kind::DELETE_GROUP => Action::DeleteGroup(DeleteGroup),
+            _ => return Err(CodecError::Value("the kind of a command of a group")),
+        };
+        Ok(Self { group, action })
+    }
+}
+
+impl GroupCommand {
+    pub(super) fn apply(self, state: &mut GroupsState, at: Circumstances, out: &mut Answers) {
+        let group = self.group;
+        if !matches!(self.action, Action::CommitOffsets(_)) {
+            out.intents.push(WatchGroup(group.clone()));
+        }
+        let is_expiry = matches!(self.action, Action::ExpireOffsets(_));
+        // A commit, the most frequent command by far, leaves everything else of a group as large as it was.
+        let stays = |group: &ClassicGroup| !(group.members.is_empty() && group.offsets.is_empty());
+        let only_offsets = matches!(self.action, Action::CommitOffsets(_)) && state.get(&group).is_some_and(stays);
+        let bytes = state.size_of(&group, only_offsets);
+        let had_members = state.get(&group).is_some_and(|group| !group.members.is_empty());
+        let verdict = match self.action {
+            Action::Join(action) => action.apply(state.group_or_new(&group), at, out),
+            Action::CommitOffsets(action) => action.apply(state.group_or_new(&group), at),
+            Action::DeleteGroup(DeleteGroup) => delete_group::apply(state, &group),
+            Action::ExpireOffsets(action) => action.apply(state, &group),
+            Action::CompleteJoin(action) => on_group(state, &group, |group| action.apply(group, out)),
+            Action::Sync(action) => on_group(state, &group, |group| action.apply(group, at, out)),
+            Action::ExpireSync(action) => on_group(state, &group, |group| action.apply(group, out)),
+            Action::Leave(action) => match state.group_mut(&group) {
+                Some(group) => action.apply(group, out),
+                None => Ok(Some(GroupAnswer::Each(vec![Err(Refusal::UnknownMember); action.members.len()]))),
+            },
+            Action::ExpireMember(action) => on_group(state, &group, |group| action.apply(group, out)),
+            Action::DeleteOffsets(action) => match state.group_mut(&group) {
+                Some(group) => action.apply(group),
+                None => Err(Refusal::GroupNotFound),
+            },
+        };
+        if had_members && let Some(group) = state.group_mut(&group).filter(|group| group.members.is_empty()) {
+            group.empty_since = at.now;
+        }
+        if is_expiry || verdict.is_err() {
+            state.drop_if_unused(&group);
+        }
+        state.resized(bytes, state.size_of(&group, only_offsets));
+        if let Some(response) = verdict.transpose() {
+            at.waiter.answer(response, out);
+        }
+    }
+}
+
+/// Without its group a command of members is one of strangers.
+fn on_group(state: &mut GroupsState, name: &GroupName, apply: impl FnOnce(&mut ClassicGroup) -> Verdict) -> Verdict {
+    state.group_mut(name).map_or(Err(Refusal::UnknownMember), apply)
+}

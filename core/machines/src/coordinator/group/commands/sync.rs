@@ -1,0 +1,96 @@
+//! A member asks what it is assigned; the leader says it for all.
+
+use bytes::Bytes;
+use kauri_base::codec::{CodecError, Decoder, Encode};
+
+use super::{Circumstances, Verdict};
+use crate::coordinator::group::{
+    answer::{Answers, Refusal},
+    classic::{ClassicGroup, Phase},
+    member::Place,
+    names::{InstanceId, MemberId, decode_option, encode_option},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sync {
+    pub generation: i32,
+    pub member: MemberId,
+    pub instance: Option<InstanceId>,
+    /// What the member takes the group's to be, if it says so.
+    pub protocol_type: Option<Box<str>>,
+    pub protocol: Option<Box<str>>,
+    /// Of the leader only. Who is not named has nothing to do.
+    pub assignments: Vec<(MemberId, Bytes)>,
+}
+
+impl Sync {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i32(self.generation);
+        self.member.encode(out);
+        encode_option(self.instance.as_ref(), out, InstanceId::encode);
+        for text in [&self.protocol_type, &self.protocol] {
+            encode_option(text.as_ref(), out, |text, out| out.put_text(text));
+        }
+        out.put_count(self.assignments.len());
+        for (member, assignment) in &self.assignments {
+            member.encode(out);
+            out.put_counted(assignment);
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            generation: from.i32()?,
+            member: MemberId::decode(from)?,
+            instance: decode_option(from, InstanceId::decode)?,
+            protocol_type: decode_option(from, |from| Ok(from.text()?.into()))?,
+            protocol: decode_option(from, |from| Ok(from.text()?.into()))?,
+            assignments: from.list(6, |from| Ok((MemberId::decode(from)?, Bytes::copy_from_slice(from.counted()?))))?,
+        })
+    }
+
+    pub(super) fn apply(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+        group.check_generation(self.generation, &self.member, self.instance.as_ref())?;
+        let differs = |said: &Option<Box<str>>, is: Option<&str>| said.as_deref().is_some_and(|said| Some(said) != is);
+        if differs(&self.protocol_type, Some(&group.protocol_type))
+            || differs(&self.protocol, group.protocol.as_deref())
+        {
+            return Err(Refusal::InconsistentProtocol);
+        }
+        let leads = group.leader.as_ref() == Some(&self.member);
+        let member = group.members.get_mut(&self.member).expect("it was checked to be a member");
+        member.active = at.index;
+        match group.phase {
+            Phase::Empty | Phase::PreparingRebalance => return Err(Refusal::RebalanceInProgress),
+            Phase::Stable => group.tell_assignment(&self.member, at.waiter, out),
+            Phase::CompletingRebalance => {
+                if let Place::Asked(waiter) = member.place {
+                    // The client gave that request up.
+                    waiter.answer(Err(Refusal::RebalanceInProgress), out);
+                }
+                member.place = Place::Asked(at.waiter);
+                if leads {
+                    self.assign(group, out);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn assign(self, group: &mut ClassicGroup, out: &mut Answers) {
+        for (id, assignment) in self.assignments {
+            if let Some(member) = group.members.get_mut(&id) {
+                member.assignment = assignment;
+            }
+        }
+        group.phase = Phase::Stable;
+        let asked = |(id, member): (&MemberId, &crate::coordinator::group::member::Member)| match member.place {
+            Place::Asked(waiter) => Some((id.clone(), waiter)),
+            Place::Away | Place::Joined(_) | Place::Told | Place::Assigned => None,
+        };
+        let waiting: Vec<_> = group.members.iter().filter_map(asked).collect();
+        for (id, waiter) in waiting {
+            group.tell_assignment(&id, waiter, out);
+        }
+    }
+}

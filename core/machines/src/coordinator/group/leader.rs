@@ -1,0 +1,61 @@
+//! The leader's side of the group coordinator: session and rebalance timers, and the expiry of offsets.
+
+use kauri_base::{
+    ids::MachineKind,
+    time::{Monotonic, Wall, earliest},
+};
+
+use super::{
+    answer::{GroupAnswer, Refusal},
+    commands::GroupCommand,
+    state::{GroupsState, WatchGroup},
+    timers::Timers,
+};
+use crate::coordinator::{Coordinator, Leader, LeaderContext};
+
+impl Coordinator for GroupsState {
+    const KIND: MachineKind = MachineKind(2);
+    const TOPIC: &'static str = super::GROUPS_TOPIC;
+
+    type Command = GroupCommand;
+    type Reply = GroupAnswer;
+    type Refusal = Refusal;
+    type Leader = GroupsLeader;
+}
+
+#[derive(Debug)]
+pub struct GroupsLeader {
+    pub timers: Timers,
+    expire_offsets_at: Monotonic,
+}
+
+impl Leader<GroupsState> for GroupsLeader {
+    fn new(LeaderContext { now, config, .. }: &LeaderContext<'_>) -> Self {
+        Self {
+            timers: Timers::new(config.group_initial_delay),
+            expire_offsets_at: now.monotonic + config.offsets_retention_check,
+        }
+    }
+
+    fn handle(&mut self, now: Monotonic, WatchGroup(group): WatchGroup) {
+        self.timers.changed(now, &group);
+    }
+
+    fn poll(&mut self, context: &LeaderContext<'_>, state: &GroupsState) -> Vec<GroupCommand> {
+        let LeaderContext { now, agreed_wall, config, image } = *context;
+        let mut due = Vec::new();
+        self.timers.poll(now.monotonic, state, &mut due);
+        if self.expire_offsets_at <= now.monotonic {
+            self.expire_offsets_at = now.monotonic + config.offsets_retention_check;
+            let retention = i64::try_from(config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
+            let agreed_wall = if planted!(OwnClockTrusted) { Some(now.wall) } else { agreed_wall };
+            let old = agreed_wall.map(|wall| Wall(wall.0.saturating_sub(retention)));
+            due.extend(state.unneeded(|log| image.is_deleted(log), old));
+        }
+        due
+    }
+
+    fn next_deadline(&self) -> Option<Monotonic> {
+        earliest(self.timers.next_deadline(), Some(self.expire_offsets_at))
+    }
+}

@@ -1,0 +1,65 @@
+//! The names that groups and their members go by, as distinct types.
+
+use std::{fmt, sync::Arc};
+
+use kauri_base::codec::{CodecError, Decoder, Encode};
+
+macro_rules! name {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $name(Arc<str>);
+
+        impl $name {
+            pub fn new(text: &str) -> Self {
+                Self(text.into())
+            }
+
+            pub fn as_str(&self) -> &str {
+                &self.0
+            }
+
+            pub(super) fn encode(&self, out: &mut Vec<u8>) {
+                out.put_text(&self.0);
+            }
+
+            pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+                Ok(Self(from.text()?.into()))
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+    };
+}
+
+name!(
+    /// Kafka's `group.id`. May be empty: offsets can be kept under that name, too.
+    GroupName
+);
+name!(
+    /// One life of a member, minted by the coordinator; unique in its group for ever.
+    MemberId
+);
+name!(
+    /// Kafka's `group.instance.id`: a static member keeps it from life to life (KIP-345).
+    InstanceId
+);
+
+/// An optional name: a flag, then the name.
+pub(super) fn encode_option<T>(value: Option<&T>, out: &mut Vec<u8>, encode: impl FnOnce(&T, &mut Vec<u8>)) {
+    out.put_bool(value.is_some());
+    if let Some(value) = value {
+        encode(value, out);
+    }
+}
+
+pub(super) fn decode_option<'a, T>(
+    from: &mut Decoder<'a>,
+    decode: impl FnOnce(&mut Decoder<'a>) -> Result<T, CodecError>,
+) -> Result<Option<T>, CodecError> {
+    if from.bool()? { decode(from).map(Some) } else { Ok(None) }
+}

@@ -1,0 +1,158 @@
+//! Up to where a group has read.
+//!
+//! Invariant: one position for each partition that the group committed for, the last one that was; no topic without any.
+
+use std::collections::BTreeMap;
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex},
+    time::Wall,
+};
+
+use crate::metadata::MetadataImage;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Offsets {
+    by_topic: BTreeMap<Box<str>, BTreeMap<PartitionIndex, Committed>>,
+    /// What they take in an image, beside their number.
+    bytes: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    pub position: Position,
+    /// The command that committed it: who forgets it must have seen that.
+    pub committed: LogIndex,
+    pub at: Wall,
+}
+
+/// Positions by topic.
+pub type Positions = Vec<(Box<str>, Vec<(PartitionIndex, Position)>)>;
+
+/// What a client commits for a partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Position {
+    /// The Raft group of the partition, which tells it from one of a later topic of the same name.
+    pub log: GroupId,
+    /// Of the next record to read.
+    pub offset: Offset,
+    /// Of the last record that was read.
+    pub leader_epoch: LeaderEpoch,
+    /// Whatever the client likes to remember.
+    pub metadata: Box<str>,
+}
+
+impl Committed {
+    /// Whether the log that an offset was committed for is there, as far as this node knows. A topic of the same name may
+    /// have taken the place of the one that was read. Ids of groups only grow, and this node may be the last to hear of the
+    /// newer one.
+    pub fn is_current(&self, image: &MetadataImage, topic: &str, partition: PartitionIndex) -> bool {
+        let now = image.topic_by_name(topic).and_then(|topic| topic.partition(partition));
+        let log = self.position.log;
+        now.map_or(!image.is_deleted(log), |now| now.group <= log)
+    }
+}
+
+impl Offsets {
+    pub fn get(&self, topic: &str, partition: PartitionIndex) -> Option<&Committed> {
+        self.by_topic.get(topic)?.get(&partition)
+    }
+
+    /// All of them, by topic and partition.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, PartitionIndex, &Committed)> {
+        self.by_topic.iter().flat_map(|(topic, partitions)| {
+            partitions.iter().map(move |(partition, committed)| (&**topic, *partition, committed))
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_topic.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn commit(&mut self, topic: Box<str>, partition: PartitionIndex, committed: Committed) {
+        self.bytes += Committed::BYTES_MIN + committed.position.metadata.len();
+        let topic_bytes = topic_bytes(&topic);
+        let partitions = self.by_topic.entry(topic).or_default();
+        if partitions.is_empty() {
+            self.bytes += topic_bytes;
+        }
+        if let Some(before) = partitions.insert(partition, committed) {
+            self.bytes -= Committed::BYTES_MIN + before.position.metadata.len();
+        }
+    }
+
+    pub(super) fn forget(&mut self, topic: &str, partition: PartitionIndex) {
+        if let Some(partitions) = self.by_topic.get_mut(topic) {
+            if let Some(before) = partitions.remove(&partition) {
+                self.bytes -= Committed::BYTES_MIN + before.position.metadata.len();
+            }
+            if partitions.is_empty() {
+                self.bytes -= topic_bytes(topic);
+                self.by_topic.remove(topic);
+            }
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_count(self.by_topic.len());
+        for (topic, partitions) in &self.by_topic {
+            out.put_text(topic);
+            out.put_count(partitions.len());
+            for (partition, committed) in partitions {
+                out.put_i32(partition.0);
+                committed.position.encode(out);
+                out.put_u64(committed.committed.0);
+                out.put_i64(committed.at.0);
+            }
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let mut offsets = Self::default();
+        for _ in 0..from.count(6)? {
+            let topic = from.text()?;
+            for _ in 0..from.count(Committed::BYTES_MIN)? {
+                let partition = PartitionIndex(from.i32()?);
+                let position = Position::decode(from)?;
+                let committed = Committed { position, committed: LogIndex(from.u64()?), at: Wall(from.i64()?) };
+                offsets.commit(topic.into(), partition, committed);
+            }
+        }
+        Ok(offsets)
+    }
+}
+
+/// What a topic takes in an image beside its partitions.
+fn topic_bytes(topic: &str) -> usize {
+    2 + topic.len() + 4
+}
+
+impl Committed {
+    /// With its partition, and without metadata.
+    const BYTES_MIN: usize = 4 + Position::BYTES_MIN + 16;
+}
+
+impl Position {
+    pub(super) const BYTES_MIN: usize = 22;
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.log.0);
+        out.put_i64(self.offset.0);
+        out.put_i32(self.leader_epoch.0);
+        out.put_text(&self.metadata);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            log: GroupId(from.u64()?),
+            offset: Offset(from.i64()?),
+            leader_epoch: LeaderEpoch(from.i32()?),
+            metadata: from.text()?.into(),
+        })
+    }
+}

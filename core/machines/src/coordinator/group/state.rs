@@ -1,0 +1,155 @@
+//! The groups of one partition of the coordinators' topic.
+//!
+//! Invariant: a group with a member or an offset stays. One without either goes when the coordinator looks for what is no
+//! longer needed. Its generation goes with it: what tells a later group of the same name from it are the members' ids.
+
+use std::collections::BTreeMap;
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{FeatureLevel, GroupId, PartitionIndex},
+    time::Wall,
+};
+use kauri_replication::command::{Entry, StateMachine};
+
+use super::{
+    answer::{Answers, GroupResponse, Waiter},
+    classic::ClassicGroup,
+    commands::{Action, Circumstances, ExpireOffsets, GroupCommand, Seen, Unchanged},
+    names::GroupName,
+    offsets::Committed,
+};
+use crate::coordinator::batch;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupsState {
+    level: FeatureLevel,
+    groups: BTreeMap<GroupName, ClassicGroup>,
+    /// The latest time that an entry was stamped with. Time does not go back here: what a leader with a slow clock lets
+    /// members commit must not look old to the next one. A fast clock only makes offsets stay longer.
+    time: Wall,
+    /// What the groups take in an image.
+    bytes: usize,
+}
+
+/// The leader has to run the session and rebalance timers of this group.
+#[derive(Debug)]
+pub struct WatchGroup(pub GroupName);
+
+/// Offsets that one command takes out: each names its topic, and an entry has a limit.
+const EXPIRED_AT_ONCE: usize = 1000;
+
+impl GroupsState {
+    pub fn get(&self, name: &GroupName) -> Option<&ClassicGroup> {
+        self.groups.get(name)
+    }
+
+    /// What all groups take in an image, which has to fit into a transfer.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// What a group takes in an image, or only its offsets.
+    pub(super) fn size_of(&self, name: &GroupName, only_offsets: bool) -> usize {
+        let Some(group) = self.groups.get(name) else { return 0 };
+        if only_offsets {
+            return group.offsets.bytes();
+        }
+        2 + name.as_str().len() + group.bytes_beside_offsets() + group.offsets.bytes()
+    }
+
+    /// A group that took `before` takes `now`.
+    pub(super) fn resized(&mut self, before: usize, now: usize) {
+        self.bytes = self.bytes - before + now;
+    }
+
+    /// By name.
+    pub fn iter(&self) -> impl Iterator<Item = (&GroupName, &ClassicGroup)> {
+        self.groups.iter()
+    }
+
+    /// Commands that take out groups without members and offsets, offsets of partitions that are deleted, and those that
+    /// nobody has needed since `old`.
+    pub fn unneeded(&self, is_deleted: impl Fn(GroupId) -> bool, old: Option<Wall>) -> Vec<GroupCommand> {
+        let mut commands = Vec::new();
+        for (name, group) in &self.groups {
+            let mut expire = |seen: &[Seen], unless_changed: Option<Unchanged>| {
+                let action = Action::ExpireOffsets(ExpireOffsets { seen: seen.to_vec(), unless_changed });
+                commands.push(GroupCommand { group: name.clone(), action });
+            };
+            let seen = |(topic, partition, committed): (&str, PartitionIndex, &Committed)| Seen {
+                topic: topic.into(),
+                partition,
+                committed: committed.committed,
+            };
+            let deleted = group.offsets.iter().filter(|(_, _, committed)| is_deleted(committed.position.log));
+            let deleted: Vec<Seen> = deleted.map(seen).collect();
+            if group.members.is_empty() && group.offsets.is_empty() {
+                expire(&[], None);
+            }
+            deleted.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, None));
+            let idle = old.map(|old| group.idle_offsets(old).map(seen).collect::<Vec<Seen>>()).unwrap_or_default();
+            let unchanged = Unchanged { phase: group.phase, generation: group.generation };
+            idle.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, Some(unchanged)));
+        }
+        commands
+    }
+
+    pub(super) fn group_mut(&mut self, name: &GroupName) -> Option<&mut ClassicGroup> {
+        self.groups.get_mut(name)
+    }
+
+    pub(super) fn group_or_new(&mut self, name: &GroupName) -> &mut ClassicGroup {
+        self.groups.entry(name.clone()).or_default()
+    }
+
+    pub(super) fn remove(&mut self, name: &GroupName) {
+        self.groups.remove(name);
+    }
+
+    pub(super) fn drop_if_unused(&mut self, name: &GroupName) {
+        if self.groups.get(name).is_some_and(|group| group.members.is_empty() && group.offsets.is_empty()) {
+            self.groups.remove(name);
+        }
+    }
+}
+
+impl StateMachine for GroupsState {
+    type Response = GroupResponse;
+    type Intent = WatchGroup;
+
+    fn on_leader(&self) -> Vec<WatchGroup> {
+        self.groups.keys().cloned().map(WatchGroup).collect()
+    }
+
+    fn apply(&mut self, entry: &Entry, out: &mut Answers) {
+        self.level = self.level.max(entry.header.level);
+        self.time = self.time.max(entry.header.stamp);
+        for (token, command) in batch::commands::<GroupCommand>(entry) {
+            let waiter = Waiter { origin: entry.header.origin, term: entry.term, token };
+            command.apply(self, Circumstances { index: entry.index, now: self.time, waiter }, out);
+        }
+    }
+
+    fn level(&self) -> FeatureLevel {
+        self.level
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_count(self.groups.len());
+        for (name, group) in &self.groups {
+            name.encode(out);
+            group.encode(out);
+        }
+        out.put_i64(self.time.0);
+    }
+
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+        let groups =
+            from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
+        let time = Wall(from.i64()?);
+        let mut state = Self { level, groups: groups.into_iter().collect(), time, bytes: 0 };
+        state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).sum();
+        Ok(state)
+    }
+}

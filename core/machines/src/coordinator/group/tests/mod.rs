@@ -1,0 +1,510 @@
+//! Groups as their clients see them, one command at a time.
+
+mod timers;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term},
+    time::Wall,
+};
+use kauri_replication::command::{CommandHeader, Entry, StateMachine, WaiterToken};
+use proptest::prelude::*;
+
+use super::{
+    answer::{Assigned, GroupAnswer, GroupResponse, Joined, Refusal},
+    classic::{ClassicGroup, Phase},
+    commands::*,
+    member::{Place, Profile, Protocol},
+    names::{GroupName, InstanceId, MemberId},
+    offsets::Position,
+    state::GroupsState,
+};
+use crate::coordinator::batch::{Batch, ENTRY_KIND, decode};
+
+/// One group of one coordinator. After each command its invariant and its image are checked.
+#[derive(Default)]
+struct Coordinator {
+    state: GroupsState,
+    index: u64,
+    /// By token, which is the index of the entry that asked.
+    answers: BTreeMap<u64, GroupResponse>,
+}
+
+impl Coordinator {
+    fn name() -> GroupName {
+        // Of two bytes less no name is: images of small groups are the ones whose parts are counted.
+        GroupName::new("")
+    }
+
+    /// Applies a command, and returns under which token it is answered, now or later.
+    fn ask(&mut self, action: Action) -> u64 {
+        self.index += 1;
+        let mut batch = Batch::default();
+        batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), action });
+        let header = CommandHeader {
+            kind: ENTRY_KIND,
+            origin: ReplicaId(1),
+            token: WaiterToken::NONE,
+            stamp: Wall(self.index.cast_signed() * 1000),
+            ..CommandHeader::default()
+        };
+        let entry = Entry { index: LogIndex(self.index), term: Term(1), header, data: batch.encode() };
+        let mut out = Default::default();
+        self.state.apply(&entry, &mut out);
+        for response in out.responses {
+            let before = self.answers.insert(response.token.0, response.response);
+            assert_eq!(before, None, "a request is answered once");
+        }
+        for (_, group) in self.state.iter() {
+            assert_eq!(group.check(), Ok(()));
+        }
+        let mut image = Vec::new();
+        self.state.encode_image(&mut image);
+        assert_eq!(GroupsState::restore_image(&image).as_ref(), Ok(&self.state));
+        // Beside the groups it holds a version, their number and a time.
+        assert_eq!(self.state.bytes(), image.len() - 13);
+        self.index
+    }
+
+    fn answer(&mut self, action: Action) -> GroupResponse {
+        let token = self.ask(action);
+        self.answers.remove(&token).expect("it is answered at once")
+    }
+
+    fn joined(&mut self, token: u64) -> Joined {
+        match self.answers.remove(&token) {
+            Some(Ok(GroupAnswer::Joined(joined))) => joined,
+            other => panic!("{other:?} tells of no generation"),
+        }
+    }
+
+    fn assigned(&mut self, token: u64) -> Bytes {
+        match self.answers.remove(&token) {
+            Some(Ok(GroupAnswer::Assigned(Assigned { assignment, .. }))) => assignment,
+            other => panic!("{other:?} assigns nothing"),
+        }
+    }
+
+    fn group(&self) -> &ClassicGroup {
+        self.state.get(&Self::name()).expect("the group is there")
+    }
+
+    /// A stable group of these members; the first leads.
+    fn stable(members: &[&str]) -> Self {
+        let mut this = Self::default();
+        for member in members {
+            this.ask(join(member, true));
+        }
+        this.complete();
+        this.settle(members);
+        this
+    }
+
+    fn complete(&mut self) {
+        let generation = self.group().generation();
+        self.answer(Action::CompleteJoin(CompleteJoin { generation })).unwrap();
+    }
+
+    /// All ask what they are assigned, the leader last.
+    fn settle(&mut self, members: &[&str]) {
+        let generation = self.group().generation();
+        for member in members.iter().rev() {
+            self.ask(Action::Sync(sync(member, generation, members)));
+        }
+        assert_eq!(self.group().phase(), Phase::Stable);
+        self.answers.clear();
+    }
+}
+
+fn id(name: &str) -> MemberId {
+    MemberId::new(name)
+}
+
+/// The metadata of a consumer that reads the topic `topic`.
+fn subscription(topic: &str) -> Bytes {
+    let length = u8::try_from(topic.len()).unwrap();
+    [&[0, 0, 0, 0, 0, 1, 0, length], topic.as_bytes()].concat().into()
+}
+
+fn join_as(member: &str, is_new: bool, instance: Option<&str>, protocols: &[(&str, &str)]) -> Join {
+    let protocol = |(name, topic): &(&str, &str)| Protocol { name: (*name).into(), metadata: subscription(topic) };
+    Join {
+        member: id(member),
+        is_new,
+        members_max: 3,
+        protocol_type: "consumer".into(),
+        profile: Profile {
+            instance: instance.map(InstanceId::new),
+            client: "client".into(),
+            host: "/127.0.0.1".into(),
+            session_timeout: 45_000,
+            rebalance_timeout: 300_000,
+            protocols: protocols.iter().map(protocol).collect(),
+        },
+    }
+}
+
+fn join(member: &str, is_new: bool) -> Action {
+    Action::Join(join_as(member, is_new, None, &[("range", "orders")]))
+}
+
+/// The leader assigns each member its own name.
+fn sync(member: &str, generation: i32, members: &[&str]) -> Sync {
+    let assign = |member: &&str| (id(member), Bytes::copy_from_slice(member.as_bytes()));
+    Sync {
+        generation,
+        member: id(member),
+        instance: None,
+        protocol_type: Some("consumer".into()),
+        protocol: None,
+        assignments: if members[0] == member { members.iter().map(assign).collect() } else { Vec::new() },
+    }
+}
+
+fn commit(member: Option<&str>, generation: i32, offset: i64) -> Action {
+    let position =
+        Position { log: GroupId(7), offset: Offset(offset), leader_epoch: LeaderEpoch(2), metadata: "".into() };
+    let topics = vec![("orders".into(), vec![(PartitionIndex(0), position)])];
+    Action::CommitOffsets(CommitOffsets { generation, member: member.map(id), instance: None, topics })
+}
+
+fn committed(coordinator: &Coordinator) -> Option<i64> {
+    let group = coordinator.state.get(&Coordinator::name())?;
+    group.offsets().get("orders", PartitionIndex(0)).map(|committed| committed.position.offset.0)
+}
+
+fn leave(member: &str) -> Action {
+    Action::Leave(Leave { members: vec![Leaving { member: Some(id(member)), instance: None }] })
+}
+
+#[test]
+fn members_join_wait_for_each_other_and_are_told_what_the_leader_assigns() {
+    let mut group = Coordinator::default();
+    let a = group.ask(join("a", true));
+    let b = group.ask(join("b", true));
+    assert!(group.answers.is_empty(), "others may come");
+    assert!(group.group().is_first_generation() && group.group().has_all_joined());
+    group.complete();
+    let (a, b) = (group.joined(a), group.joined(b));
+    assert_eq!((a.generation, &*a.protocol, &a.leader), (1, "range", &id("a")));
+    assert_eq!(a.members.iter().map(|member| &member.id).collect::<Vec<_>>(), [&id("a"), &id("b")]);
+    assert_eq!((b.generation, b.leader, b.members.len()), (1, id("a"), 0));
+
+    let b = group.ask(Action::Sync(sync("b", 1, &["a", "b"])));
+    assert!(group.answers.is_empty(), "nothing is assigned yet");
+    let a = group.ask(Action::Sync(sync("a", 1, &["a", "b"])));
+    assert_eq!((group.assigned(a), group.assigned(b)), (Bytes::from("a"), Bytes::from("b")));
+    let again = group.ask(Action::Sync(sync("b", 1, &["a", "b"])));
+    assert_eq!(group.assigned(again), "b", "the answer may have been lost");
+}
+
+#[test]
+fn a_newcomer_has_everybody_join_again() {
+    let mut group = Coordinator::stable(&["a", "b"]);
+    assert_eq!(group.group().heartbeat(1, &id("b"), None), Ok(()));
+    let c = group.ask(join("c", true));
+    assert_eq!(group.group().heartbeat(1, &id("b"), None), Err(Refusal::RebalanceInProgress));
+    assert!(!group.group().is_first_generation(), "and nobody waits for more newcomers");
+    group.ask(join("a", false));
+    group.complete();
+    assert_eq!(group.joined(c).generation, 2);
+    assert_eq!(group.group().heartbeat(1, &id("b"), None), Err(Refusal::UnknownMember), "it had time enough");
+    assert_eq!(group.group().heartbeat(1, &id("a"), None), Err(Refusal::IllegalGeneration));
+}
+
+#[test]
+fn who_did_not_hear_the_answer_to_its_join_gets_it_again() {
+    let mut group = Coordinator::default();
+    group.ask(join("a", true));
+    group.ask(join("b", true));
+    group.complete();
+    for member in ["a", "b"] {
+        let again = group.ask(join(member, false));
+        assert_eq!(group.joined(again).generation, 1);
+    }
+    group.answers.clear();
+    group.settle(&["a", "b"]);
+    let follower = group.ask(join("b", false));
+    assert_eq!(group.joined(follower).generation, 1, "nothing has changed");
+    group.answer(Action::ExpireSync(ExpireSync { generation: 1 })).unwrap();
+    assert_eq!(group.group().members().len(), 2, "and nobody waits for it");
+    group.ask(join("a", false));
+    assert_eq!(group.group().phase(), Phase::PreparingRebalance, "a leader asks when there is something new to assign");
+}
+
+#[test]
+fn a_member_that_reads_something_else_now_causes_a_rebalance() {
+    let mut group = Coordinator::stable(&["a", "b"]);
+    group.ask(Action::Join(join_as("b", false, None, &[("range", "returns")])));
+    assert_eq!(group.group().phase(), Phase::PreparingRebalance);
+    let foreign = group.answer(Action::Join(join_as("c", true, None, &[("sticky", "orders")])));
+    assert_eq!(foreign, Err(Refusal::InconsistentProtocol));
+}
+
+#[test]
+fn the_protocol_is_one_that_all_know_and_most_like() {
+    let mut group = Coordinator::default();
+    for (member, protocols) in [
+        ("a", [("range", ""), ("sticky", ""), ("robin", "")]),
+        ("b", [("sticky", ""), ("range", ""), ("b's own", "")]),
+        ("c", [("c's own", ""), ("sticky", ""), ("range", "")]),
+    ] {
+        group.ask(Action::Join(join_as(member, true, None, &protocols)));
+    }
+    group.complete();
+    assert_eq!(group.group().protocol(), Some("sticky"));
+}
+
+#[test]
+fn a_static_member_comes_back_unnoticed() {
+    let mut group = Coordinator::default();
+    group.ask(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
+    group.ask(join("t", true));
+    group.complete();
+    group.settle(&["s-1", "t"]);
+    let back = group.ask(Action::Join(join_as("s-2", true, Some("s"), &[("range", "orders")])));
+    let joined = group.joined(back);
+    assert_eq!((joined.generation, &joined.leader, joined.replaced), (1, &id("s-2"), Some(id("s-1"))));
+    let instance = InstanceId::new("s");
+    assert_eq!(group.group().heartbeat(1, &id("s-1"), Some(&instance)), Err(Refusal::FencedInstance));
+    assert_eq!(group.group().heartbeat(1, &id("s-2"), Some(&instance)), Ok(()));
+    assert_eq!(group.group().heartbeat(1, &id("t"), None), Ok(()));
+    let sync = group.ask(Action::Sync(Sync { instance: Some(instance), ..sync("s-2", 1, &["x"]) }));
+    assert_eq!(group.assigned(sync), "s-1", "what it had before");
+}
+
+#[test]
+fn a_static_member_that_is_away_keeps_its_place_in_the_next_generation() {
+    let mut group = Coordinator::default();
+    group.ask(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
+    group.ask(join("t", true));
+    group.complete();
+    group.settle(&["s-1", "t"]);
+    let t = group.ask(Action::Join(join_as("t", false, None, &[("range", "returns")])));
+    group.complete();
+    let t = group.joined(t);
+    assert_eq!((t.leader, t.members.len()), (id("t"), 2));
+    group.answer(Action::ExpireSync(ExpireSync { generation: 2 })).unwrap();
+    assert!(group.group().members().contains_key(&id("s-1")), "nobody has told it of the generation");
+    assert!(!group.group().members().contains_key(&id("t")), "it was told, and did not ask");
+}
+
+#[test]
+fn only_members_of_the_present_generation_commit() {
+    let mut group = Coordinator::stable(&["a", "b"]);
+    assert_eq!(group.answer(commit(Some("a"), 1, 10)), Ok(GroupAnswer::Done));
+    assert_eq!(group.answer(commit(Some("a"), 0, 11)), Err(Refusal::IllegalGeneration));
+    assert_eq!(group.answer(commit(Some("x"), 1, 12)), Err(Refusal::UnknownMember));
+    assert_eq!(group.answer(commit(None, -1, 13)), Err(Refusal::UnknownMember), "offsets belong to the members");
+    assert_eq!(committed(&group), Some(10));
+
+    group.ask(join("a", false));
+    assert_eq!(group.answer(commit(Some("b"), 1, 14)), Ok(GroupAnswer::Done), "work that is done before the next one");
+    group.ask(join("b", false));
+    group.complete();
+    assert_eq!(group.answer(commit(Some("b"), 1, 15)), Err(Refusal::IllegalGeneration));
+    assert_eq!(group.answer(commit(Some("b"), 2, 16)), Err(Refusal::RebalanceInProgress));
+    assert_eq!(committed(&group), Some(14));
+}
+
+#[test]
+fn clients_without_a_group_keep_their_offsets_here() {
+    let mut group = Coordinator::default();
+    assert_eq!(group.answer(commit(Some("a"), 3, 1)), Err(Refusal::UnknownMember));
+    assert!(group.state.get(&Coordinator::name()).is_none(), "a refused request leaves nothing behind");
+    assert_eq!(group.answer(commit(None, -1, 5)), Ok(GroupAnswer::Done));
+    assert_eq!(committed(&group), Some(5));
+    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Ok(GroupAnswer::Done));
+    assert_eq!(committed(&group), None);
+    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Err(Refusal::GroupNotFound));
+}
+
+#[test]
+fn the_last_member_leaves_an_empty_group_at_once() {
+    let mut group = Coordinator::stable(&["a", "b"]);
+    group.answer(commit(Some("a"), 1, 10)).unwrap();
+    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Err(Refusal::NotEmpty));
+    assert_eq!(group.answer(leave("x")), Ok(GroupAnswer::Each(vec![Err(Refusal::UnknownMember)])));
+    assert_eq!(group.answer(leave("a")), Ok(GroupAnswer::Each(vec![Ok(())])));
+    assert_eq!(group.answer(leave("b")), Ok(GroupAnswer::Each(vec![Ok(())])));
+    assert_eq!((group.group().phase(), group.group().generation()), (Phase::Empty, 2));
+    assert_eq!(group.answer(commit(None, -1, 3)), Ok(GroupAnswer::Done), "somebody resets the offsets");
+    assert_eq!(committed(&group), Some(3));
+}
+
+/// A group hardly takes less.
+#[test]
+fn the_smallest_group_is_restored() {
+    let mut group = Coordinator::default();
+    group.ask(Action::Join(Join { protocol_type: "x".into(), ..join_as("a", true, None, &[("y", "")]) }));
+    group.answer(leave("a")).unwrap();
+    assert_eq!(group.group().phase(), Phase::Empty);
+}
+
+#[test]
+fn a_rebalance_that_nobody_joins_ends_the_group() {
+    let mut group = Coordinator::stable(&["a", "b"]);
+    group.ask(Action::Join(join_as("s", true, Some("s"), &[("range", "orders")])));
+    group.answer(leave("s")).unwrap();
+    group.complete();
+    assert_eq!((group.group().phase(), group.group().generation()), (Phase::Empty, 2));
+}
+
+#[test]
+fn a_member_that_was_heard_of_since_does_not_expire() {
+    let mut group = Coordinator::stable(&["a", "b"]);
+    let seen = group.group().members()[&id("b")].active;
+    group.answer(commit(Some("b"), 1, 10)).unwrap();
+    let expire = |active| Action::ExpireMember(ExpireMember { member: id("b"), active });
+    group.answer(expire(seen)).unwrap();
+    assert_eq!(group.group().phase(), Phase::Stable);
+    let seen = group.group().members()[&id("b")].active;
+    group.answer(expire(seen)).unwrap();
+    assert!(!group.group().members().contains_key(&id("b")));
+    assert_eq!(group.group().phase(), Phase::PreparingRebalance, "the others take its work over");
+}
+
+#[test]
+fn a_full_group_takes_nobody_else() {
+    let mut group = Coordinator::stable(&["a", "b", "c"]);
+    assert_eq!(group.answer(join("d", true)), Err(Refusal::GroupFull));
+    assert_eq!(group.group().phase(), Phase::Stable);
+    let lowered =
+        |member| Action::Join(Join { members_max: 2, ..join_as(member, false, None, &[("range", "orders")]) });
+    group.ask(lowered("a"));
+    group.ask(lowered("b"));
+    assert_eq!(group.answer(lowered("c")), Err(Refusal::GroupFull), "a limit that was lowered");
+    assert!(group.group().has_all_joined());
+}
+
+#[test]
+fn offsets_of_a_topic_that_is_read_are_not_deleted() {
+    let mut group = Coordinator::stable(&["a"]);
+    group.answer(commit(Some("a"), 1, 10)).unwrap();
+    let delete =
+        |topic: &str| Action::DeleteOffsets(DeleteOffsets { topics: vec![(topic.into(), vec![PartitionIndex(0)])] });
+    assert_eq!(group.answer(delete("orders")), Ok(GroupAnswer::Each(vec![Err(Refusal::Subscribed)])));
+    assert_eq!(group.answer(delete("returns")), Ok(GroupAnswer::Each(vec![Ok(())])));
+    group.answer(leave("a")).unwrap();
+    assert_eq!(group.answer(delete("orders")), Ok(GroupAnswer::Each(vec![Ok(())])));
+    assert_eq!(committed(&group), None);
+}
+
+#[test]
+fn what_was_committed_since_does_not_expire() {
+    let mut group = Coordinator::default();
+    group.answer(commit(None, -1, 5)).unwrap();
+    let seen = group.group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
+    group.answer(commit(None, -1, 6)).unwrap();
+    let expire = |committed| {
+        let seen = vec![Seen { topic: "orders".into(), partition: PartitionIndex(0), committed }];
+        Action::ExpireOffsets(ExpireOffsets { seen, unless_changed: None })
+    };
+    group.answer(expire(seen)).unwrap();
+    assert_eq!(committed(&group), Some(6));
+    let seen = group.group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
+    group.answer(expire(seen)).unwrap();
+    assert!(group.state.get(&Coordinator::name()).is_none(), "and nothing is left of the group");
+}
+
+#[test]
+fn offsets_that_nobody_has_needed_for_long_go() {
+    let mut group = Coordinator::stable(&["a"]);
+    group.answer(commit(Some("a"), 1, 10)).unwrap();
+    let idle = |group: &Coordinator| group.state.unneeded(|_| false, Some(Wall(i64::MAX)));
+    assert!(idle(&group).is_empty(), "a member reads the topic");
+    group.answer(leave("a")).unwrap();
+    assert!(group.state.unneeded(|_| false, Some(group.group().empty_since)).is_empty(), "it has just left");
+    let commands = idle(&group);
+    assert_eq!(commands.len(), 1);
+    // Somebody comes before they are gone, and is about to ask for them.
+    group.ask(join("b", true));
+    commands.into_iter().for_each(|command| drop(group.answer(command.action)));
+    assert_eq!(committed(&group), Some(10));
+    group.answer(leave("b")).unwrap();
+    idle(&group).into_iter().for_each(|command| drop(group.answer(command.action)));
+    assert!(group.state.get(&Coordinator::name()).is_none());
+}
+
+#[test]
+fn what_nobody_needs_goes() {
+    let mut group = Coordinator::stable(&["a"]);
+    group.answer(commit(Some("a"), 1, 10)).unwrap();
+    assert!(group.state.unneeded(|_| false, None).is_empty());
+    let tidy = |group: &mut Coordinator| {
+        for GroupCommand { action, .. } in group.state.unneeded(|log| log == GroupId(7), None) {
+            group.answer(action).unwrap();
+        }
+    };
+    tidy(&mut group);
+    assert_eq!((committed(&group), group.group().phase()), (None, Phase::Stable), "its partition is deleted");
+    group.answer(leave("a")).unwrap();
+    tidy(&mut group);
+    assert!(group.state.get(&Coordinator::name()).is_none());
+}
+
+/// Entries on disk hold these bytes: a change of the format is a new version.
+#[test]
+fn the_encoding_of_version_1_is_this_for_ever() {
+    let mut batch = Batch::default();
+    let expire = ExpireMember { member: id("m"), active: LogIndex(9) };
+    batch.push(WaiterToken(5), &GroupCommand { group: GroupName::new("g"), action: Action::ExpireMember(expire) });
+    #[rustfmt::skip]
+    let golden = [
+        &[0, 0, 0, 1][..], &[0, 0, 0, 0, 0, 0, 0, 5],
+        &[0, 1], b"g", &[6], &[0, 1], b"m", &[0, 0, 0, 0, 0, 0, 0, 9],
+    ]
+    .concat();
+    assert_eq!(batch.encode(), golden);
+    for end in 0..golden.len() {
+        assert!(decode::<GroupCommand>(&golden[..end]).is_err());
+    }
+}
+
+/// Any command, of four members of whom two are static, in the generation that is or the one before.
+fn any_action() -> impl Strategy<Value = (u8, u8, bool, bool, u8)> {
+    (0u8..10, 0u8..4, any::<bool>(), any::<bool>(), 0u8..3)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
+    /// Whatever comes in whatever order: the invariant holds, images are exact (see [`Coordinator::ask`]), and no request
+    /// is forgotten: it has its answer, or its member waits.
+    #[test]
+    fn every_request_is_answered_or_waits(steps in proptest::collection::vec(any_action(), 1..60)) {
+        let mut group = Coordinator::default();
+        let mut asked = BTreeSet::new();
+        for (kind, member, flag, late, other) in steps {
+            let known = group.state.get(&Coordinator::name());
+            let generation = known.map_or(0, ClassicGroup::generation) - i32::from(late && other == 0);
+            let instance = (member < 2).then(|| format!("i{member}"));
+            let name = format!("m{member}-{other}");
+            let action = match kind {
+                0..3 => {
+                    let protocols = if flag { [("range", "x"), ("sticky", "x")] } else { [("range", "y"), ("own", "")] };
+                    Action::Join(join_as(&name, late, instance.as_deref(), &protocols))
+                }
+                3 | 4 => Action::CompleteJoin(CompleteJoin { generation }),
+                5 | 6 => {
+                    let leader = known.and_then(|group| group.leader().cloned()).filter(|_| flag);
+                    let name = leader.as_ref().map_or(&*name, MemberId::as_str);
+                    Action::Sync(Sync { protocol_type: None, ..sync(name, generation, &[name]) })
+                }
+                7 => leave(&name),
+                8 if flag => Action::ExpireSync(ExpireSync { generation }),
+                8 => Action::ExpireMember(ExpireMember { member: id(&name), active: LogIndex(u64::MAX) }),
+                _ => commit(Some(&name), generation, 1),
+            };
+            asked.insert(group.ask(action));
+            let waiting = group.state.iter().flat_map(|(_, group)| group.members().values());
+            let waiting = waiting.filter_map(|member| match member.place {
+                Place::Joined(waiter) | Place::Asked(waiter) => Some(waiter.token.0),
+                Place::Away | Place::Told | Place::Assigned => None,
+            });
+            let accounted: BTreeSet<u64> = waiting.chain(group.answers.keys().copied()).collect();
+            prop_assert_eq!(&accounted, &asked);
+        }
+    }
+}

@@ -1,0 +1,231 @@
+use std::time::Duration;
+
+use kauri_base::time::Monotonic;
+use kauri_replication::command::StateMachine;
+
+use super::{Coordinator, commit, id, join, join_as, leave, sync};
+use crate::coordinator::group::{
+    answer::Refusal,
+    classic::Phase,
+    commands::{Action, GroupCommand},
+    state::GroupsState,
+    timers::Timers,
+};
+
+const DELAY: Duration = Duration::from_secs(3);
+
+/// A coordinator whose commands are applied when they are due.
+struct Timed {
+    coordinator: Coordinator,
+    timers: Timers,
+    now: Monotonic,
+}
+
+impl Timed {
+    fn new(coordinator: Coordinator) -> Self {
+        let now = Monotonic(7);
+        Self { timers: new_leader(now, &coordinator.state), coordinator, now }
+    }
+
+    fn ask(&mut self, action: Action) -> u64 {
+        let token = self.coordinator.ask(action);
+        self.timers.changed(self.now, &Coordinator::name());
+        self.apply_due();
+        token
+    }
+
+    fn apply_due(&mut self) {
+        loop {
+            let mut due = Vec::new();
+            self.timers.poll(self.now, &self.coordinator.state, &mut due);
+            if due.is_empty() {
+                return;
+            }
+            for GroupCommand { group, action } in due {
+                self.coordinator.answer(action).unwrap();
+                self.timers.changed(self.now, &group);
+            }
+        }
+    }
+
+    /// Lets time pass, from one deadline to the next.
+    fn pass(&mut self, seconds: u64) {
+        self.apply_due();
+        let end = self.now + Duration::from_secs(seconds);
+        while let Some(due) = self.timers.next_deadline().filter(|due| *due <= end) {
+            assert!(due > self.now, "what was due is done");
+            self.now = due;
+            self.apply_due();
+        }
+        self.now = end;
+    }
+
+    fn phase(&self) -> Phase {
+        self.coordinator.group().phase()
+    }
+}
+
+#[test]
+fn a_first_generation_waits_for_members_as_long_as_more_come() {
+    let mut group = Timed::new(Coordinator::default());
+    for (member, seconds) in [("a", 2), ("b", 2), ("c", 2)] {
+        group.ask(join(member, true));
+        group.pass(seconds);
+        assert_eq!(group.phase(), Phase::PreparingRebalance);
+    }
+    group.pass(1);
+    assert_eq!((group.phase(), group.coordinator.group().generation()), (Phase::CompletingRebalance, 1));
+}
+
+#[test]
+fn the_next_generation_forms_as_soon_as_everybody_has_joined() {
+    let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
+    group.ask(join("c", true));
+    group.ask(join("a", false));
+    assert_eq!(group.phase(), Phase::PreparingRebalance);
+    group.ask(join("b", false));
+    assert_eq!((group.phase(), group.coordinator.group().generation()), (Phase::CompletingRebalance, 2));
+}
+
+#[test]
+fn a_generation_waits_for_a_client_that_was_given_an_id() {
+    let mut group = Timed::new(Coordinator::stable(&["a"]));
+    let name = Coordinator::name();
+    assert!(group.timers.give_id(group.now, &name, id("b"), Duration::from_secs(10)));
+    group.ask(join("a", false));
+    assert_eq!(group.phase(), Phase::PreparingRebalance);
+    assert!(group.timers.is_given(&name, &id("b")));
+    group.ask(join("b", true));
+    assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::CompletingRebalance, 2));
+    assert!(!group.timers.is_given(&name, &id("b")), "it is a member now");
+
+    group.timers.give_id(group.now, &name, id("c"), Duration::from_secs(10));
+    group.coordinator.settle(&["a", "b"]);
+    group.ask(join("a", false));
+    group.ask(join("b", false));
+    group.pass(9);
+    assert_eq!(group.phase(), Phase::PreparingRebalance);
+    group.pass(1);
+    assert_eq!(group.phase(), Phase::CompletingRebalance, "but not for ever");
+}
+
+#[test]
+fn an_id_that_is_given_to_a_group_without_members_is_forgotten() {
+    let mut group = Timed::new(Coordinator::default());
+    let name = Coordinator::name();
+    group.timers.give_id(group.now, &name, id("a"), Duration::from_secs(10));
+    assert!(group.timers.take_back(group.now, &name, &id("a")));
+    assert!(!group.timers.take_back(group.now, &name, &id("a")));
+    group.timers.give_id(group.now, &name, id("a"), Duration::from_secs(10));
+    group.pass(10);
+    assert!(!group.timers.is_given(&name, &id("a")));
+    assert_eq!(group.timers.next_deadline(), None);
+}
+
+#[test]
+fn a_silent_member_goes_and_one_that_is_heard_stays() {
+    let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
+    group.apply_due();
+    for _ in 0..5 {
+        group.pass(20);
+        group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+    }
+    let members = group.coordinator.group().members();
+    assert!(members.contains_key(&id("a")) && !members.contains_key(&id("b")));
+    assert_eq!(group.phase(), Phase::PreparingRebalance, "the other one shall take over its work");
+}
+
+#[test]
+fn who_does_not_join_or_ask_in_time_is_out() {
+    let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
+    group.ask(join("a", false));
+    for _ in 0..29 {
+        group.pass(10);
+        group.timers.heard(group.now, &Coordinator::name(), &id("b"));
+    }
+    assert_eq!(group.phase(), Phase::PreparingRebalance);
+    group.pass(10);
+    assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::CompletingRebalance, 1));
+    for _ in 0..30 {
+        group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+        group.pass(10);
+    }
+    assert!(group.coordinator.state.get(&Coordinator::name()).is_none_or(|group| group.members().is_empty()));
+}
+
+/// The generation is old then, and the time in which its members had to ask is long over.
+#[test]
+fn a_static_member_that_comes_back_late_stays() {
+    let mut coordinator = Coordinator::default();
+    coordinator.ask(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
+    coordinator.complete();
+    coordinator.settle(&["s-1"]);
+    let mut group = Timed::new(coordinator);
+    for _ in 0..100 {
+        group.pass(10);
+        group.timers.heard(group.now, &Coordinator::name(), &id("s-1"));
+    }
+    group.ask(Action::Join(join_as("s-2", true, Some("s"), &[("range", "orders")])));
+    group.pass(40);
+    assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::Stable, 1));
+}
+
+/// It waited for an assignment, and could not speak.
+#[test]
+fn a_member_that_waited_has_its_whole_session_when_it_is_told_to_join_again() {
+    let mut coordinator = Coordinator::default();
+    coordinator.ask(join("a", true));
+    coordinator.ask(join("b", true));
+    coordinator.complete();
+    let mut group = Timed::new(coordinator);
+    group.ask(Action::Sync(sync("b", 1, &["a", "b"])));
+    for _ in 0..6 {
+        group.pass(10);
+        group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+    }
+    group.ask(join("c", true));
+    group.pass(40);
+    assert!(group.coordinator.group().members().contains_key(&id("b")));
+}
+
+/// A failover: nothing is forgotten, and nobody has to join again.
+#[test]
+fn a_new_coordinator_gives_everybody_a_whole_session() {
+    let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
+    group.apply_due();
+    group.pass(40);
+    group.timers = new_leader(group.now, &group.coordinator.state);
+    group.apply_due();
+    group.pass(40);
+    assert_eq!(group.phase(), Phase::Stable);
+    assert_eq!(group.coordinator.group().heartbeat(1, &id("b"), None), Ok(()));
+    group.coordinator.answer(commit(Some("b"), 1, 3)).unwrap();
+    group.ask(leave("a"));
+    assert_eq!(group.coordinator.group().heartbeat(1, &id("b"), None), Err(Refusal::RebalanceInProgress));
+}
+
+/// The coordinator goes while members wait for it: they ask the next one, which knows what was said.
+#[test]
+fn a_rebalance_goes_on_at_the_next_coordinator() {
+    let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
+    group.ask(join("a", false));
+    group.timers = new_leader(group.now, &group.coordinator.state);
+    group.apply_due();
+    group.ask(join("b", false));
+    let lost = group.ask(Action::Sync(sync("b", 2, &["a", "b"])));
+    group.timers = new_leader(group.now, &group.coordinator.state);
+    group.coordinator.answers.clear();
+    let a = group.ask(join("a", false));
+    assert_eq!(group.coordinator.joined(a).generation, 2, "it joined before");
+    let again = group.ask(Action::Sync(sync("b", 2, &["a", "b"])));
+    group.ask(Action::Sync(sync("a", 2, &["a", "b"])));
+    assert_eq!(group.coordinator.assigned(again), "b");
+    assert!(group.coordinator.answers.contains_key(&lost));
+    assert_eq!(group.coordinator.group().generation(), 2);
+}
+
+fn new_leader(now: Monotonic, state: &GroupsState) -> Timers {
+    let mut timers = Timers::new(DELAY);
+    state.on_leader().iter().for_each(|watch| timers.changed(now, &watch.0));
+    timers
+}

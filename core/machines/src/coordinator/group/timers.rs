@@ -1,0 +1,217 @@
+//! What the coordinator measures: how long members are silent, and how long a generation takes to form.
+//!
+//! Owns the time of the groups of one partition while this node leads it, and says which commands are due. Nothing of it is
+//! replicated: a new leader begins to measure anew, so that nobody is taken for silent because of a failover.
+//!
+//! Invariant: a group about which something is to be done has one deadline, at that moment or before.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kauri_base::{
+    limits::GROUP_IDS_GIVEN_MAX,
+    time::{Monotonic, earliest},
+};
+
+use super::{
+    classic::{ClassicGroup, Phase},
+    commands::{Action, CompleteJoin, ExpireMember, ExpireSync, GroupCommand},
+    member::{Member, Place},
+    names::{GroupName, MemberId},
+    state::GroupsState,
+};
+
+/// A command that was asked for and is not applied is asked for again after this.
+const REPEAT: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub struct Timers {
+    /// How long a first generation waits for more members after each one (`group.initial.rebalance.delay.ms`).
+    initial_delay: Duration,
+    groups: BTreeMap<GroupName, Timer>,
+    due: BTreeSet<(Monotonic, GroupName)>,
+}
+
+#[derive(Debug, Default)]
+struct Timer {
+    due: Monotonic,
+    /// What the group was like at the last look, and since when.
+    phase: Option<(Phase, i32)>,
+    since: Monotonic,
+    members: usize,
+    /// When the number of members last grew.
+    grew: Monotonic,
+    heard: BTreeMap<MemberId, Monotonic>,
+    /// Members that waited for an answer of ours at the last look.
+    waited: BTreeSet<MemberId>,
+    /// Ids that were given out and not used, until when they are good (KIP-394). A generation waits for them.
+    given: BTreeMap<MemberId, Monotonic>,
+}
+
+impl Timers {
+    pub fn new(initial_delay: Duration) -> Self {
+        Self { initial_delay, groups: BTreeMap::new(), due: BTreeSet::new() }
+    }
+
+    pub fn next_deadline(&self) -> Option<Monotonic> {
+        self.due.first().map(|(due, _)| *due)
+    }
+
+    /// A sign of life.
+    pub fn heard(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) {
+        if let Some(heard) = self.groups.get_mut(group).and_then(|timer| timer.heard.get_mut(member)) {
+            *heard = now;
+        }
+    }
+
+    /// A client shall join with this id, and has `time` for it. `false`: too many have one and do not join.
+    pub fn give_id(&mut self, now: Monotonic, group: &GroupName, member: MemberId, time: Duration) -> bool {
+        if self.groups.values().map(|timer| timer.given.len()).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
+            return false;
+        }
+        let mut timer = self.take(group).unwrap_or_default();
+        timer.given.insert(member, now + time);
+        self.set(group, now, timer);
+        true
+    }
+
+    /// Whether the id was given out, and nobody has joined with it.
+    pub fn is_given(&self, group: &GroupName, member: &MemberId) -> bool {
+        self.groups.get(group).is_some_and(|timer| timer.given.contains_key(member))
+    }
+
+    /// The client that was given this id does not want it any more. `false`: nobody was.
+    pub fn take_back(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) -> bool {
+        let Some(mut timer) = self.take(group) else { return false };
+        let was_given = timer.given.remove(member).is_some();
+        self.set(group, now, timer);
+        was_given
+    }
+
+    /// Commands about the group were applied.
+    pub fn changed(&mut self, now: Monotonic, group: &GroupName) {
+        let timer = self.take(group).unwrap_or_default();
+        self.set(group, now, timer);
+    }
+
+    /// The commands that are due.
+    pub fn poll(&mut self, now: Monotonic, state: &GroupsState, out: &mut Vec<GroupCommand>) {
+        while self.due.first().is_some_and(|(due, _)| *due <= now) {
+            let (_, name) = self.due.pop_first().expect("it was just seen");
+            let mut timer = self.groups.remove(&name).expect("what is due is known");
+            timer.given.retain(|_, until| *until > now);
+            let due = match state.get(&name) {
+                Some(group) => timer.look(now, self.initial_delay, group, |action| {
+                    out.push(GroupCommand { group: name.clone(), action });
+                }),
+                // It has no member yet, or none any more.
+                None => timer.given.values().min().copied(),
+            };
+            if let Some(due) = due {
+                self.set(&name, due, timer);
+            } else if state.get(&name).is_some() {
+                self.groups.insert(name, timer);
+            }
+        }
+    }
+
+    fn take(&mut self, group: &GroupName) -> Option<Timer> {
+        let timer = self.groups.remove(group)?;
+        self.due.remove(&(timer.due, group.clone()));
+        Some(timer)
+    }
+
+    fn set(&mut self, group: &GroupName, due: Monotonic, mut timer: Timer) {
+        timer.due = due;
+        self.due.insert((due, group.clone()));
+        self.groups.insert(group.clone(), timer);
+    }
+}
+
+impl Timer {
+    /// Says what is due, and returns when to look again if nothing happens before.
+    fn look(
+        &mut self,
+        now: Monotonic,
+        initial_delay: Duration,
+        group: &ClassicGroup,
+        mut command: impl FnMut(Action),
+    ) -> Option<Monotonic> {
+        self.follow(now, group);
+        let generation = group.generation();
+        let formation = self.since + Duration::from_millis(group.rebalance_timeout().into());
+        let step = match group.phase() {
+            Phase::Empty => None,
+            Phase::PreparingRebalance => {
+                let is_awaited = !group.has_all_joined() || !self.given.is_empty();
+                let ready = match (group.is_first_generation(), is_awaited) {
+                    (true, _) => formation.min(self.grew + initial_delay),
+                    (false, true) => formation,
+                    (false, false) => now,
+                };
+                Some((ready, Action::CompleteJoin(CompleteJoin { generation })))
+            }
+            Phase::CompletingRebalance | Phase::Stable => {
+                let is_silent = |member: &Member| member.place == Place::Told;
+                let is_missed = group.members().values().any(is_silent);
+                is_missed.then_some((formation, Action::ExpireSync(ExpireSync { generation })))
+            }
+        };
+        let mut next = None;
+        let mut at = |due: Monotonic, action: Action| {
+            if due <= now {
+                command(action);
+                next = earliest(next, Some(now + REPEAT));
+            } else {
+                next = earliest(next, Some(due));
+            }
+        };
+        if let Some((due, action)) = step {
+            at(due, action);
+        }
+        for (id, member) in group.members() {
+            if !waits(member) {
+                let session = Duration::from_millis(member.profile.session_timeout.into());
+                let expire = ExpireMember { member: id.clone(), active: member.active };
+                at(self.heard[id] + session, Action::ExpireMember(expire));
+            }
+        }
+        self.given.values().fold(next, |next, until| earliest(next, Some(*until)))
+    }
+
+    /// Takes over what has changed since the last look.
+    fn follow(&mut self, now: Monotonic, group: &ClassicGroup) {
+        let members = group.members();
+        let phase = Some((group.phase(), group.generation()));
+        let has_moved = self.phase != phase;
+        if has_moved {
+            // Members ask for their assignments in the time that the generation has, not in that of each phase.
+            let is_formed = self.phase == Some((Phase::CompletingRebalance, group.generation()));
+            if !is_formed || group.phase() != Phase::Stable {
+                self.since = now;
+            }
+            self.phase = phase;
+        }
+        if members.len() > self.members {
+            self.grew = now;
+        }
+        self.members = members.len();
+        self.given.retain(|id, _| !members.contains_key(id));
+        self.heard.retain(|id, _| members.contains_key(id));
+        for (id, member) in members {
+            // Who waits for us cannot speak, and has its whole session from the answer on.
+            let heard = self.heard.entry(id.clone()).or_insert(now);
+            if waits(member) || self.waited.contains(id) || has_moved && member.place != Place::Away {
+                *heard = now;
+            }
+        }
+        self.waited = members.iter().filter(|(_, member)| waits(member)).map(|(id, _)| id.clone()).collect();
+    }
+}
+
+/// Whether the member waits for an answer of ours.
+fn waits(member: &Member) -> bool {
+    matches!(member.place, Place::Joined(_) | Place::Asked(_))
+}

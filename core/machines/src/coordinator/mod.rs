@@ -1,0 +1,105 @@
+//! Coordinators: the replicated state machines of internal topics, such as `__consumer_offsets`.
+//!
+//! Each partition of such a topic is a Raft group whose entries are batches of commands. It has no segments. A coordinator
+//! is one directory with an implementation of [`Coordinator`], and one line in [`REGISTRY`]. The broker then creates,
+//! checkpoints, transfers and recovers its replicas, and the [`runtime`] runs it on leaders.
+//!
+//! Does not know connections or Kafka's messages: see `api/`.
+
+pub mod batch;
+pub mod group;
+mod registry;
+pub mod runtime;
+
+use std::fmt::Debug;
+
+use kauri_base::{
+    config::NodeConfig,
+    ids::{GroupId, MachineKind, PartitionIndex},
+    time::{Monotonic, Now, Wall},
+};
+use kauri_protocol::ErrorCode;
+use kauri_replication::command::StateMachine;
+pub use registry::{AnyOutput, AnyReply, AnyState, Registered};
+
+use crate::metadata::MetadataImage;
+
+/// Every coordinator of this build.
+pub static REGISTRY: &[Registered] = &[Registered::of::<group::state::GroupsState>()];
+
+/// The state of one partition of an internal topic.
+pub trait Coordinator:
+    StateMachine<Response = Result<Self::Reply, Self::Refusal>, Intent: 'static> + Debug + Send + 'static
+{
+    /// Stands in the creation record of its Raft groups, and never changes.
+    const KIND: MachineKind;
+    /// The name of its internal topic.
+    const TOPIC: &'static str;
+
+    type Command: batch::Command;
+    type Reply: Send + 'static;
+    type Refusal: Into<ErrorCode>;
+    type Leader: Leader<Self>;
+}
+
+/// What only the leader of a partition knows, such as timers. It is dropped when the leadership ends.
+pub trait Leader<C: Coordinator>: Debug + Send + 'static {
+    fn new(context: &LeaderContext<'_>) -> Self;
+
+    /// Takes an intent of [`StateMachine::on_leader`] or of an applied command.
+    fn handle(&mut self, now: Monotonic, intent: C::Intent);
+
+    /// The commands that are due.
+    fn poll(&mut self, context: &LeaderContext<'_>, state: &C) -> Vec<C::Command>;
+
+    fn next_deadline(&self) -> Option<Monotonic>;
+}
+
+/// What a leader may know and apply may not.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderContext<'a> {
+    pub now: Now,
+    /// The time that a majority of the nodes agrees on. Nothing may expire without it.
+    pub agreed_wall: Option<Wall>,
+    pub config: &'a NodeConfig,
+    pub image: &'a MetadataImage,
+}
+
+/// The kind of machine that a new topic with this name gets.
+pub fn kind_for_topic(name: &str) -> MachineKind {
+    REGISTRY.iter().find(|known| known.topic == name).map_or(MachineKind::PARTITION, |known| known.kind)
+}
+
+/// The Raft group that holds a key, such as the id of a consumer group. `None` until the internal topic exists.
+pub fn partition_for<C: Coordinator>(image: &MetadataImage, key: &str) -> Option<GroupId> {
+    let topic = image.topic_by_name(C::TOPIC)?;
+    topic.partition(partition_of(key, topic.partitions.len())).map(|partition| partition.group)
+}
+
+/// Where Kafka puts a key: Java's hash of it, without the sign, modulo the number of partitions.
+fn partition_of(key: &str, partitions: usize) -> PartitionIndex {
+    let hash = key.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()));
+    let hash = if hash == i32::MIN { 0 } else { hash.abs() };
+    let partitions = i32::try_from(partitions).expect("a topic has far fewer partitions");
+    PartitionIndex(hash % partitions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As Java has them: `Math.abs("...".hashCode()) % 50`; the last one's hash is the smallest number, which has no
+    /// positive counterpart.
+    #[test]
+    fn groups_are_where_kafka_has_them() {
+        for (group, partition) in [("", 0), ("a", 47), ("test", 48), ("group-1", 49), ("polygenelubricants", 0)] {
+            assert_eq!(partition_of(group, 50), PartitionIndex(partition), "{group}");
+        }
+    }
+
+    #[test]
+    fn kinds_and_topics_are_unique() {
+        assert!(REGISTRY.is_sorted_by(|one, next| one.kind < next.kind) && REGISTRY[0].kind > MachineKind::PARTITION);
+        assert!(REGISTRY.iter().all(|known| kind_for_topic(known.topic) == known.kind));
+    }
+}

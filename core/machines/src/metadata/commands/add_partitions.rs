@@ -1,0 +1,68 @@
+//! A topic gets more partitions. Those that it has stay as they are, so records with a key may go elsewhere from then on.
+
+use std::sync::Arc;
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{ImageVersion, NodeId, TopicId},
+    limits::{CLUSTER_PARTITIONS_MAX, TOPIC_PARTITIONS_MAX},
+};
+
+use super::{
+    MetadataOutcome,
+    create_topic::{decode_nodes, encode_nodes},
+};
+use crate::metadata::{refusal::Refusal, state::MetadataState};
+
+/// By id, as in [`super::DeleteTopic`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddPartitions {
+    pub topic: TopicId,
+    /// How many there are. If there are others by then, somebody else was faster, and nothing is added.
+    pub to: u32,
+    /// The nodes of each new partition's replicas, the preferred leader first.
+    pub partitions: Vec<Vec<NodeId>>,
+}
+
+impl AddPartitions {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_uuid(self.topic.0);
+        out.put_u32(self.to);
+        encode_nodes(&self.partitions, out);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self { topic: TopicId(from.uuid()?), to: from.u32()?, partitions: decode_nodes(from)? })
+    }
+
+    /// Also what answers a request with `validate_only`.
+    pub fn check(&self, state: &MetadataState) -> Result<(), Refusal> {
+        let image = &state.image;
+        let topic = image.topic(self.topic).ok_or(Refusal::UnknownTopic(self.topic))?;
+        if topic.is_internal() {
+            return Err(Refusal::FixedPartitions);
+        }
+        let count = topic.partitions.len();
+        if self.to as usize != count || self.partitions.is_empty() {
+            return Err(Refusal::HasPartitions(i32::try_from(count).expect("a topic has few partitions")));
+        }
+        if count + self.partitions.len() > TOPIC_PARTITIONS_MAX as usize {
+            return Err(Refusal::InvalidPartitions);
+        }
+        if image.topics.partition_count + self.partitions.len() > CLUSTER_PARTITIONS_MAX {
+            return Err(Refusal::TooManyPartitions);
+        }
+        state.check_nodes(&self.partitions, topic.partitions[0].replicas.len())
+    }
+
+    pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
+        self.check(state)?;
+        let new = state.new_partitions(&self.partitions);
+        let topics = Arc::make_mut(&mut state.image.topics);
+        let mut topic = topics.remove(self.topic);
+        Arc::make_mut(&mut topic).partitions.extend(new);
+        topics.insert(topic);
+        state.image.version = version;
+        Ok(MetadataOutcome::PartitionsAdded(self.topic))
+    }
+}

@@ -1,0 +1,69 @@
+//! Changes the dynamic configuration of the cluster or of one node. Topics follow the defaults that it sets.
+
+use std::sync::Arc;
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{ImageVersion, NodeId},
+};
+
+use super::MetadataOutcome;
+use crate::metadata::{
+    config_change::ConfigChange,
+    dynamic_config::{DynamicConfigs, decode_node, encode_node},
+    image::MetadataImage,
+    refusal::Refusal,
+    state::MetadataState,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlterBrokerConfigs {
+    /// `None`: the cluster.
+    pub node: Option<NodeId>,
+    /// Deletes every value that is not among the changes.
+    pub replaces: bool,
+    pub changes: Vec<ConfigChange>,
+}
+
+impl AlterBrokerConfigs {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        encode_node(self.node, out);
+        out.put_bool(self.replaces);
+        out.put_count(self.changes.len());
+        self.changes.iter().for_each(|change| change.encode(out));
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self { node: decode_node(from)?, replaces: from.bool()?, changes: from.list(5, ConfigChange::decode)? })
+    }
+
+    /// The values after this command. Also validates a request before it is proposed.
+    pub fn outcome(&self, image: &MetadataImage) -> Result<DynamicConfigs, Refusal> {
+        if let Some(node) = self.node {
+            image.node(node).ok_or(Refusal::UnknownNode(node))?;
+        }
+        let mut configs = image.dynamic_configs().clone();
+        if self.replaces {
+            configs.clear(self.node);
+        }
+        self.changes.iter().try_for_each(|change| configs.change(self.node, change))?;
+        Ok(configs)
+    }
+
+    pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
+        let image = &mut state.image;
+        let configs = self.outcome(image)?;
+        let defaults = configs.topic_defaults();
+        if defaults != image.dynamic_configs.topic_defaults() {
+            for topic in Arc::make_mut(&mut image.topics).by_id.values_mut().map(Arc::make_mut) {
+                topic.configs.inherit(&defaults);
+                topic.configs_version = version;
+            }
+        }
+        if configs != *image.dynamic_configs {
+            image.dynamic_configs = Arc::new(configs);
+            image.version = version;
+        }
+        Ok(MetadataOutcome::ConfigsAltered)
+    }
+}

@@ -1,0 +1,54 @@
+//! What is set for a topic changes. Its partitions follow: see [`Topic::configs_version`](crate::metadata::topic::Topic).
+
+use std::sync::Arc;
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{ImageVersion, TopicId},
+};
+
+use super::MetadataOutcome;
+use crate::metadata::{
+    config_change::ConfigChange, refusal::Refusal, state::MetadataState, topic_config::TopicConfigs,
+};
+
+/// By id, as in [`super::DeleteTopic`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlterTopicConfigs {
+    pub topic: TopicId,
+    /// Whatever is not among the changes gets its default.
+    pub replaces: bool,
+    pub changes: Vec<ConfigChange>,
+}
+
+impl AlterTopicConfigs {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_uuid(self.topic.0);
+        out.put_bool(self.replaces);
+        out.put_count(self.changes.len());
+        self.changes.iter().for_each(|change| change.encode(out));
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self { topic: TopicId(from.uuid()?), replaces: from.bool()?, changes: from.list(5, ConfigChange::decode)? })
+    }
+
+    /// What will be set if `configs` are now. Also what answers a request that only asks whether this is possible.
+    pub fn outcome(&self, configs: &TopicConfigs) -> Result<TopicConfigs, Refusal> {
+        if self.replaces { configs.cleared().changed(&self.changes) } else { configs.changed(&self.changes) }
+    }
+
+    pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
+        let known = state.image.topic(self.topic).ok_or(Refusal::UnknownTopic(self.topic))?;
+        let configs = self.outcome(&known.configs)?;
+        if configs != known.configs {
+            let topics = Arc::make_mut(&mut state.image.topics);
+            let topic = topics.by_id.get_mut(&self.topic).expect("it was just looked up");
+            let topic = Arc::make_mut(topic);
+            topic.configs = configs;
+            topic.configs_version = version;
+            state.image.version = version;
+        }
+        Ok(MetadataOutcome::ConfigsAltered)
+    }
+}

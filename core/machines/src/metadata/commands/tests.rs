@@ -1,0 +1,173 @@
+//! The encodings: golden bytes of every command, and hostile bytes.
+
+use kauri_base::{
+    config::Endpoint,
+    ids::{BootNumber, ClusterId, DirectoryId, MachineKind, NodeId, ReplicaId, Term, Uuid},
+};
+use proptest::prelude::*;
+
+use super::*;
+use crate::metadata::{
+    config_change::{ConfigChange, ConfigOperation},
+    creation::GroupMember,
+    node::Registration,
+};
+
+fn check(command: MetadataCommand, kind: u8, golden: &[&[u8]]) {
+    let golden = golden.concat();
+    assert_eq!(command.kind(), kind);
+    assert_eq!(&command.encode()[..], &golden[..]);
+    assert_eq!(MetadataCommand::decode(kind, &golden).as_ref(), Ok(&command));
+    for end in 0..golden.len() {
+        assert!(MetadataCommand::decode(kind, &golden[..end]).is_err(), "no prefix is a command");
+    }
+    let longer = [&golden[..], &[0]].concat();
+    assert_eq!(MetadataCommand::decode(kind, &longer), Err(CodecError::Trailing(1)));
+}
+
+/// Logs on disk hold these bytes: a change of the format needs a new version.
+#[test]
+fn golden_bytes() {
+    let member =
+        GroupMember { replica: ReplicaId(2), node: NodeId(1), directory: DirectoryId(Uuid([7; 16])), voter: true };
+    check(
+        MetadataCommand::FormCluster(FormCluster { cluster: ClusterId(Uuid([9; 16])), members: vec![member] }),
+        1,
+        &[&[1], &[9; 16], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 1], &[7; 16], &[1]],
+    );
+    let registered = b"\0\0\0\x01\0\x09PLAINTEXT\0\x05kauri\x23\x84\0\x02r1\0\x03p:1";
+    let registration = Registration::new(
+        BootNumber(3),
+        Endpoint { host: "kauri".to_owned(), port: 9092 },
+        Some("r1".to_owned()),
+        "p:1",
+    );
+    check(
+        MetadataCommand::RegisterNode(RegisterNode {
+            node: NodeId(1),
+            directory: DirectoryId(Uuid([7; 16])),
+            registration: registration.clone(),
+        }),
+        2,
+        &[&[1], &[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1]],
+    );
+    check(
+        MetadataCommand::ReplaceNode(ReplaceNode(RegisterNode {
+            node: NodeId(1),
+            directory: DirectoryId(Uuid([8; 16])),
+            registration,
+        })),
+        7,
+        &[&[1], &[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1]],
+    );
+    check(
+        MetadataCommand::CreateTopic(CreateTopic {
+            machine: MachineKind::PARTITION,
+            name: "t".to_owned(),
+            topic: TopicId(Uuid([5; 16])),
+            partitions: vec![vec![NodeId(2), NodeId(1)]],
+            configs: vec![("retention.ms".to_owned(), "-1".to_owned())],
+        }),
+        3,
+        &[
+            &[1],
+            &[0, 1],
+            b"t",
+            &[5; 16],
+            &[1],
+            &[0, 0, 0, 1],
+            &[0, 0, 0, 2],
+            &[0, 0, 0, 2],
+            &[0, 0, 0, 1],
+            &[0, 0, 0, 1],
+            &[0, 12],
+            b"retention.ms",
+            &[0, 2],
+            b"-1",
+        ],
+    );
+    check(
+        MetadataCommand::DeleteTopic(DeleteTopic { topic: TopicId(Uuid([5; 16])), last_term: Term(7) }),
+        4,
+        &[&[1], &[5; 16], &[0, 0, 0, 0, 0, 0, 0, 7]],
+    );
+    check(
+        MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count: 1000 }),
+        5,
+        &[&[1], &[0, 0, 0, 1], &[0, 0, 3, 0xe8]],
+    );
+    check(
+        MetadataCommand::SetNodeLiveness(SetNodeLiveness { node: NodeId(1), boot: BootNumber(3), up: false }),
+        6,
+        &[&[1], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0]],
+    );
+    let change = |operation| ConfigChange { name: "a".to_owned(), operation };
+    let value = || "bc".to_owned();
+    check(
+        MetadataCommand::AlterTopicConfigs(AlterTopicConfigs {
+            topic: TopicId(Uuid([5; 16])),
+            replaces: true,
+            changes: vec![
+                change(ConfigOperation::Set(value())),
+                change(ConfigOperation::Delete),
+                change(ConfigOperation::Append(value())),
+                change(ConfigOperation::Subtract(value())),
+            ],
+        }),
+        8,
+        &[
+            &[1],
+            &[5; 16],
+            &[1],
+            &[0, 0, 0, 4],
+            &[0, 1, b'a', 0, 0, 2, b'b', b'c'],
+            &[0, 1, b'a', 1, 0, 0],
+            &[0, 1, b'a', 2, 0, 2, b'b', b'c'],
+            &[0, 1, b'a', 3, 0, 2, b'b', b'c'],
+        ],
+    );
+    check(
+        MetadataCommand::AddPartitions(AddPartitions {
+            topic: TopicId(Uuid([5; 16])),
+            to: 3,
+            partitions: vec![vec![NodeId(2), NodeId(1)]],
+        }),
+        9,
+        &[&[1], &[5; 16], &[0, 0, 0, 3], &[0, 0, 0, 1], &[0, 0, 0, 2], &[0, 0, 0, 2], &[0, 0, 0, 1]],
+    );
+}
+
+#[test]
+fn every_answer_survives_the_way_between_nodes() {
+    let topic = TopicId(Uuid([5; 16]));
+    let member =
+        GroupMember { replica: ReplicaId(7), node: NodeId(1), directory: DirectoryId(Uuid([7; 16])), voter: true };
+    let results = [
+        Ok(MetadataOutcome::ClusterFormed),
+        Ok(MetadataOutcome::NodeRegistered { replica: ReplicaId(7), members: vec![member, member] }),
+        Ok(MetadataOutcome::TopicCreated(topic)),
+        Ok(MetadataOutcome::TopicDeleted(topic)),
+        Ok(MetadataOutcome::ProducerIds { first: ProducerId(4000), count: 1000 }),
+        Ok(MetadataOutcome::LivenessSet),
+        Ok(MetadataOutcome::ConfigsAltered),
+        Ok(MetadataOutcome::PartitionsAdded(topic)),
+        Err(Refusal::UnknownTopic(topic)),
+    ];
+    for result in results {
+        let response = MetadataResponse { version: ImageVersion(17), result };
+        assert_eq!(MetadataResponse::decode(&response.encode()).as_ref(), Ok(&response));
+    }
+}
+
+proptest! {
+    #[test]
+    fn hostile_bytes_are_errors(kind: u8, mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        if let Some(version) = bytes.first_mut() {
+            *version = 1;
+        }
+        if let Ok(command) = MetadataCommand::decode(kind, &bytes) {
+            prop_assert_eq!(&command.encode()[..], &bytes[..], "what decodes has one encoding");
+        }
+        let _ = MetadataResponse::decode(&bytes);
+    }
+}

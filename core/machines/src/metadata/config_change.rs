@@ -1,0 +1,150 @@
+//! Changes of what is set for a topic or a broker (KIP-339).
+//!
+//! They are decided at apply, beside what is set then: of two clients that append to one list at a time, neither undoes the
+//! other's work.
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    limits::CONFIG_VALUE_BYTES_MAX,
+};
+
+use super::{
+    refusal::Refusal,
+    topic_config::{ConfigKind, TopicConfigs, find},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigChange {
+    pub name: String,
+    pub operation: ConfigOperation,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConfigOperation {
+    Set(String),
+    /// Back to the default.
+    Delete,
+    /// Adds the words that a list does not have.
+    Append(String),
+    /// Takes these words out of a list.
+    Subtract(String),
+}
+
+impl ConfigChange {
+    /// The new value of a configuration whose value in force is `current`, not yet validated. `None`: the default.
+    pub(super) fn value_after(&self, kind: ConfigKind, current: &str) -> Result<Option<String>, Refusal> {
+        let mut list: Vec<&str> = words_of(current).collect();
+        match &self.operation {
+            ConfigOperation::Delete => return Ok(None),
+            // The command carries the text as it came, however short the resulting value is.
+            ConfigOperation::Set(text) | ConfigOperation::Append(text) | ConfigOperation::Subtract(text)
+                if text.len() > CONFIG_VALUE_BYTES_MAX =>
+            {
+                return Err(Refusal::InvalidConfigValue(shown(&self.name)));
+            }
+            ConfigOperation::Set(value) => return Ok(Some(value.clone())),
+            _ if !matches!(kind, ConfigKind::Words(_) | ConfigKind::List) => {
+                return Err(Refusal::NotAList(shown(&self.name)));
+            }
+            ConfigOperation::Append(words) => {
+                for word in words_of(words) {
+                    if !list.contains(&word) {
+                        list.push(word);
+                    }
+                }
+            }
+            ConfigOperation::Subtract(words) => list.retain(|word| !words_of(words).any(|other| other == *word)),
+        }
+        Ok(Some(list.join(",")))
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_text(&self.name);
+        let (tag, value) = match &self.operation {
+            ConfigOperation::Set(value) => (0, value.as_str()),
+            ConfigOperation::Delete => (1, ""),
+            ConfigOperation::Append(value) => (2, value.as_str()),
+            ConfigOperation::Subtract(value) => (3, value.as_str()),
+        };
+        out.put_u8(tag);
+        out.put_text(value);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let name = from.text()?.to_owned();
+        let tag = from.u8()?;
+        let value = from.text()?.to_owned();
+        let operation = match tag {
+            0 => ConfigOperation::Set(value),
+            1 => ConfigOperation::Delete,
+            2 => ConfigOperation::Append(value),
+            3 => ConfigOperation::Subtract(value),
+            _ => return Err(CodecError::Value("the change of a configuration")),
+        };
+        Ok(Self { name, operation })
+    }
+}
+
+impl TopicConfigs {
+    /// What is set after these changes.
+    pub fn changed(&self, changes: &[ConfigChange]) -> Result<Self, Refusal> {
+        let mut configs = self.clone();
+        for change in changes {
+            match find(&change.name) {
+                Some(key) => configs.set(key, change.value_after(key.kind, self.value(key))?.as_deref())?,
+                None if change.operation == ConfigOperation::Delete => {}
+                None => return Err(Refusal::UnknownConfig(shown(&change.name))),
+            }
+        }
+        Ok(configs)
+    }
+}
+
+/// A refused name as it goes back to its sender: no longer than a real name.
+pub(super) fn shown(name: &str) -> String {
+    name.chars().take(100).collect()
+}
+
+fn words_of(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|word| !word.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(name: &str, operation: ConfigOperation) -> ConfigChange {
+        ConfigChange { name: name.to_owned(), operation }
+    }
+
+    fn explicit(configs: &TopicConfigs) -> Vec<(&str, &str)> {
+        configs.explicit().collect()
+    }
+
+    #[test]
+    fn what_is_not_named_stays() {
+        let before = TopicConfigs::new([("retention.ms", "5"), ("segment.ms", "7")]).unwrap();
+        let after = before
+            .changed(&[
+                change("retention.ms", ConfigOperation::Delete),
+                change("max.message.bytes", ConfigOperation::Set(" 100 ".to_owned())),
+                change("nobody.set.this", ConfigOperation::Delete),
+            ])
+            .unwrap();
+        assert_eq!(explicit(&after), [("max.message.bytes", "100"), ("segment.ms", "7")]);
+    }
+
+    #[test]
+    fn lists_are_changed_word_by_word() {
+        let append = |words: &str| change("cleanup.policy", ConfigOperation::Append(words.to_owned()));
+        let subtract = |words: &str| change("cleanup.policy", ConfigOperation::Subtract(words.to_owned()));
+        let default = TopicConfigs::default();
+        let both = default.changed(&[append("compact,delete")]).unwrap();
+        assert_eq!(explicit(&both), [("cleanup.policy", "compact,delete")], "the default is where it begins");
+        let one = both.changed(&[subtract("delete, other")]).unwrap();
+        assert_eq!(explicit(&one), [("cleanup.policy", "compact")]);
+        assert_eq!(one.changed(&[subtract("compact")]), Err(Refusal::InvalidConfigValue("cleanup.policy".to_owned())));
+        let number = change("retention.ms", ConfigOperation::Append("5".to_owned()));
+        assert_eq!(default.changed(&[number]), Err(Refusal::NotAList("retention.ms".to_owned())));
+    }
+}

@@ -1,0 +1,166 @@
+//! A member of the cluster as the metadata group knows it.
+
+use std::{
+    num::{NonZeroU32, NonZeroU64},
+    ops::RangeInclusive,
+};
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    config::{Endpoint, NodeConfig},
+    ids::{BootNumber, DirectoryId, FeatureLevel, NodeId, ReplicaId},
+    limits::NODE_TEXT_BYTES_MAX,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    pub id: NodeId,
+    /// Votes in the metadata group; all others are its learners.
+    pub voter: bool,
+    /// The data directory this node has: the one it joined with, or the last one that took its place.
+    pub directory: DirectoryId,
+    /// Directories it had before, in the order in which they were replaced. None of them ever comes back.
+    pub replaced: Vec<DirectoryId>,
+    /// Its replica of the metadata group.
+    pub metadata_replica: ReplicaId,
+    /// What the node said of itself at its last start; `None` until it registered for the first time.
+    pub registration: Option<Registration>,
+    /// Whether the metadata group believes that the node runs.
+    pub up: bool,
+    pub intent: NodeIntent,
+}
+
+/// What the operator wants of a node. No command changes it yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeIntent {
+    Active = 0,
+    /// It gets no new replicas.
+    Cordoned = 1,
+    /// It leads nothing.
+    Maintenance = 2,
+    /// Its replicas move to other nodes.
+    Leaving = 3,
+}
+
+/// What a node reports of itself at each start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Registration {
+    pub boot: BootNumber,
+    /// The advertised endpoint of each client listener, by its name. At least one.
+    pub listeners: Vec<(String, Endpoint)>,
+    pub rack: Option<String>,
+    /// `host:port` of its listener for peers.
+    pub peer_address: String,
+    /// Its share of replicas, relative to other nodes; `None`: an equal share.
+    pub capacity: Option<NonZeroU32>,
+    /// `None`: not known.
+    pub disk_bytes: Option<NonZeroU64>,
+    /// The levels that its build supports.
+    pub levels: RangeInclusive<FeatureLevel>,
+}
+
+const LISTENERS_MAX: usize = 16;
+
+impl Registration {
+    /// Of a node of this build with one client listener.
+    pub fn new(boot: BootNumber, advertised: Endpoint, rack: Option<String>, peer_address: &str) -> Self {
+        Self {
+            boot,
+            listeners: vec![(NodeConfig::LISTENER.to_owned(), advertised)],
+            rack,
+            peer_address: peer_address.to_owned(),
+            capacity: None,
+            disk_bytes: None,
+            levels: FeatureLevel::FIRST..=FeatureLevel::NEWEST,
+        }
+    }
+
+    /// Where clients of the listener with this name connect to.
+    pub fn advertised(&self, listener: &str) -> Option<&Endpoint> {
+        self.listeners.iter().find(|(name, _)| name == listener).map(|(_, endpoint)| endpoint)
+    }
+
+    pub fn is_legal(&self) -> bool {
+        let legal = |text: &str| !text.is_empty() && text.len() <= NODE_TEXT_BYTES_MAX;
+        (1..=LISTENERS_MAX).contains(&self.listeners.len())
+            && self.listeners.iter().all(|(name, endpoint)| legal(name) && legal(&endpoint.host))
+            && self.rack.as_deref().is_none_or(legal)
+            && self.peer_address.len() <= NODE_TEXT_BYTES_MAX + ":65535".len()
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.boot.0);
+        out.put_count(self.listeners.len());
+        for (name, endpoint) in &self.listeners {
+            out.put_text(name);
+            out.put_text(&endpoint.host);
+            out.put_u16(endpoint.port);
+        }
+        // A rack is never empty, so the empty text is free to mean none.
+        out.put_text(self.rack.as_deref().unwrap_or_default());
+        out.put_text(&self.peer_address);
+        out.put_u32(self.capacity.map_or(0, NonZeroU32::get));
+        out.put_u64(self.disk_bytes.map_or(0, NonZeroU64::get));
+        out.put(&[self.levels.start().0, self.levels.end().0]);
+    }
+
+    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            boot: BootNumber(from.u64()?),
+            listeners: from.list(6, |from| {
+                Ok((from.text()?.to_owned(), Endpoint { host: from.text()?.to_owned(), port: from.u16()? }))
+            })?,
+            rack: Some(from.text()?).filter(|rack| !rack.is_empty()).map(str::to_owned),
+            peer_address: from.text()?.to_owned(),
+            capacity: NonZeroU32::new(from.u32()?),
+            disk_bytes: NonZeroU64::new(from.u64()?),
+            levels: FeatureLevel(from.u8()?)..=FeatureLevel(from.u8()?),
+        })
+    }
+}
+
+impl Node {
+    /// Up and registered: it can be named to clients and take replicas.
+    pub fn is_live(&self) -> bool {
+        self.up && self.registration.is_some()
+    }
+
+    pub fn rack(&self) -> Option<&str> {
+        self.registration.as_ref()?.rack.as_deref()
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i32(self.id.0);
+        out.put_bool(self.voter);
+        out.put_uuid(self.directory.0);
+        out.put_count(self.replaced.len());
+        for directory in &self.replaced {
+            out.put_uuid(directory.0);
+        }
+        out.put_u64(self.metadata_replica.0);
+        out.put_bool(self.up);
+        out.put_u8(self.intent as u8);
+        out.put_bool(self.registration.is_some());
+        if let Some(registration) = &self.registration {
+            registration.encode(out);
+        }
+    }
+
+    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let id = NodeId(from.i32()?);
+        let voter = from.bool()?;
+        let directory = DirectoryId(from.uuid()?);
+        let replaced = from.list(16, |from| Ok(DirectoryId(from.uuid()?)))?;
+        let metadata_replica = ReplicaId(from.u64()?);
+        let up = from.bool()?;
+        let intent = match from.u8()? {
+            0 => NodeIntent::Active,
+            1 => NodeIntent::Cordoned,
+            2 => NodeIntent::Maintenance,
+            3 => NodeIntent::Leaving,
+            _ => return Err(CodecError::Value("the intent of a node")),
+        };
+        let registration = if from.bool()? { Some(Registration::decode(from)?) } else { None };
+        Ok(Self { id, voter, directory, replaced, metadata_replica, registration, up, intent })
+    }
+}

@@ -1,0 +1,264 @@
+//! The replicated state of the metadata group.
+//!
+//! It is the current [`MetadataImage`] and the counters behind it. Commands change it in `commands/`; this file owns
+//! the changes they share, and its image on disk.
+//!
+//! Invariant: group ids, replica ids and producer ids come from counters that only grow, so that none is ever given
+//! out twice, not even after its owner was deleted.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{BootNumber, ClusterId, FeatureLevel, GroupId, ImageVersion, NodeId, ReplicaId, Term, TopicId},
+    limits::REPLICAS_MAX,
+};
+use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
+
+use super::{
+    commands::{MetadataCommand, MetadataOutcome, MetadataResponse},
+    dynamic_config::DynamicConfigs,
+    image::{MetadataImage, Topics},
+    node::Node,
+    refusal::Refusal,
+    topic::{Partition, Replica, Topic},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MetadataState {
+    pub(super) image: MetadataImage,
+    pub(super) next_group: u64,
+    pub(super) next_replica: u64,
+    pub(super) next_producer_id: i64,
+    /// New groups start in this term.
+    pub(super) first_term: Term,
+}
+
+/// What the leader of the metadata group has to propose before it serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetadataIntent {
+    FormCluster,
+}
+
+/// More elections than a group can have had since the node that deletes its topic heard of the last one.
+const TERMS_SKIPPED: u64 = 16;
+/// Leader epochs have 31 bits.
+const FIRST_TERM_MAX: u64 = 1 << 30;
+/// Far more than any log that can be lost gives out, and few of the 2^63 that there are.
+const IDS_SKIPPED: u64 = 1 << 32;
+
+impl Default for MetadataState {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl MetadataState {
+    /// The state before the first command.
+    pub fn new() -> Self {
+        Self {
+            image: MetadataImage::empty(),
+            next_group: 1,
+            next_replica: 1,
+            next_producer_id: 0,
+            first_term: Term::default(),
+        }
+    }
+
+    /// The present image, as cheap to clone as a few pointers.
+    pub fn image(&self) -> &MetadataImage {
+        &self.image
+    }
+
+    /// The log behind this state is lost, and with it who got which ids: none of those is given out again.
+    pub fn skip_ids(&mut self) {
+        self.next_replica = self.next_replica.saturating_add(IDS_SKIPPED);
+        self.next_producer_id = self.next_producer_id.saturating_add(IDS_SKIPPED.cast_signed());
+    }
+
+    pub(super) fn member(&self, node: NodeId) -> Result<&Arc<Node>, Refusal> {
+        if self.image.cluster.is_none() {
+            return Err(Refusal::NotFormed);
+        }
+        self.image.nodes.get(&node).ok_or(Refusal::UnknownNode(node))
+    }
+
+    /// Refuses what an earlier start of a node asked for.
+    pub(super) fn check_boot(&self, node: NodeId, offered: BootNumber) -> Result<(), Refusal> {
+        match &self.member(node)?.registration {
+            Some(known) if known.boot > offered => Err(Refusal::StaleBoot { node, registered: known.boot, offered }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// What a node is told that belongs to the cluster.
+    pub(super) fn registered(&self, node: NodeId) -> MetadataOutcome {
+        let replica = self.image.nodes[&node].metadata_replica;
+        MetadataOutcome::NodeRegistered { replica, members: self.image.metadata_members() }
+    }
+
+    pub(super) fn change_node(&mut self, node: NodeId, version: ImageVersion, change: impl FnOnce(&mut Node)) {
+        let nodes = Arc::make_mut(&mut self.image.nodes);
+        let node = nodes.get_mut(&node).expect("the command looked the node up before it changes it");
+        change(Arc::make_mut(node));
+        self.image.version = version;
+    }
+
+    pub(super) fn insert_topic(&mut self, topic: Arc<Topic>) {
+        Arc::make_mut(&mut self.image.topics).insert(topic);
+    }
+
+    /// `last_term`: the highest that is known of the topic's groups.
+    pub(super) fn remove_topic(&mut self, topic: TopicId, last_term: Term) -> bool {
+        if self.image.topic(topic).is_none() {
+            return false;
+        }
+        let removed = Arc::make_mut(&mut self.image.topics).remove(topic);
+        let deleted = Arc::make_mut(&mut self.image.deleted);
+        removed.runs().into_iter().for_each(|run| deleted.insert(run.first, run.last));
+        let next = last_term.0.saturating_add(TERMS_SKIPPED).min(FIRST_TERM_MAX);
+        self.first_term = self.first_term.max(Term(next));
+        true
+    }
+
+    /// New partitions with replicas on these nodes, which are members; the preferred leaders first.
+    pub(super) fn new_partitions(&mut self, nodes: &[Vec<NodeId>]) -> Vec<Partition> {
+        let new_partition = |nodes: &Vec<NodeId>| {
+            let group = GroupId(self.next_group);
+            self.next_group += 1;
+            let replicas = nodes.iter().map(|node| {
+                let id = ReplicaId(self.next_replica);
+                self.next_replica += 1;
+                Replica { id, node: *node, directory: self.image.nodes[node].directory }
+            });
+            Partition { group, first_term: self.first_term, replicas: replicas.collect(), created: Vec::new() }
+        };
+        nodes.iter().map(new_partition).collect()
+    }
+
+    /// Whether each partition can have its replicas on these nodes, all partitions the same number of them.
+    pub(super) fn check_nodes(&self, partitions: &[Vec<NodeId>], replicas: usize) -> Result<(), Refusal> {
+        for nodes in partitions {
+            let distinct: BTreeSet<&NodeId> = nodes.iter().collect();
+            let known = nodes.iter().all(|node| self.image.nodes.contains_key(node));
+            let count_legal = nodes.len() == replicas && (1..=REPLICAS_MAX).contains(&replicas);
+            if !count_legal || distinct.len() != nodes.len() || !known {
+                return Err(Refusal::InvalidReplicaAssignment);
+            }
+        }
+        Ok(())
+    }
+
+    /// What [`MetadataImage`] promises about group ids, and that the counters are ahead of everything in use.
+    fn is_consistent(&self) -> bool {
+        let deleted = self.image.deleted.0.iter().map(|(first, last)| (*first, *last));
+        let runs = self.image.topics.by_id.values().flat_map(|topic| topic.runs());
+        let mut ranges: Vec<_> = runs.map(|run| (run.first, run.last)).chain(deleted).collect();
+        ranges.sort_unstable();
+        let mut next = 1;
+        for (first, last) in ranges {
+            if first.0 != next || last < first || last.0 == u64::MAX {
+                return false;
+            }
+            next = last.0 + 1;
+        }
+        let partitions = self.image.topics.by_id.values().flat_map(|topic| &topic.partitions);
+        let replicas = partitions.flat_map(|partition| partition.replicas.iter().chain(&partition.created));
+        next == self.next_group
+            && replicas.map(|replica| replica.id.0).max().unwrap_or(0) < self.next_replica
+            && self.image.nodes.values().all(|node| node.metadata_replica.0 < self.next_replica)
+            && self.next_producer_id >= 0
+    }
+}
+
+impl StateMachine for MetadataState {
+    type Response = MetadataResponse;
+    type Intent = MetadataIntent;
+
+    fn on_leader(&self) -> Vec<MetadataIntent> {
+        if self.image.cluster.is_none() { vec![MetadataIntent::FormCluster] } else { Vec::new() }
+    }
+
+    fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<MetadataResponse, MetadataIntent>) {
+        self.image.level = self.image.level.max(entry.header.level);
+        let command = MetadataCommand::decode(entry.header.kind, &entry.data)
+            .expect("committed commands were encoded by a leader of a level that this replica understands");
+        let version = ImageVersion(entry.index.0);
+        let result = command.apply(self, version);
+        out.respond(entry, MetadataResponse { version: self.image.version, result });
+    }
+
+    fn level(&self) -> FeatureLevel {
+        self.image.level
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.image.version.0);
+        out.put_bool(self.image.cluster.is_some());
+        if let Some(cluster) = self.image.cluster {
+            out.put_uuid(cluster.0);
+        }
+        out.put_count(self.image.nodes.len());
+        for node in self.image.nodes.values() {
+            node.encode(out);
+        }
+        self.image.dynamic_configs.encode(out);
+        out.put_count(self.image.topics.by_id.len());
+        for topic in self.image.topics.by_id.values() {
+            topic.encode(out);
+        }
+        out.put_count(self.image.deleted.0.len());
+        for (first, last) in &self.image.deleted.0 {
+            out.put_u64(first.0);
+            out.put_u64(last.0);
+        }
+        out.put_u64(self.next_group);
+        out.put_u64(self.next_replica);
+        out.put_i64(self.next_producer_id);
+        out.put_u64(self.first_term.0);
+    }
+
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+        let version = ImageVersion(from.u64()?);
+        let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
+        let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
+        let dynamic_configs = DynamicConfigs::decode(from)?;
+        let defaults = dynamic_configs.topic_defaults();
+        let mut topics = Topics::default();
+        for _ in 0..from.count(34)? {
+            let mut topic = Topic::decode(from)?;
+            topic.configs.inherit(&defaults);
+            let ascends = topic.partitions.is_sorted_by(|one, next| one.group < next.group);
+            let taken = topics.by_id.contains_key(&topic.id)
+                || topics.by_collision_key.contains_key(&topic.name.collision_key())
+                || topic.runs().iter().any(|run| topics.runs.contains_key(&run.first));
+            if topic.partitions.is_empty() || !ascends || taken {
+                return Err(CodecError::Value("a topic"));
+            }
+            topics.insert(Arc::new(topic));
+        }
+        let deleted = from.list(16, |from| Ok((GroupId(from.u64()?), GroupId(from.u64()?))))?;
+        let state = Self {
+            image: MetadataImage {
+                level,
+                version,
+                cluster,
+                nodes: Arc::new(nodes.into_iter().collect()),
+                topics: Arc::new(topics),
+                dynamic_configs: Arc::new(dynamic_configs),
+                deleted: Arc::new(super::image::DeletedGroups(deleted.into_iter().collect())),
+            },
+            next_group: from.u64()?,
+            next_replica: from.u64()?,
+            next_producer_id: from.i64()?,
+            first_term: Term(from.u64()?),
+        };
+        if !state.is_consistent() {
+            return Err(CodecError::Value("the ids of an image of the metadata"));
+        }
+        Ok(state)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,482 @@
+//! What a partition remembers of idempotent producers (KIP-98), so that a repeated batch is written once.
+//!
+//! Invariant: for each producer the newest epoch, and in it the last five batches at most, the newest last; sequence
+//! numbers follow each other without a gap, wrapping from 2^31 - 1 to 0. The number of producers is bounded: past
+//! [`PRODUCERS_MAX`] the one whose last batch lies furthest back in the log is forgotten (the same one on every replica,
+//! whatever clocks say). A forgotten producer may go on with any sequence number.
+//!
+//! A batch that lies ahead of what its producer wrote last is refused with an error that clients retry: they send up to five
+//! batches without waiting, and an earlier one may have been refused by a node that did not lead, or not yet. Were the later
+//! one accepted, librdkafka would take the earlier one for stored; were it called out of order, librdkafka would begin a new
+//! epoch and store again what was not answered yet. Clients repeat in order, so the earlier batch comes first, if there is one.
+//! Only when the same batch has been refused [`SEQUENCE_GAP_REFUSALS`] times is it believed that nothing comes before it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{Offset, ProducerEpoch, ProducerId},
+    limits::{PRODUCER_BATCHES, PRODUCERS_MAX, SEQUENCE_GAP_REFUSALS},
+    time::Wall,
+};
+use kauri_protocol::{error::ErrorCode, records::Producer};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Producers {
+    by_id: BTreeMap<ProducerId, State>,
+    /// The same producers by the place of their last batch.
+    by_age: BTreeSet<(Offset, ProducerId)>,
+    /// Producers, known or not, whose next batch has not come yet though later ones have.
+    gaps: BTreeMap<ProducerId, Gap>,
+}
+
+/// Batches that were refused because an earlier one is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Gap {
+    epoch: ProducerEpoch,
+    /// Of the first record behind the gap.
+    sequence: i32,
+    /// How often the batch that begins there was refused.
+    refusals: u8,
+    /// Batches behind it that came since it came last.
+    behind: u8,
+    last: Wall,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct State {
+    epoch: ProducerEpoch,
+    last: Wall,
+    batches: VecDeque<Batch>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Batch {
+    first_sequence: i32,
+    last_sequence: i32,
+    base_offset: Offset,
+    /// What the producer was answered, if the topic stamps records itself.
+    log_append_time: Option<Wall>,
+}
+
+/// What becomes of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Accept,
+    /// It was written before, here.
+    Duplicate {
+        base_offset: Offset,
+        log_append_time: Option<Wall>,
+    },
+    Reject(ErrorCode),
+}
+
+/// What is remembered of a producer, for people.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KnownProducer {
+    pub id: ProducerId,
+    pub epoch: ProducerEpoch,
+    pub last_sequence: i32,
+    /// When its last batch was proposed.
+    pub last: Wall,
+}
+
+impl Producers {
+    /// In the order of their ids.
+    pub fn iter(&self) -> impl Iterator<Item = KnownProducer> {
+        self.by_id.iter().map(|(id, state)| KnownProducer {
+            id: *id,
+            epoch: state.epoch,
+            last_sequence: state.batches.back().map_or(-1, |batch| batch.last_sequence),
+            last: state.last,
+        })
+    }
+
+    /// Judges a batch of an idempotent producer whose records have sequences from `producer.base_sequence` to
+    /// `last_sequence`, and remembers if it came too early.
+    pub fn judge(&mut self, producer: Producer, last_sequence: i32, stamp: Wall) -> Verdict {
+        let Some(known) = self.by_id.get(&ProducerId(producer.id)) else {
+            if producer.base_sequence == 0 || self.is_gap_believed(producer, stamp) {
+                return Verdict::Accept;
+            }
+            return Verdict::Reject(ErrorCode::NotLeaderOrFollower);
+        };
+        let epoch = ProducerEpoch(producer.epoch);
+        if planted!(EpochIgnored) && epoch < known.epoch {
+            return Verdict::Accept;
+        }
+        if epoch < known.epoch {
+            sometimes!(ProducerFenced);
+            return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
+        }
+        if epoch > known.epoch {
+            return if producer.base_sequence == 0 { Verdict::Accept } else { self.judge_gap(producer, stamp) };
+        }
+        let same =
+            |batch: &&Batch| batch.first_sequence == producer.base_sequence && batch.last_sequence == last_sequence;
+        if let Some(batch) = known.batches.iter().find(same) {
+            let batch = known.batches.back().filter(|_| planted!(DuplicateAtWrongOffset)).unwrap_or(batch);
+            sometimes!(DuplicateRecognised);
+            return Verdict::Duplicate { base_offset: batch.base_offset, log_append_time: batch.log_append_time };
+        }
+        let last = known.batches.back().expect("a producer is known by its batches");
+        let expected = if last.last_sequence == i32::MAX { 0 } else { last.last_sequence + 1 };
+        let expected = match expected {
+            _ if planted!(SequenceWrapLost) => last.last_sequence.wrapping_add(1),
+            _ if planted!(SequenceOrderIgnored) => producer.base_sequence,
+            expected => expected,
+        };
+        if producer.base_sequence == expected {
+            if expected <= last.first_sequence {
+                sometimes!(SequenceWrapped);
+            }
+            Verdict::Accept
+        } else if is_ahead(producer.base_sequence, expected) {
+            self.judge_gap(producer, stamp)
+        } else {
+            Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber)
+        }
+    }
+
+    /// A batch of a producer that is known, and that has to write others before it.
+    fn judge_gap(&mut self, producer: Producer, stamp: Wall) -> Verdict {
+        let is_believed = self.is_gap_believed(producer, stamp);
+        Verdict::Reject(if is_believed { ErrorCode::OutOfOrderSequenceNumber } else { ErrorCode::NotLeaderOrFollower })
+    }
+
+    /// Whether the producer has shown that nothing comes before this batch.
+    fn is_gap_believed(&mut self, producer: Producer, stamp: Wall) -> bool {
+        if planted!(RefusalForgotten) {
+            return true;
+        }
+        let (epoch, sequence) = (ProducerEpoch(producer.epoch), producer.base_sequence);
+        let new = Gap { epoch, sequence, refusals: 0, behind: 0, last: stamp };
+        let gap = self.gaps.entry(ProducerId(producer.id)).or_insert(new);
+        // With as many behind it as can be on their way, the batch was given up by its client.
+        let is_given_up = usize::from(gap.behind) >= PRODUCER_BATCHES;
+        if gap.epoch != epoch || is_ahead(gap.sequence, sequence) || (gap.sequence != sequence && is_given_up) {
+            *gap = new;
+        }
+        gap.last = stamp;
+        if gap.sequence != sequence {
+            gap.behind += 1;
+            return false;
+        }
+        gap.behind = 0;
+        if gap.refusals == SEQUENCE_GAP_REFUSALS {
+            return true;
+        }
+        gap.refusals += 1;
+        sometimes!(SequenceGapRefused);
+        if self.gaps.len() > PRODUCERS_MAX {
+            // Whoever is forgotten is refused a few times more.
+            self.gaps.pop_first();
+        }
+        false
+    }
+
+    /// Remembers a batch that was accepted.
+    pub fn wrote(
+        &mut self,
+        producer: Producer,
+        last_sequence: i32,
+        base_offset: Offset,
+        stamp: Wall,
+        log_append_time: Option<Wall>,
+    ) {
+        let id = ProducerId(producer.id);
+        let epoch = ProducerEpoch(producer.epoch);
+        self.gaps.remove(&id);
+        let state = self.by_id.entry(id).or_insert_with(|| State { epoch, last: stamp, batches: VecDeque::new() });
+        if let Some(batch) = state.batches.back() {
+            self.by_age.remove(&(batch.base_offset, id));
+        }
+        state.last = stamp;
+        self.by_age.insert((base_offset, id));
+        if state.epoch != epoch {
+            state.epoch = epoch;
+            state.batches.clear();
+        }
+        if state.batches.len() == PRODUCER_BATCHES {
+            state.batches.pop_front();
+        }
+        state.batches.push_back(Batch {
+            first_sequence: producer.base_sequence,
+            last_sequence,
+            base_offset,
+            log_append_time,
+        });
+        if self.by_id.len() > PRODUCERS_MAX {
+            let (_, oldest) = self.by_age.pop_first().expect("there are more than the limit");
+            self.by_id.remove(&oldest);
+        }
+    }
+
+    /// Forgets producers whose last batch was stamped before `before`.
+    pub fn expire(&mut self, before: Wall) {
+        self.gaps.retain(|_, gap| gap.last >= before);
+        let by_age = &mut self.by_age;
+        self.by_id.retain(|id, state| {
+            let keep = state.last >= before;
+            if !keep && let Some(batch) = state.batches.back() {
+                sometimes!(ProducerExpired);
+                by_age.remove(&(batch.base_offset, *id));
+            }
+            keep
+        });
+    }
+
+    pub fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_count(self.by_id.len());
+        for (id, state) in &self.by_id {
+            out.put_i64(id.0);
+            out.put_i16(state.epoch.0);
+            out.put_i64(state.last.0);
+            out.put_u8(u8::try_from(state.batches.len()).expect("at most five"));
+            for batch in &state.batches {
+                out.put_u32(batch.first_sequence.cast_unsigned());
+                out.put_u32(batch.last_sequence.cast_unsigned());
+                out.put_i64(batch.base_offset.0);
+                out.put_bool(batch.log_append_time.is_some());
+                out.put_i64(batch.log_append_time.unwrap_or_default().0);
+            }
+        }
+        out.put_count(self.gaps.len());
+        for (id, gap) in &self.gaps {
+            out.put_i64(id.0);
+            out.put_i16(gap.epoch.0);
+            out.put_u32(gap.sequence.cast_unsigned());
+            out.put_u8(gap.refusals);
+            out.put_u8(gap.behind);
+            out.put_i64(gap.last.0);
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let mut producers = Self::default();
+        for _ in 0..from.count(19)? {
+            let id = ProducerId(from.i64()?);
+            let epoch = ProducerEpoch(from.i16()?);
+            let last = Wall(from.i64()?);
+            let count = usize::from(from.u8()?);
+            if count == 0 || count > PRODUCER_BATCHES {
+                return Err(CodecError::Value("the batches of a producer"));
+            }
+            let mut batches = VecDeque::with_capacity(count);
+            for _ in 0..count {
+                let first_sequence = from.u32()?.cast_signed();
+                let last_sequence = from.u32()?.cast_signed();
+                let base_offset = Offset(from.i64()?);
+                let has_time = from.bool()?;
+                let time = Wall(from.i64()?);
+                let log_append_time = has_time.then_some(time);
+                batches.push_back(Batch { first_sequence, last_sequence, base_offset, log_append_time });
+            }
+            let newest = batches.back().map_or(Offset(0), |batch: &Batch| batch.base_offset);
+            producers.by_age.insert((newest, id));
+            if producers.by_id.insert(id, State { epoch, last, batches }).is_some() {
+                return Err(CodecError::Value("a producer that is there twice"));
+            }
+        }
+        for _ in 0..from.count(24)? {
+            let id = ProducerId(from.i64()?);
+            let epoch = ProducerEpoch(from.i16()?);
+            let sequence = from.u32()?.cast_signed();
+            let (refusals, behind, last) = (from.u8()?, from.u8()?, Wall(from.i64()?));
+            producers.gaps.insert(id, Gap { epoch, sequence, refusals, behind, last });
+        }
+        Ok(producers)
+    }
+}
+
+/// Whether a sequence number lies behind another one; both wrap from 2^31 - 1 to 0.
+pub(super) fn is_ahead(sequence: i32, of: i32) -> bool {
+    (1..1 << 30).contains(&(i64::from(sequence) - i64::from(of)).rem_euclid(1 << 31))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn producer(epoch: i16, base_sequence: i32) -> Producer {
+        Producer { id: 7, epoch, base_sequence }
+    }
+
+    /// A partition that has seen batches of one record each with these sequences, in epoch 3, at offsets from 100 on.
+    fn after(sequences: &[i32]) -> Producers {
+        let mut producers = Producers::default();
+        for (&sequence, offset) in sequences.iter().zip(100..) {
+            producers.wrote(producer(3, sequence), sequence, Offset(offset), Wall(offset), None);
+        }
+        producers
+    }
+
+    fn duplicate_at(offset: i64) -> Verdict {
+        Verdict::Duplicate { base_offset: Offset(offset), log_append_time: None }
+    }
+
+    const OUT_OF_ORDER: Verdict = Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber);
+    const TOO_EARLY: Verdict = Verdict::Reject(ErrorCode::NotLeaderOrFollower);
+
+    impl Producers {
+        /// Judges a batch of one record that is sent at 1000.
+        fn judge_one(&mut self, epoch: i16, sequence: i32) -> Verdict {
+            self.judge(producer(epoch, sequence), sequence, Wall(1000))
+        }
+
+        /// What becomes of a batch that is sent again as long as its client is told to.
+        fn judge_at_last(&mut self, epoch: i16, sequence: i32) -> (usize, Verdict) {
+            let verdicts = (0..).map(|attempt| (attempt, self.judge_one(epoch, sequence)));
+            verdicts.into_iter().find(|(_, verdict)| *verdict != TOO_EARLY).expect("there is an end")
+        }
+    }
+
+    #[test]
+    fn an_unknown_producer_may_begin_anywhere_once_it_is_clear_that_nothing_comes_before() {
+        let mut producers = Producers::default();
+        assert_eq!(producers.judge_one(0, 0), Verdict::Accept);
+        assert_eq!(producers.judge_at_last(0, 17), (3, Verdict::Accept));
+    }
+
+    #[test]
+    fn what_a_producer_sent_behind_a_refused_batch_waits_for_it() {
+        let mut producers = Producers::default();
+        // 0 to 3 were refused elsewhere; the client has these on their way.
+        for sequence in [4, 5, 6, 7] {
+            assert_eq!(producers.judge_one(0, sequence), TOO_EARLY);
+        }
+        for sequence in [0, 4, 5] {
+            assert_eq!(producers.judge_one(0, sequence), Verdict::Accept);
+            producers.wrote(producer(0, sequence), sequence.max(3), Offset(sequence.into()), Wall(0), None);
+        }
+        // The same with a producer that is known: 6 is missing.
+        assert_eq!([7, 8, 7, 9].map(|sequence| producers.judge_one(0, sequence)), [TOO_EARLY; 4]);
+        assert_eq!(producers.judge_one(0, 6), Verdict::Accept);
+    }
+
+    #[test]
+    fn a_gap_that_stays_is_out_of_order() {
+        let mut producers = after(&[0, 1]);
+        assert_eq!(producers.judge_at_last(3, 3), (3, OUT_OF_ORDER));
+        assert_eq!(producers.judge_one(3, 9), TOO_EARLY, "it is behind the gap");
+        assert_eq!(producers.judge_one(3, 3), OUT_OF_ORDER);
+        assert_eq!(producers.judge_one(3, 2), Verdict::Accept);
+    }
+
+    #[test]
+    fn who_gave_a_batch_up_is_not_refused_for_ever() {
+        let mut producers = Producers::default();
+        assert_eq!(producers.judge_one(0, 17), TOO_EARLY);
+        assert_eq!(producers.judge_at_last(0, 18), (PRODUCER_BATCHES + 3, Verdict::Accept));
+    }
+
+    #[test]
+    fn an_older_epoch_is_fenced() {
+        assert_eq!(after(&[0]).judge_one(2, 1), Verdict::Reject(ErrorCode::InvalidProducerEpoch));
+    }
+
+    #[test]
+    fn a_newer_epoch_begins_at_zero() {
+        assert_eq!(after(&[0, 1]).judge_one(4, 0), Verdict::Accept);
+        assert_eq!(after(&[0, 1]).judge_at_last(4, 2), (3, OUT_OF_ORDER));
+    }
+
+    #[test]
+    fn the_next_sequence_is_accepted() {
+        assert_eq!(after(&[0, 1]).judge(producer(3, 2), 9, Wall(0)), Verdict::Accept);
+    }
+
+    #[test]
+    fn the_last_five_batches_are_recognised_and_older_ones_are_out_of_order() {
+        let mut producers = after(&[0, 1, 2, 3, 4, 5]);
+        for sequence in 1..=5 {
+            assert_eq!(producers.judge_one(3, sequence), duplicate_at(100 + i64::from(sequence)));
+        }
+        assert_eq!(producers.judge_one(3, 0), OUT_OF_ORDER);
+        assert_eq!(producers.judge(producer(3, 4), 5, Wall(0)), OUT_OF_ORDER, "other bounds are another batch");
+    }
+
+    #[test]
+    fn sequences_wrap_from_the_largest_to_zero() {
+        assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge(producer(3, 0), 4, Wall(0)), Verdict::Accept);
+        assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge_one(3, 1), TOO_EARLY);
+        let mut producers = Producers::default();
+        // A batch that wraps inside: its last sequence is small.
+        producers.wrote(producer(0, i32::MAX), 1, Offset(0), Wall(0), None);
+        assert_eq!(producers.judge_one(0, 2), Verdict::Accept);
+        assert_eq!(producers.judge(producer(0, i32::MAX), 1, Wall(0)), duplicate_at(0));
+    }
+
+    #[test]
+    fn silent_producers_expire() {
+        let mut producers = after(&[0, 1]);
+        producers.judge(producer(3, 9), 9, Wall(101));
+        producers.expire(Wall(101));
+        assert_eq!(producers.len(), 1, "its last batch was stamped 101");
+        producers.expire(Wall(102));
+        assert_eq!(producers, Producers::default());
+    }
+
+    /// What the table in Kafka's documentation says, without bounds and without cleverness. Of a batch that came too early
+    /// nothing is remembered: it is judged as it would be in the end.
+    #[derive(Default)]
+    struct Model(Vec<(i16, i32, i32, i64)>);
+
+    impl Model {
+        fn judge(&self, epoch: i16, first: i32, last: i32) -> Verdict {
+            let Some(&(newest, _, end, _)) = self.0.last() else { return Verdict::Accept };
+            let recent: Vec<_> = self.0.iter().rev().take_while(|b| b.0 == newest).take(5).collect();
+            if epoch < newest {
+                Verdict::Reject(ErrorCode::InvalidProducerEpoch)
+            } else if epoch > newest {
+                if first == 0 { Verdict::Accept } else { OUT_OF_ORDER }
+            } else if let Some(batch) = recent.iter().find(|b| (b.1, b.2) == (first, last)) {
+                duplicate_at(batch.3)
+            } else if i64::from(first) == (i64::from(end) + 1) % (1 << 31) {
+                Verdict::Accept
+            } else {
+                OUT_OF_ORDER
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_table_agrees_with_a_naive_model(
+            start in prop_oneof![Just(0), Just(i32::MAX - 7)],
+            steps in proptest::collection::vec((0i16..3, -7i64..3, 0i64..3), 1..60),
+        ) {
+            let mut producers = Producers::default();
+            let mut model = Model::default();
+            let mut next = i64::from(start);
+            for ((epoch, back, records), offset) in steps.into_iter().zip(0..) {
+                let first = ((next + back).rem_euclid(1 << 31)) as i32;
+                let first = if epoch > model.0.last().map_or(0, |b| b.0) && back == 0 { 0 } else { first };
+                let last = ((i64::from(first) + records) % (1 << 31)) as i32;
+                let attempts = std::iter::repeat_with(|| producers.judge(producer(epoch, first), last, Wall(0)));
+                // Behind an earlier one that was given up it takes a few more.
+                let verdict = attempts.take(4 + PRODUCER_BATCHES).find(|verdict| *verdict != TOO_EARLY);
+                let verdict = verdict.expect("nobody is refused for ever");
+                prop_assert_eq!(verdict, model.judge(epoch, first, last));
+                if verdict == Verdict::Accept {
+                    producers.wrote(producer(epoch, first), last, Offset(offset), Wall(offset), None);
+                    model.0.push((epoch, first, last, offset));
+                    next = i64::from(last) + 1;
+                }
+                let mut bytes = Vec::new();
+                producers.encode(&mut bytes);
+                prop_assert_eq!(Producers::decode(&mut Decoder::new(&bytes)), Ok(producers.clone()));
+            }
+        }
+    }
+}

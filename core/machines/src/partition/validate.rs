@@ -1,0 +1,412 @@
+//! What is checked of a producer's batch before it is proposed: everything that needs no state.
+//!
+//! The header is not believed. Every record is looked at, compressed or not: a batch that cannot be read would block
+//! whoever consumes the partition, and one with a wrong largest timestamp would never expire, nor be found by time.
+
+use bytes::Bytes;
+use kauri_base::{
+    limits::{BATCH_BYTES_MAX, COMPACTION_RECORDS_BYTES_MAX, RECORD_ERRORS_MAX},
+    time::Wall,
+};
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::produce::BatchIndexAndErrorMessage,
+    records::{BatchError, BatchView, Compression, RecordSummary, TimestampType},
+    wire::Str,
+};
+
+use crate::metadata::TopicConfigs;
+
+/// The timestamp of records that have none.
+const NO_TIMESTAMP: i64 = -1;
+
+/// What a topic asks of batches, from the image.
+#[derive(Clone, Copy, Debug)]
+pub struct Rules {
+    pub message_bytes_max: usize,
+    pub log_append_time: bool,
+    pub timestamp_before_max_ms: i64,
+    pub timestamp_after_max_ms: i64,
+    /// The topic is compacted.
+    pub needs_keys: bool,
+    /// How many records a refusal may name. It names the first one in any case.
+    pub record_errors_max: usize,
+}
+
+/// A batch that may be proposed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Valid {
+    pub batch: Bytes,
+    /// The largest timestamp of its records, if the header names another.
+    pub max_timestamp: Option<i64>,
+}
+
+/// Why a batch is refused.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Invalid {
+    pub code: ErrorCode,
+    pub message: String,
+    /// Which records are to blame, if it is not the batch as a whole: the first [`RECORD_ERRORS_MAX`].
+    pub records: Vec<BatchIndexAndErrorMessage>,
+}
+
+impl Rules {
+    pub fn of(configs: &TopicConfigs) -> Self {
+        Self {
+            message_bytes_max: (configs.max_message_bytes() as usize).min(BATCH_BYTES_MAX),
+            log_append_time: configs.timestamp_type() == TimestampType::LogAppendTime,
+            timestamp_before_max_ms: configs.timestamp_before_max_ms(),
+            timestamp_after_max_ms: configs.timestamp_after_max_ms(),
+            needs_keys: configs.compacts(),
+            record_errors_max: RECORD_ERRORS_MAX,
+        }
+    }
+}
+
+/// The records of one partition in a Produce request of `version`: exactly one whole batch (KIP-98), of format 2, with
+/// a valid checksum, as a producer may send it. Compressed records may come to `unpack_bytes`; what they came to is taken
+/// from it, whatever the result.
+pub fn validate(
+    records: Bytes,
+    version: i16,
+    rules: Rules,
+    wall: Wall,
+    unpack_bytes: &mut usize,
+) -> Result<Valid, Invalid> {
+    let invalid = |code, message: &str| Err(Invalid::new(code, message));
+    if records.is_empty() {
+        return invalid(ErrorCode::InvalidRecord, "there is no record batch");
+    }
+    let view = BatchView::new(records.clone()).map_err(|error| refuse_header(&error, &records))?;
+    let header = view.header();
+    if header.batch_bytes > rules.message_bytes_max {
+        let message =
+            format!("the batch has {} bytes and the topic allows {}", header.batch_bytes, rules.message_bytes_max);
+        return Err(Invalid::new(ErrorCode::MessageTooLarge, message));
+    }
+    view.validate_crc().map_err(|error| Invalid::new(ErrorCode::CorruptMessage, error.to_string()))?;
+    if header.attributes.is_control() {
+        return invalid(ErrorCode::InvalidRecord, "clients must not write control records");
+    }
+    if header.attributes.is_transactional() {
+        return invalid(ErrorCode::InvalidTxnState, "Kauri does not support transactions yet");
+    }
+    if header.record_count < 1 || !header.is_dense() {
+        return invalid(ErrorCode::InvalidRecord, "the batch's count of records does not match its offsets");
+    }
+    let producer = header.producer;
+    if producer.id >= 0 && (producer.epoch < 0 || producer.base_sequence < 0) {
+        return invalid(ErrorCode::InvalidRecord, "a producer id comes with an epoch and a sequence number");
+    }
+    // Parsing made sure that the codec is known.
+    if version < 7 && header.attributes.compression() == Ok(Compression::Zstd) {
+        return invalid(ErrorCode::UnsupportedCompressionType, "zstd needs version 7 of Produce");
+    }
+    if header.attributes.timestamp_type() == TimestampType::LogAppendTime {
+        return invalid(ErrorCode::InvalidTimestamp, "only the broker stamps batches with its own time");
+    }
+    let newest = validate_records(&view, rules, wall, unpack_bytes)?;
+    let max_timestamp = (newest != header.max_timestamp).then_some(newest);
+    Ok(Valid { batch: records, max_timestamp })
+}
+
+/// Looks at every record, and returns the largest timestamp.
+fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &mut usize) -> Result<i64, Invalid> {
+    // Compaction could not look into what is larger, and would keep all of it for ever.
+    let limit = if rules.needs_keys { COMPACTION_RECORDS_BYTES_MAX } else { usize::MAX }.min(*unpack_bytes);
+    let mut left = limit;
+    let mut newest = NO_TIMESTAMP;
+    let mut wrong = 0;
+    let mut code = ErrorCode::InvalidRecord;
+    let mut named = Vec::new();
+    let result = view.validate_records(&mut left, |record| {
+        newest = newest.max(record.timestamp);
+        let Some((error, reason)) = rules.refuse(record, wall) else { return };
+        wrong += 1;
+        if error == ErrorCode::InvalidTimestamp {
+            // Of two reasons Kafka names this one.
+            code = error;
+        }
+        if named.len() < rules.record_errors_max.max(1) {
+            let batch_index_error_message = Some(reason.text());
+            named.push(BatchIndexAndErrorMessage { batch_index: record.index, batch_index_error_message });
+        }
+    });
+    *unpack_bytes -= limit - left;
+    match result {
+        Ok(()) => {}
+        // Producers that can make two batches of one do so.
+        Err(error @ BatchError::OverLimit { .. }) => {
+            return Err(Invalid::new(ErrorCode::MessageTooLarge, format!("{error}: send smaller batches")));
+        }
+        // The checksum is right, so sending it again would not help.
+        Err(error) => {
+            let message = format!("the batch does not hold the records that its header counts: {error}");
+            return Err(Invalid::new(ErrorCode::InvalidRecord, message));
+        }
+    }
+    let Some(BatchIndexAndErrorMessage { batch_index, batch_index_error_message: Some(reason) }) = named.first() else {
+        return Ok(newest);
+    };
+    let count = view.header().record_count;
+    let message = format!("{wrong} of {count} records cannot be taken. Record {batch_index}: {reason}");
+    Err(Invalid { code, message, records: named })
+}
+
+/// What is wrong with one record. Text is made of it only for those that the response names.
+enum Reason {
+    NoKey,
+    TooNew { timestamp: i64, allowed_ms: i64 },
+    TooOld { timestamp: i64, allowed_ms: i64 },
+}
+
+impl Reason {
+    fn text(&self) -> Str {
+        match self {
+            Self::NoKey => Str::from_static("it has no key, and in a compacted topic every record needs one"),
+            Self::TooNew { timestamp, allowed_ms } => Str::from(format!(
+                "its timestamp, {timestamp}, is ahead of the broker's clock by more than {allowed_ms} ms \
+                 (message.timestamp.after.max.ms)"
+            )),
+            Self::TooOld { timestamp, allowed_ms } => Str::from(format!(
+                "its timestamp, {timestamp}, is behind the broker's clock by more than {allowed_ms} ms \
+                 (message.timestamp.before.max.ms)"
+            )),
+        }
+    }
+}
+
+impl Rules {
+    fn refuse(&self, record: RecordSummary, wall: Wall) -> Option<(ErrorCode, Reason)> {
+        if self.needs_keys && !record.has_key {
+            return Some((ErrorCode::InvalidRecord, Reason::NoKey));
+        }
+        let timestamp = record.timestamp;
+        if self.log_append_time || timestamp == NO_TIMESTAMP {
+            return None;
+        }
+        let (after, before) = (self.timestamp_after_max_ms, self.timestamp_before_max_ms);
+        let reason = if timestamp.saturating_sub(wall.0) > after {
+            Reason::TooNew { timestamp, allowed_ms: after }
+        } else if wall.0.saturating_sub(timestamp) > before {
+            Reason::TooOld { timestamp, allowed_ms: before }
+        } else {
+            return None;
+        };
+        Some((ErrorCode::InvalidTimestamp, reason))
+    }
+}
+
+impl Invalid {
+    fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), records: Vec::new() }
+    }
+}
+
+/// Clients send again what is called corrupt, so only what may have been damaged on its way is.
+fn refuse_header(error: &BatchError, records: &[u8]) -> Invalid {
+    let is_whole = || records.len() > 21 && crc32c::crc32c(&records[21..]).to_be_bytes() == records[17..21];
+    let code = match error {
+        BatchError::UnsupportedMagic { .. } | BatchError::TrailingBytes { .. } | BatchError::Truncated { .. } => {
+            ErrorCode::InvalidRecord
+        }
+        _ if !is_whole() => ErrorCode::CorruptMessage,
+        BatchError::UnknownCompression { .. } => ErrorCode::UnsupportedCompressionType,
+        _ => ErrorCode::InvalidRecord,
+    };
+    Invalid::new(code, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use kauri_protocol::records::{BatchBuilder, Producer};
+
+    use super::*;
+
+    const RULES: Rules = Rules {
+        record_errors_max: RECORD_ERRORS_MAX,
+        message_bytes_max: 1000,
+        log_append_time: false,
+        timestamp_before_max_ms: 5_000,
+        timestamp_after_max_ms: 1_000,
+        needs_keys: false,
+    };
+    const NOW: Wall = Wall(10_000);
+    /// Bytes that a batch may unpack to.
+    const LIMIT: usize = 1 << 20;
+
+    fn batch(compression: Compression, producer: Producer, timestamp: i64) -> Vec<u8> {
+        let mut builder = BatchBuilder::new(compression);
+        builder.append(timestamp, None, Some(&Bytes::from_static(b"value")), &[]).unwrap();
+        builder.build(producer).unwrap().to_vec()
+    }
+
+    fn plain() -> Vec<u8> {
+        batch(Compression::None, Producer::default(), NOW.0)
+    }
+
+    /// A batch of records with these timestamps, with a key where `keyed` says so.
+    fn stamped(compression: Compression, timestamps: &[i64], keyed: impl Fn(usize) -> bool) -> Vec<u8> {
+        let mut builder = BatchBuilder::new(compression);
+        for (index, timestamp) in timestamps.iter().enumerate() {
+            let key = keyed(index).then_some(&b"key"[..]);
+            builder.append(*timestamp, key, Some(b"some value, some value"), &[]).unwrap();
+        }
+        builder.build(Producer::default()).unwrap().to_vec()
+    }
+
+    /// `bytes` changed, with a checksum that fits.
+    fn forged(mut bytes: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+        change(&mut bytes);
+        let length = (bytes.len() - 12) as u32;
+        bytes[8..12].copy_from_slice(&length.to_be_bytes());
+        let crc = crc32c::crc32c(&bytes[21..]);
+        bytes[17..21].copy_from_slice(&crc.to_be_bytes());
+        bytes
+    }
+
+    #[test]
+    fn a_count_that_lies_is_refused() {
+        for compression in Compression::ALL {
+            let lying =
+                |change: fn(&mut Vec<u8>)| check(forged(stamped(compression, &[NOW.0; 3], |_| true), change), 11);
+            let more = |bytes: &mut Vec<u8>| (bytes[26], bytes[60]) = (1, 2);
+            let fewer = |bytes: &mut Vec<u8>| (bytes[26], bytes[60]) = (3, 4);
+            assert_eq!(lying(|_| {}), None);
+            assert_eq!(lying(more), Some(ErrorCode::InvalidRecord), "{compression}: more records than counted");
+            assert_eq!(lying(fewer), Some(ErrorCode::InvalidRecord), "{compression}: fewer");
+        }
+        let beyond = forged(stamped(Compression::None, &[NOW.0; 3], |_| true), |bytes| bytes[61] = 200);
+        assert_eq!(check(beyond, 11), Some(ErrorCode::InvalidRecord), "a length beyond the batch");
+        let beyond = forged(plain(), |bytes| bytes[57] = 0x7f);
+        assert_eq!(
+            check(beyond, 11),
+            Some(ErrorCode::InvalidRecord),
+            "a count beyond the batch, never to become right"
+        );
+    }
+
+    #[test]
+    fn the_largest_timestamp_is_that_of_the_records() {
+        for compression in Compression::ALL {
+            let found = |largest: i64| {
+                let bytes = stamped(compression, &[NOW.0, NOW.0 + 700, NOW.0 + 300], |_| true);
+                let bytes = Bytes::from(forged(bytes, |bytes| bytes[35..43].copy_from_slice(&largest.to_be_bytes())));
+                let valid = validate(bytes.clone(), 11, RULES, NOW, &mut LIMIT.clone()).unwrap();
+                assert_eq!(valid.batch.as_ptr(), bytes.as_ptr(), "nothing is copied");
+                valid.max_timestamp
+            };
+            assert_eq!(found(NOW.0 + 700), None);
+            for wrong in [-1, 0, NOW.0, i64::MAX] {
+                assert_eq!(found(wrong), Some(NOW.0 + 700), "{compression}");
+            }
+        }
+        let none = Bytes::from(stamped(Compression::None, &[-1, -1], |_| true));
+        let valid = validate(none, 11, RULES, Wall(1_000_000), &mut LIMIT.clone()).unwrap();
+        assert_eq!(valid.max_timestamp, None, "records without a timestamp are not old");
+    }
+
+    #[test]
+    fn a_refusal_names_the_records() {
+        let refused = |rules: Rules, batch: Vec<u8>| {
+            let invalid = validate(batch.into(), 11, rules, NOW, &mut LIMIT.clone()).unwrap_err();
+            let indexes: Vec<_> = invalid.records.iter().map(|record| record.batch_index).collect();
+            (invalid.code, indexes, invalid.message)
+        };
+        let compacted = Rules { needs_keys: true, ..RULES };
+        for compression in Compression::ALL {
+            let (code, records, message) =
+                refused(compacted, stamped(compression, &[NOW.0; 4], |index| index % 2 == 0));
+            assert_eq!((code, &records[..]), (ErrorCode::InvalidRecord, &[1, 3][..]), "{compression}");
+            assert!(message.starts_with("2 of 4 records cannot be taken. Record 1: it has no key"), "{message}");
+            let times = [NOW.0, NOW.0 + 1001, NOW.0, NOW.0 - 5001, -1];
+            let (code, records, _) = refused(RULES, stamped(compression, &times, |_| false));
+            assert_eq!((code, &records[..]), (ErrorCode::InvalidTimestamp, &[1, 3][..]), "{compression}");
+        }
+        let (code, records, _) = refused(compacted, stamped(Compression::Lz4, &[NOW.0, 0], |index| index == 1));
+        assert_eq!((code, &records[..]), (ErrorCode::InvalidTimestamp, &[0, 1][..]), "one reason each");
+        let many = vec![NOW.0; RECORD_ERRORS_MAX + 5];
+        let large = Rules { message_bytes_max: usize::MAX, ..compacted };
+        let (_, records, message) = refused(large, stamped(Compression::Zstd, &many, |_| false));
+        assert_eq!(records.len(), RECORD_ERRORS_MAX);
+        assert!(message.starts_with("1005 of 1005"), "{message}");
+    }
+
+    #[test]
+    fn what_unpacks_to_too_much_is_refused_soon() {
+        for compression in Compression::ALL.into_iter().skip(1) {
+            let mut builder = BatchBuilder::new(compression);
+            builder.append(NOW.0, None, Some(&vec![0; 8 * LIMIT]), &[]).unwrap();
+            let batch = builder.build(Producer::default()).unwrap();
+            let rules = Rules { message_bytes_max: usize::MAX, ..RULES };
+            let mut left = LIMIT;
+            let invalid = validate(batch.clone(), 11, rules, NOW, &mut left).unwrap_err();
+            // Java's producer makes several batches of one that is answered so.
+            assert_eq!(invalid.code, ErrorCode::MessageTooLarge, "{compression}");
+            assert!(left < LIMIT / 8, "{compression}: what was unpacked is counted, {left} are left");
+            let mut left = 9 * LIMIT;
+            validate(batch, 11, rules, NOW, &mut left).unwrap();
+            assert!((LIMIT - 100..LIMIT).contains(&left), "{compression}: {left} are left");
+        }
+    }
+
+    fn check(bytes: Vec<u8>, version: i16) -> Option<ErrorCode> {
+        validate(Bytes::from(bytes), version, RULES, NOW, &mut LIMIT.clone()).err().map(|invalid| invalid.code)
+    }
+
+    #[test]
+    fn what_a_producer_sends_is_accepted() {
+        assert_eq!(check(plain(), 3), None);
+        assert_eq!(check(batch(Compression::Zstd, Producer { id: 1, epoch: 0, base_sequence: 0 }, NOW.0), 7), None);
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_refused_for_good() {
+        let check = |bytes: Vec<u8>| {
+            let rules = Rules { needs_keys: true, ..RULES };
+            validate(Bytes::from(bytes), 11, rules, NOW, &mut LIMIT.clone()).err().map(|invalid| invalid.code)
+        };
+        let mut builder = BatchBuilder::new(Compression::Gzip);
+        builder.append(NOW.0, Some(&Bytes::from_static(b"key")), Some(&Bytes::from_static(b"value")), &[]).unwrap();
+        let mut bytes = builder.build(Producer::default()).unwrap().to_vec();
+        assert_eq!(check(bytes.clone()), None);
+        assert_eq!(
+            check(batch(Compression::Gzip, Producer::default(), NOW.0)),
+            Some(ErrorCode::InvalidRecord),
+            "no key"
+        );
+        // What is compressed is no gzip, and the checksum is right: the client sends the same again if it may.
+        bytes = forged(bytes, |bytes| bytes[61..].fill(0));
+        assert_eq!(check(bytes), Some(ErrorCode::InvalidRecord));
+    }
+
+    #[test]
+    fn each_fault_has_its_code() {
+        let with = |change: fn(&mut Vec<u8>)| {
+            let mut bytes = plain();
+            change(&mut bytes);
+            check(bytes, 11)
+        };
+        assert_eq!(with(Vec::clear), Some(ErrorCode::InvalidRecord));
+        assert_eq!(with(|b| b.truncate(70)), Some(ErrorCode::InvalidRecord));
+        assert_eq!(with(|b| b.extend(plain())), Some(ErrorCode::InvalidRecord), "two batches");
+        assert_eq!(with(|b| b[16] = 1), Some(ErrorCode::InvalidRecord), "an old format");
+        assert_eq!(with(|b| *b.last_mut().unwrap() ^= 1), Some(ErrorCode::CorruptMessage));
+        assert_eq!(with(|b| b[57] = 0x7f), Some(ErrorCode::CorruptMessage), "a count that was damaged on its way");
+        assert_eq!(check(vec![0; 2000], 11), Some(ErrorCode::InvalidRecord));
+        assert_eq!(
+            check(batch(Compression::Zstd, Producer::default(), NOW.0), 6),
+            Some(ErrorCode::UnsupportedCompressionType)
+        );
+        assert_eq!(
+            check(batch(Compression::None, Producer::default(), NOW.0 + 1001), 11),
+            Some(ErrorCode::InvalidTimestamp)
+        );
+        assert_eq!(
+            check(batch(Compression::None, Producer::default(), NOW.0 - 5001), 11),
+            Some(ErrorCode::InvalidTimestamp)
+        );
+        let half = Producer { id: 1, epoch: -1, base_sequence: -1 };
+        assert_eq!(check(batch(Compression::None, half, NOW.0), 11), Some(ErrorCode::InvalidRecord));
+    }
+}

@@ -1,0 +1,275 @@
+//! What a Raft entry means to a state machine.
+//!
+//! Owns the header that every entry of ours carries beside its payload, and the trait that every replicated state
+//! machine implements. The header travels as the entry's context and the payload as its data, so that a produced
+//! batch stays the slice it arrived in.
+//!
+//! Invariant: apply is a pure function of (state, entry). It knows no clock, configuration, metadata image or
+//! randomness; whatever it needs from outside was put into the command by the leader that proposed it.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use kauri_base::{
+    codec,
+    codec::{CodecError, Decoder, Encode},
+    ids::{FeatureLevel, GroupId, LogIndex, ReplicaId, Term},
+    time::Wall,
+};
+use kauri_log::segment::AppliedBatch;
+
+/// Names the request of a client that waits at the replica that proposed its command. Unique for that replica while
+/// its process lives.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WaiterToken(pub u64);
+
+impl WaiterToken {
+    /// Nobody waits for this command.
+    pub const NONE: Self = Self(0);
+}
+
+/// The header of every command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CommandHeader {
+    /// The level at which header and payload are written. Applying the command raises the group to this level.
+    pub level: FeatureLevel,
+    /// Which command of its state machine it is; each state machine numbers its own.
+    pub kind: u8,
+    /// The replica that proposed it.
+    pub origin: ReplicaId,
+    /// Whom to respond to at `origin`.
+    pub token: WaiterToken,
+    /// The proposer's wall clock: the only time that apply ever sees.
+    pub stamp: Wall,
+    /// The largest timestamp of a record batch whose own header names a wrong one. The batch itself is not copied.
+    pub correction: Option<i64>,
+    /// The transaction that the command belongs to. No command has one yet.
+    pub transaction: Option<TransactionTag>,
+}
+
+/// Names one transaction of a producer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransactionTag {
+    /// Counts the transactions of a transactional id.
+    pub number: u64,
+    /// The Raft group of its coordinator.
+    pub coordinator: GroupId,
+    /// Kafka's transaction.version: 1 or 2 (KIP-890).
+    pub version: u8,
+}
+
+/// Why the context of an entry is not a header. A replica halts before such an entry and never skips it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HeaderError {
+    #[error("malformed command header: {0}")]
+    Malformed(#[from] CodecError),
+    #[error("it needs feature level {0}, and this build knows levels up to {newest}", newest = FeatureLevel::NEWEST.0)]
+    Level(u8),
+}
+
+const HAS_CORRECTION: u8 = 1;
+const HAS_TRANSACTION: u8 = 2;
+
+impl CommandHeader {
+    /// Size of the longest encoded header.
+    pub const BYTES_MAX: usize = 52;
+
+    /// Level, kind, flags, origin, token and stamp, then the optional fields that the flags name; numbers big-endian.
+    pub fn encode(&self) -> Bytes {
+        let flags = self.correction.map_or(0, |_| HAS_CORRECTION) | self.transaction.map_or(0, |_| HAS_TRANSACTION);
+        let mut out = Vec::with_capacity(Self::BYTES_MAX);
+        out.put(&[self.level.0, self.kind, flags]);
+        out.put_u64(self.origin.0);
+        out.put_u64(self.token.0);
+        out.put_i64(self.stamp.0);
+        if let Some(correction) = self.correction {
+            out.put_i64(correction);
+        }
+        if let Some(TransactionTag { number, coordinator, version }) = self.transaction {
+            out.put_u64(number);
+            out.put_u64(coordinator.0);
+            out.put_u8(version);
+        }
+        out.into()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
+        let mut from = Decoder::new(bytes);
+        let level = from.u8()?;
+        let level = FeatureLevel::supported(level).ok_or(HeaderError::Level(level))?;
+        let (kind, flags) = (from.u8()?, from.u8()?);
+        if flags & !(HAS_CORRECTION | HAS_TRANSACTION) != 0 {
+            return Err(CodecError::Value("a flag").into());
+        }
+        let (origin, token, stamp) = (ReplicaId(from.u64()?), WaiterToken(from.u64()?), Wall(from.i64()?));
+        let correction = if flags & HAS_CORRECTION == 0 { None } else { Some(from.i64()?) };
+        let transaction = match flags & HAS_TRANSACTION {
+            0 => None,
+            _ => Some(TransactionTag { number: from.u64()?, coordinator: GroupId(from.u64()?), version: from.u8()? }),
+        };
+        from.finish()?;
+        Ok(Self { level, kind, origin, token, stamp, correction, transaction })
+    }
+}
+
+/// One committed entry as state machines see it. Raft's own entries (a new leader's empty entry, membership changes)
+/// never reach apply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    pub index: LogIndex,
+    pub term: Term,
+    pub header: CommandHeader,
+    /// The command's payload; for a produce, the producer's record batch as it was sent.
+    pub data: Bytes,
+}
+
+/// A replicated state machine. Its default is the state before the first command.
+pub trait StateMachine: Default {
+    /// What a client's request is answered with.
+    type Response;
+    /// Work that the state asks of the group's leader, such as running a timer or proposing another command.
+    type Intent;
+
+    /// Applies the next entry. Replicas, followers and recovery included, all call this in the order of the log;
+    /// whoever is not the proposer discards `out`.
+    fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response, Self::Intent>);
+
+    /// The intents that are still open. They follow from the state alone, so a new leader resumes them.
+    fn on_leader(&self) -> Vec<Self::Intent>;
+
+    /// The highest level of any applied command.
+    fn level(&self) -> FeatureLevel;
+
+    /// Writes the state in the format of [`StateMachine::level`].
+    fn encode(&self, out: &mut Vec<u8>);
+
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError>;
+
+    /// The level and the state as bytes, equal on all replicas at equal index.
+    fn encode_image(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.level().0);
+        self.encode(out);
+    }
+
+    fn restore_image(image: &[u8]) -> Result<Self, ImageError> {
+        let mut from = Decoder::new(image);
+        let level = from.version("an image", FeatureLevel::NEWEST.0).map(FeatureLevel);
+        let state = level.and_then(|level| Self::decode(&mut from, level));
+        state.and_then(|state| from.finish().map(|()| state)).map_err(|error| match error {
+            CodecError::Version { found, .. } => ImageError::Version(found.into()),
+            error => ImageError::Damaged { offset: image.len() - from.remaining(), error },
+        })
+    }
+
+    /// Equal on two replicas exactly if their states are (but for collisions). For checks, never for decisions.
+    fn state_hash(&self) -> u64 {
+        let mut image = Vec::new();
+        self.encode_image(&mut image);
+        codec::hash(&image)
+    }
+}
+
+/// What applying entries tells the outside.
+#[derive(Debug)]
+pub struct ApplyOutput<R, I = Infallible> {
+    pub responses: Vec<Response<R>>,
+    pub intents: Vec<I>,
+    /// Batches that a partition accepted, in the order of their offsets.
+    pub batches: Vec<AppliedBatch>,
+}
+
+/// The answer to a request; it reaches the client only if origin, term and token name a waiter of this replica.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Response<R> {
+    pub origin: ReplicaId,
+    pub term: Term,
+    pub token: WaiterToken,
+    pub response: R,
+}
+
+impl<R, I> Default for ApplyOutput<R, I> {
+    fn default() -> Self {
+        Self { responses: Vec::new(), intents: Vec::new(), batches: Vec::new() }
+    }
+}
+
+impl<R, I> ApplyOutput<R, I> {
+    /// Answers the request that `entry` was proposed for, if anybody waits.
+    pub fn respond(&mut self, entry: &Entry, response: R) {
+        if entry.header.token != WaiterToken::NONE {
+            self.responses.push(Response {
+                origin: entry.header.origin,
+                term: entry.term,
+                token: entry.header.token,
+                response,
+            });
+        }
+    }
+}
+
+/// Why an image cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImageError {
+    #[error("images of feature level {0} are unknown to this build")]
+    Version(u16),
+    #[error("state machines of kind {0} are unknown to this build")]
+    Kind(u8),
+    #[error("the image is damaged at byte {offset}: {error}")]
+    Damaged { offset: usize, error: CodecError },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEADER: CommandHeader = CommandHeader {
+        kind: 3,
+        level: FeatureLevel(1),
+        origin: ReplicaId(0x1112_1314_1516_1718),
+        token: WaiterToken(0x2122_2324_2526_2728),
+        stamp: Wall(-2),
+        correction: None,
+        transaction: None,
+    };
+
+    /// Entries on disk and replicas of other builds hold these bytes: a change of the format needs a new level.
+    #[test]
+    fn golden_bytes() {
+        let fixed = [HEADER.origin.0, HEADER.token.0, u64::MAX - 1].map(u64::to_be_bytes).concat();
+        let transaction = Some(TransactionTag { number: 5, coordinator: GroupId(6), version: 2 });
+        let full = CommandHeader { correction: Some(4), transaction, ..HEADER };
+        let optional = [4, 5, 6].map(u64::to_be_bytes).concat();
+        for (header, golden) in
+            [(HEADER, [&[1, 3, 0], &fixed[..]].concat()), (full, [&[1, 3, 3], &fixed[..], &optional, &[2]].concat())]
+        {
+            assert_eq!(header.encode(), golden);
+            assert_eq!(CommandHeader::decode(&golden), Ok(header));
+            assert!((0..golden.len()).all(|end| CommandHeader::decode(&golden[..end]).is_err()));
+            assert!(CommandHeader::decode(&[&golden[..], &[0]].concat()).is_err());
+        }
+        assert_eq!(full.encode().len(), CommandHeader::BYTES_MAX);
+    }
+
+    #[test]
+    fn a_newer_level_is_named_whatever_follows() {
+        let newer = FeatureLevel::NEWEST.0 + 1;
+        assert_eq!(CommandHeader::decode(&[newer, 0]), Err(HeaderError::Level(newer)));
+    }
+
+    #[test]
+    fn only_those_who_wait_are_answered() {
+        let entry = |token| Entry {
+            index: LogIndex(5),
+            term: Term(2),
+            header: CommandHeader { token, ..HEADER },
+            data: Bytes::new(),
+        };
+        let mut out = ApplyOutput::<_>::default();
+        out.respond(&entry(WaiterToken::NONE), "nobody");
+        out.respond(&entry(WaiterToken(9)), "somebody");
+        assert_eq!(
+            out.responses,
+            [Response { origin: HEADER.origin, term: Term(2), token: WaiterToken(9), response: "somebody" }]
+        );
+    }
+}

@@ -1,0 +1,215 @@
+//! The messages with which a replica copies what others have compacted, as bytes.
+//!
+//! A file is named by whoever has it, and never changes: what was asked for is what comes, or the file is gone. Invariant:
+//! what is decoded is bounded by the bytes that came; bytes of files are a slice of the frame they came in.
+
+use bytes::Bytes;
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{GroupId, Offset, ReplicaId},
+    limits::PARTITION_BYTES_MAX,
+};
+use kauri_log::segment::Offer;
+
+const VERSION: u8 = 1;
+
+/// A question of one replica to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Question {
+    pub group: GroupId,
+    /// Who asks.
+    pub from: ReplicaId,
+    /// Who is asked.
+    pub to: ReplicaId,
+    /// The answer repeats it.
+    pub number: u64,
+    pub ask: Ask,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ask {
+    /// A file that holds everything before this offset, as far as it is left.
+    Before(Offset),
+    /// Bytes of the file with this number, from a place on.
+    Bytes { file: u64, place: u64, bytes_max: u32 },
+}
+
+/// An answer; it repeats what the question said.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    pub group: GroupId,
+    /// Who answers.
+    pub from: ReplicaId,
+    /// Who asked.
+    pub to: ReplicaId,
+    pub number: u64,
+    pub reply: Reply,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    Offer(Offer),
+    /// At least one byte.
+    Bytes(Bytes),
+    /// Everything before the offset is deleted.
+    Deleted,
+    /// It is not here, or not yet, or it cannot be read.
+    Unavailable,
+    /// Too much is under way already.
+    Busy,
+}
+
+fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, number: u64) {
+    out.put_u8(VERSION);
+    out.put_u64(group.0);
+    out.put_u64(from.0);
+    out.put_u64(to.0);
+    out.put_u64(number);
+}
+
+fn offset(from: &mut Decoder<'_>) -> Result<Offset, CodecError> {
+    match from.i64()? {
+        offset if offset >= 0 => Ok(Offset(offset)),
+        _ => Err(CodecError::Value("an offset")),
+    }
+}
+
+impl Question {
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        put_head(&mut out, self.group, self.from, self.to, self.number);
+        match self.ask {
+            Ask::Before(before) => {
+                out.put_u8(1);
+                out.put_i64(before.0);
+            }
+            Ask::Bytes { file, place, bytes_max } => {
+                out.put_u8(2);
+                out.put_u64(file);
+                out.put_u64(place);
+                out.put_u32(bytes_max);
+            }
+        }
+        Bytes::from(out)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let mut from = Decoder::new(bytes);
+        from.version("a question for what is compacted", VERSION)?;
+        let (group, asking, to, number) =
+            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+        let ask = match from.u8()? {
+            1 => Ask::Before(offset(&mut from)?),
+            2 => Ask::Bytes { file: from.u64()?, place: from.u64()?, bytes_max: from.u32()? },
+            _ => return Err(CodecError::Value("the kind of a question")),
+        };
+        from.finish()?;
+        Ok(Self { group, from: asking, to, number, ask })
+    }
+}
+
+impl Answer {
+    /// The parts to be sent one after the other; bytes of files are behind the first of them and not copied.
+    pub fn encode(self) -> Vec<Bytes> {
+        let mut out = Vec::new();
+        put_head(&mut out, self.group, self.from, self.to, self.number);
+        let mut payload = None;
+        match self.reply {
+            Reply::Offer(Offer { number, until, data_bytes }) => {
+                out.put_u8(1);
+                out.put_u64(number);
+                out.put_i64(until.0);
+                out.put_u64(data_bytes);
+            }
+            Reply::Bytes(bytes) => {
+                out.put_u8(2);
+                payload = Some(bytes);
+            }
+            Reply::Deleted => out.put_u8(3),
+            Reply::Unavailable => out.put_u8(4),
+            Reply::Busy => out.put_u8(5),
+        }
+        std::iter::once(Bytes::from(out)).chain(payload).collect()
+    }
+
+    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+        let mut from = Decoder::new(bytes);
+        from.version("an answer about what is compacted", VERSION)?;
+        let (group, answering, to, number) =
+            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+        let reply = match from.u8()? {
+            1 => {
+                let offer = Offer { number: from.u64()?, until: offset(&mut from)?, data_bytes: from.u64()? };
+                if offer.data_bytes > PARTITION_BYTES_MAX {
+                    return Err(CodecError::Value("the length of a file"));
+                }
+                Reply::Offer(offer)
+            }
+            2 => {
+                let slice = bytes.slice_ref(from.take(from.remaining())?);
+                if slice.is_empty() {
+                    return Err(CodecError::Value("an answer without bytes"));
+                }
+                Reply::Bytes(slice)
+            }
+            3 => Reply::Deleted,
+            4 => Reply::Unavailable,
+            5 => Reply::Busy,
+            _ => return Err(CodecError::Value("the kind of an answer")),
+        };
+        from.finish()?;
+        Ok(Self { group, from: answering, to, number, reply })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn question(ask: Ask) -> Question {
+        Question { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask }
+    }
+
+    fn answer(reply: Reply) -> Answer {
+        Answer { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
+    }
+
+    #[test]
+    fn golden_bytes() {
+        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let head = "010000000000000001000000000000000200000000000000030000000000000004";
+        assert_eq!(hex(&question(Ask::Before(Offset(7))).encode()), format!("{head}010000000000000007"));
+        let head = "010000000000000001000000000000000300000000000000020000000000000004";
+        let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
+        let bytes = answer(Reply::Offer(offer)).encode().concat();
+        assert_eq!(hex(&bytes), format!("{head}01000000000000000100000000000000020000000000000003"));
+    }
+
+    #[test]
+    fn what_was_said_is_heard() {
+        for ask in [Ask::Before(Offset(9)), Ask::Bytes { file: 1, place: 2, bytes_max: 3 }] {
+            assert_eq!(Question::decode(&question(ask).encode()), Ok(question(ask)));
+        }
+        let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
+        let bytes = Reply::Bytes(Bytes::from_static(b"batches"));
+        for reply in [Reply::Offer(offer), bytes, Reply::Deleted, Reply::Unavailable, Reply::Busy] {
+            let encoded = Bytes::from(answer(reply.clone()).encode().concat());
+            assert_eq!(Answer::decode(&encoded), Ok(answer(reply)));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn hostile_bytes_are_refused_or_mean_something(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let bytes = Bytes::from(bytes);
+            if let Ok(question) = Question::decode(&bytes) {
+                prop_assert_eq!(question.encode(), bytes.clone());
+            }
+            if let Ok(answer) = Answer::decode(&bytes) {
+                prop_assert_eq!(answer.encode().concat(), bytes.to_vec());
+            }
+        }
+    }
+}
