@@ -26,7 +26,7 @@ use crate::{
     broker::{
         Broker, Refusal, Room,
         fetch_sessions::{Failure, Session, Target, TopicKey},
-        reads::{ReadOutcome, ReadStart},
+        logs::{ReadOutcome, ReadStart},
     },
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
     limits::FETCH_BYTES_MAX,

@@ -22,7 +22,7 @@ use super::{Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::{
         Broker,
-        reads::{Found, ReadOutcome, SearchStart, TimeQuery},
+        logs::{Found, ReadOutcome, SearchStart, TimeQuery},
     },
     ids::{GroupId, LeaderEpoch, Offset, Waiter},
     time::{Monotonic, Now, Wall},
@@ -150,7 +150,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
     };
     match event {
         Event::Confirmed { part, result } => match result {
-            Ok(high_watermark) => pending.answer(broker, now, context, part, high_watermark),
+            Ok(high_watermark) => pending.answer(broker, context, part, high_watermark),
             Err(error) => pending.close(part, |answer| answer.error_code = error),
         },
         Event::Read { part, outcome } => match outcome {
@@ -175,7 +175,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
 
 impl Asked {
     /// Answers a part whose leader was confirmed, or starts the search it needs.
-    fn answer(&mut self, broker: &mut Broker, now: Now, context: &RequestContext, part: u32, high_watermark: Offset) {
+    fn answer(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, high_watermark: Offset) {
         let asked = &self.parts[part as usize];
         // Leadership may have changed between the confirmation and now: then the group fails the read, and the view
         // is refused here as well.
@@ -204,7 +204,7 @@ impl Asked {
             MAX_TIMESTAMP => TimeQuery::Max,
             timestamp => TimeQuery::AtLeast(Wall(timestamp)),
         };
-        match broker.search(now, asked.group, query, Waiter { request: context.id, part }) {
+        match broker.search(asked.group, query, Waiter { request: context.id, part }) {
             SearchStart::Found(found) => self.close_found(part, found),
             SearchStart::Waiting => {}
             SearchStart::Failed(error) => self.close(part, |answer| answer.error_code = error),

@@ -54,8 +54,7 @@ impl Broker {
             }
             Applied::Partition(out) => {
                 self.watch.wake(id);
-                self.live_logs.appended(id, now.monotonic);
-                self.compaction_applied(id);
+                self.with_logs(|logs, host| logs.applied(host, now.monotonic, id));
                 for response in out.responses {
                     if response.origin != own {
                         continue;

@@ -344,13 +344,13 @@ impl Broker {
 
     /// Whether more is carried in memory than a checkpoint should hold; says which segments shall be written.
     fn wants_flush(&mut self, carried_max: u64) -> bool {
-        let excess = self.live_logs.unsynced().saturating_sub(carried_max);
+        let excess = self.logs.tails().unsynced().saturating_sub(carried_max);
         let flush = &mut self.checkpoints.flush;
         if excess == 0 {
             flush.clear();
-        } else if flush.is_empty() && self.live_logs.writing() == 0 {
+        } else if flush.is_empty() && self.logs.tails().writing() == 0 {
             // What was chosen before is written, and others got more meanwhile.
-            flush.extend(fewest_to_write(self.live_logs.unsynced_each(), excess));
+            flush.extend(fewest_to_write(self.logs.tails().unsynced_each(), excess));
         }
         excess > 0
     }
@@ -453,7 +453,7 @@ impl Broker {
             transferred.captured = Some(capture.writer.number());
         }
         if let Some(partition) = replica.partition_mut() {
-            self.trims.trim(&mut partition.log);
+            self.logs.trim(&mut partition.log);
         }
         let section = section(replica, write, image);
         capture.needs.extend(GroupStart::files_needed(&section));
@@ -545,7 +545,7 @@ impl Broker {
     /// Files before these bounds that something still refers to and cannot do without.
     fn pinned_files(&self, wal: FileSequence, checkpoint: CheckpointNumber) -> BTreeSet<EntryFile> {
         let is_released = |file: &EntryFile| is_released(*file, wal, checkpoint);
-        let mut pinned: BTreeSet<EntryFile> = self.reads.entry_files().filter(is_released).collect();
+        let mut pinned: BTreeSet<EntryFile> = self.logs.reads().entry_files().filter(is_released).collect();
         // What a kept checkpoint names may be behind what is applied by now: a start from it needs it all the same.
         let kept = &self.checkpoints.kept;
         let remaining = &kept[kept.len().saturating_sub(CHECKPOINTS_KEPT)..];

@@ -167,8 +167,8 @@ impl Broker {
 
     /// Asks a majority to confirm that this node is the controller. `false`: it is not, or too many reads wait.
     fn start_metadata_read(&mut self, origin: Origin) -> bool {
-        self.reads.last_token += 1;
-        let token = ReadToken(self.reads.last_token);
+        self.last_read_token += 1;
+        let token = ReadToken(self.last_read_token);
         let replica = self.replicas.get_mut(&GroupId::METADATA).filter(|replica| replica.is_serving());
         let is_started = replica.is_some_and(|replica| replica.group.read_index(token).is_ok());
         if is_started {

@@ -63,7 +63,7 @@ impl Broker {
         let Some(replica) = self.replicas.get(&id) else { return };
         let Some(state) = replica.machine.coordinator() else { return };
         let context =
-            LeaderContext { now, agreed_wall: self.agreed_wall(now), config: &self.config, image: &self.image };
+            LeaderContext { now, agreed_wall: self.peers.agreed_wall(now), config: &self.config, image: &self.image };
         self.coordinators.lead(&context, id, replica.group.term(), state);
         self.wake_coordinator_requests();
     }
@@ -73,7 +73,7 @@ impl Broker {
             return;
         }
         let context =
-            LeaderContext { now, agreed_wall: self.agreed_wall(now), config: &self.config, image: &self.image };
+            LeaderContext { now, agreed_wall: self.peers.agreed_wall(now), config: &self.config, image: &self.image };
         let state_of = |id| self.replicas[&id].machine.coordinator().expect("the runtime leads coordinators only");
         let entries = self.coordinators.poll(&context, state_of);
         self.queue_entries(entries);

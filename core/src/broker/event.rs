@@ -2,7 +2,7 @@
 
 use kauri_protocol::ErrorCode;
 
-use super::{controller_client::ControllerError, reads::ReadOutcome};
+use super::{controller_client::ControllerError, logs::ReadOutcome};
 use crate::{coordinator::AnyReply, ids::Offset, metadata::MetadataOutcome, partition::AppendOutcome};
 
 /// Something a pending request waited for.

@@ -30,8 +30,7 @@ impl Broker {
         let has_deletions = image.has_deletions_since(&self.image);
         if image.dynamic_configs() != self.image.dynamic_configs() {
             self.config = image.dynamic_configs().applied_to(&self.static_config);
-            self.retention.check_within(now.monotonic, self.config.retention_check);
-            self.compactions.set_interval(now.monotonic, self.config.compaction_check);
+            self.logs.reconfigure(now.monotonic, &self.config);
         }
         self.peers.set_level(image.level());
         self.image = image;
@@ -57,7 +56,7 @@ impl Broker {
         self.leaders.forget(deleted);
         // While files are left, a checkpoint has to name their group: the next start removes them. And a log that is read
         // from the middle of a write may still hold entries of it.
-        self.destroyed.retain(|(group, _)| !self.image.is_deleted(*group) || self.removals.contains(*group));
+        self.destroyed.retain(|(group, _)| !self.image.is_deleted(*group) || self.logs.removals().contains(*group));
         // Whoever is not in the image by now asked for another node's vote, or is yet to come.
         let (image, creations) = (&self.image, &self.creations);
         let may_come = |group| image.topic_of_group(group).is_none() || creations.is_pending(group);
@@ -128,19 +127,16 @@ impl Broker {
         self.watch.wake(id);
         self.report_proposed(id);
         self.dirty.remove(&id);
-        self.live_logs.touch(id);
+        self.logs.forget(id);
         self.transfers.forget(id);
         self.repairs.forget(id);
         self.quarantines.forget(id);
-        self.segment_repairs.forget(id);
-        self.compactions.forget(id);
-        self.compacted_copies.forget(id);
         self.destroyed.insert((id, own));
         let is_going = self.leftovers.forget(id);
         if let Machine::Partition(partition) = replica.machine
             && !is_going
         {
-            self.removals.add(write, partition.log.remove());
+            self.logs.removals().add(write, partition.log.remove());
         }
     }
 }

@@ -160,10 +160,10 @@ impl Broker {
             received: self.transfers.received,
             repaired: self.repairs.repaired,
             lost: self.repairs.lost().collect(),
-            damaged: self.damaged_replicas(),
+            damaged: self.logs.damaged_replicas(&self.replicas),
             missing_segments: partitions().map(|partition| partition.log.missing_segments()).sum(),
-            repairs: self.segment_repairs.counts,
-            scrub: self.scrub.counts,
+            repairs: self.logs.counts().repairs,
+            scrub: self.logs.counts().scrub,
             checkpoint: self.checkpoints.newest(),
             outstanding: Outstanding {
                 requests,
@@ -174,7 +174,7 @@ impl Broker {
                 confirmations: self.replicas.values().map(|replica| replica.confirming.len()).sum::<usize>()
                     + metadata_reads
                     + self.controller.open_reads(),
-                reads: self.reads.len(),
+                reads: self.logs.counts().open_reads,
                 producer_ids,
                 members: self.coordinators.waiting(),
             },

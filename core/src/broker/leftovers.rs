@@ -83,14 +83,14 @@ impl Broker {
         let Some(is_going) = self.leftovers.covered.get_mut(&id) else { return false };
         if is_from_leader && !*is_going {
             *is_going = true;
-            self.removals.add_now(Removal::new(id));
+            self.logs.removals().add_now(Removal::new(id));
         }
         true
     }
 
     /// Goes on with what can be removed. Called in every turn.
     pub(super) fn advance_leftovers(&mut self, effects: &mut Effects) {
-        let Self { leftovers, removals, .. } = self;
+        let (leftovers, removals) = (&mut self.leftovers, self.logs.removals());
         leftovers.covered.retain(|group, is_going| !*is_going || removals.contains(*group));
         let Some(sweep) = &mut leftovers.sweep else { return };
         // A topic may have come to be since it began.

@@ -86,7 +86,11 @@ impl Broker {
                 "Replicas that stand still because this build cannot apply an entry.",
                 self.replicas.values().filter(|replica| replica.hold.is_some()).count(),
             ),
-            single("kauri_damaged_replicas", "Replicas with damage to be repaired.", self.damaged_replicas()),
+            single(
+                "kauri_damaged_replicas",
+                "Replicas with damage to be repaired.",
+                self.logs.damaged_replicas(&self.replicas),
+            ),
             single(
                 "kauri_lost_partitions",
                 "Partitions that stand still because no replica holds an entry any more.",
@@ -100,12 +104,12 @@ impl Broker {
             counter(
                 "kauri_compactions_total",
                 "Times that a replica of this node was compacted, or copied what another one had compacted.",
-                self.compactions.done + self.compacted_copies.done,
+                self.logs.counts().compactions,
             ),
             counter(
                 "kauri_repaired_total",
                 "Entries and chunks of segments that were damaged and replaced by those of other nodes.",
-                self.repairs.repaired + self.segment_repairs.counts.repaired,
+                self.repairs.repaired + self.logs.counts().repairs.repaired,
             ),
         ]);
     }

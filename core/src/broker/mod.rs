@@ -12,8 +12,6 @@ mod append;
 mod apply;
 pub mod broker_config;
 mod checkpoint;
-mod compacted_copies;
-mod compaction;
 mod controller;
 pub mod controller_client;
 mod coordinators;
@@ -23,14 +21,13 @@ mod elections;
 mod event;
 pub(crate) mod fetch_sessions;
 mod forming;
-mod frames;
 mod full_disks;
 mod groups;
 mod inspect;
 mod joining;
 mod leadership;
 mod leftovers;
-mod live_logs;
+pub mod logs;
 mod lost_majority;
 mod machine;
 mod measure;
@@ -43,15 +40,10 @@ mod producer_expiry;
 mod proposals;
 mod quarantine;
 mod raft;
-pub mod reads;
 mod rebuild;
-mod removals;
 mod repair;
 mod replica;
-mod retention;
 mod runs;
-mod scrub;
-mod segment_repair;
 mod shutdown;
 mod slowdown;
 mod storage;
@@ -74,43 +66,34 @@ pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use controller_client::read_index::Quorum;
 pub use event::Event;
 pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
+pub use logs::{RepairCounts, ScrubCounts};
 pub(crate) use machine::{ApplyFailure, Machine, Partition, State, entry_of};
 pub(crate) use quarantine::{Hold, Met, Transferred};
 pub use rebuild::{NotRebuilt, Rebuilt};
 pub(crate) use rebuild::{Rebuild, RebuildOrder, RebuildStep};
 pub(crate) use replica::Replica;
-pub use scrub::ScrubCounts;
-pub use segment_repair::RepairCounts;
 use slog::{Logger, error, info, warn};
 pub use views::{Leader, View};
 
 use self::{
     answers::Answers,
     checkpoint::Checkpoints,
-    compacted_copies::CompactedCopies,
-    compaction::Compactions,
     controller::Controller,
     controller_client::ControllerClient,
     creations::Creations,
     deadlines::Deadlines,
     fetch_sessions::FetchSessions,
-    frames::Frames,
     full_disks::FullDisks,
     leadership::{Campaigns, Liveness},
     leftovers::Leftovers,
-    live_logs::LiveLogs,
+    logs::PartitionLogs,
     lost_majority::LostMajority,
     new_partitions::NewPartitions,
     outbox::Outbox,
     producer_expiry::ProducerExpiry,
     proposals::ProposedBytes,
     quarantine::Quarantines,
-    reads::Reads,
-    removals::Removals,
     repair::Repairs,
-    retention::{RetentionClock, Trims},
-    scrub::Scrub,
-    segment_repair::SegmentRepairs,
     shutdown::Shutdown,
     transfer::Transfers,
     unpacking::Unpacking,
@@ -182,10 +165,10 @@ pub struct Broker {
     /// Groups that may have something to do.
     dirty: BTreeSet<GroupId>,
     group_output: GroupOutput,
+    logs: PartitionLogs,
+    last_read_token: u64,
     creations: Creations,
-    removals: Removals,
     leftovers: Leftovers,
-    segment_operations: BTreeMap<OperationId, GroupId>,
     outbox: Outbox,
     /// Of messages to groups that have not written anything since.
     stepped_bytes: u64,
@@ -212,40 +195,25 @@ pub struct Broker {
     coordinators: Runtime,
     deadlines: Deadlines,
     watch: Watch,
-    reads: Reads,
     transfers: Transfers,
     repairs: Repairs,
     quarantines: Quarantines,
-    segment_repairs: SegmentRepairs,
-    scrub: Scrub,
-    retention: RetentionClock,
     producer_expiry: ProducerExpiry,
-    compactions: Compactions,
-    compacted_copies: CompactedCopies,
-    trims: Trims,
     events: VecDeque<(RequestId, Event)>,
     tick_at: Monotonic,
     ticks: u64,
-    /// Of the files of partitions.
-    sync_pace: SyncPace,
     wal_full: bool,
     /// Times that a replica of this node became the leader.
     elections: u64,
-    /// When that began.
+    /// When the disk became full.
     full_since: Monotonic,
     /// What Raft entries of all groups held in memory at the last look.
     entry_bytes: usize,
     /// While the WAL slows producers down: what all groups together hold that is proposed and not applied.
     unapplied_while_slow: Option<usize>,
-    /// Applied batches hold as much memory as they may: nothing more is applied until segments were written.
-    tails_full: bool,
-    /// And there is no room for them in segments.
-    segments_full: bool,
     /// The end of the last turn brought something that was wanted earlier in it.
     goes_on: bool,
-    /// Partitions apply nothing for that.
-    holds_back: bool,
-    /// Groups that have something to apply and wait for that.
+    /// Groups that wait with apply until segments were written.
     held_back: BTreeSet<GroupId>,
     shutdown: Shutdown,
     unsupported_requests: UnsupportedRequests,
@@ -254,10 +222,6 @@ pub struct Broker {
     answers: Answers,
     proposed_bytes: ProposedBytes,
     unpacking: Unpacking,
-    frames: Frames,
-    /// Frames that batches keep alive hold as much as they may.
-    frames_held: bool,
-    live_logs: LiveLogs,
     notices: Vec<Notice>,
     /// Why this node ends as soon as its next start can know.
     distrusted: Option<Exit>,
@@ -281,8 +245,6 @@ impl Broker {
             advertised: config.advertised.clone(),
             rack: config.rack.clone(),
         };
-        let is_damaged = |replica: &&Replica| replica.partition().is_some_and(|partition| partition.log.is_damaged());
-        let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica)).map(|(group, _)| *group).collect();
         let wal_full = wal.is_full();
         let address = config.peers.iter().find(|peer| peer.node == config.node).map_or("", |peer| &peer.address);
         let registration = Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address);
@@ -290,7 +252,7 @@ impl Broker {
         let has_metadata = replicas.contains_key(&GroupId::METADATA);
         let controller_client = ControllerClient::new(now.monotonic, logger.clone(), registration, has_metadata);
         let gone: BTreeSet<GroupId> = destroyed.iter().map(|(group, _)| *group).collect();
-        let removals = Removals::new(gone.into_iter().filter(|group| !replicas.contains_key(group)));
+        let removed = gone.into_iter().filter(|group| !replicas.contains_key(group));
         let stream = |purpose| Stream::new(config.seed, config.node, purpose, identity.boot.0);
         let mut peers = Peers::new(own, recovered, stream("peers"));
         let addresses = config.peers.iter().map(|peer| (peer.node, peer.address.clone())).collect();
@@ -313,10 +275,10 @@ impl Broker {
             peer_events: Vec::new(),
             dirty: replicas.keys().copied().collect(),
             group_output: GroupOutput::default(),
+            logs: PartitionLogs::new(now.monotonic, &config, &replicas, segment_operations, removed, stream("scrub")),
+            last_read_token: 0,
             creations: Creations::default(),
-            removals,
             leftovers: Leftovers::new(identity.life, replicas.iter()),
-            segment_operations,
             outbox: Outbox::default(),
             stepped_bytes: 0,
             full_disks: FullDisks::default(),
@@ -338,30 +300,19 @@ impl Broker {
             coordinators: Runtime::default(),
             deadlines: Deadlines::default(),
             watch: Watch::default(),
-            reads: Reads::default(),
             transfers: Transfers::default(),
             repairs: Repairs::default(),
             quarantines: Quarantines::default(),
-            segment_repairs: SegmentRepairs::new(damaged),
-            scrub: Scrub::new(now.monotonic, &config, stream("scrub")),
-            retention: RetentionClock::new(now.monotonic, config.retention_check),
             producer_expiry: ProducerExpiry::new(now.monotonic, config.producer_id_expiration_check),
-            compactions: Compactions::new(now.monotonic, config.compaction_check),
-            compacted_copies: CompactedCopies::default(),
-            trims: Trims::default(),
             events: VecDeque::new(),
             tick_at: now.monotonic + limits::TICK,
             ticks: 0,
-            sync_pace: SyncPace::default(),
             wal_full,
             elections: 0,
             full_since: now.monotonic,
             entry_bytes: 0,
             unapplied_while_slow: None,
-            tails_full: false,
-            segments_full: false,
             goes_on: false,
-            holds_back: false,
             held_back: BTreeSet::new(),
             shutdown: Shutdown::default(),
             unsupported_requests: UnsupportedRequests::default(),
@@ -370,9 +321,6 @@ impl Broker {
             answers: Answers::default(),
             proposed_bytes: ProposedBytes::default(),
             unpacking: Unpacking::default(),
-            frames: Frames::default(),
-            frames_held: false,
-            live_logs: LiveLogs::new(now.monotonic, replicas.keys().copied()),
             notices: vec![Notice::Recovered],
             distrusted: None,
             exit: None,
@@ -391,7 +339,7 @@ impl Broker {
     /// Takes every input but those about clients, and says whether anything may follow from it.
     pub(crate) fn handle(&mut self, now: Now, input: Input) -> Urgency {
         if let Input::LinkFrame { frame, .. } = &input {
-            self.frames.watch(frame);
+            self.logs.watch_frame(frame);
         }
         if let Some(urgency) = self.peers.handle(now, &input) {
             return urgency;
@@ -423,18 +371,14 @@ impl Broker {
         if self.wal.handle(now, operation, &result, &mut self.wal_events)? {
             return Ok(());
         }
-        if self.reads.owns(operation) {
-            return self.finish_read(now, operation, result);
-        }
         if self.keeper.handle(operation, &result)?
             || self.leftovers.handle(operation, &result)?
             || self.finish_checkpoint_operation(operation, &result)?
-            || self.finish_checkpoint_read(now, operation, &result)
             || self.quarantines.handle(operation, &result)
         {
             return Ok(());
         }
-        self.finish_storage(operation, result)
+        self.with_logs(|logs, host| logs.handle(host, now, operation, result))
     }
 
     /// Does everything that the inputs since the last call made possible. May be called again in a turn, after events
@@ -445,7 +389,7 @@ impl Broker {
         }
         self.tick_if_due(now);
         self.create_replicas(now);
-        self.tend_retention(now);
+        self.with_logs(|logs, host| logs.tend_retention(host, now));
         self.expire_producers(now);
         self.outbox.poll(now, &mut self.peers);
         loop {
@@ -455,14 +399,11 @@ impl Broker {
             self.step_down_without_majority(now);
             self.campaign_where_due(now);
             self.advance_coordinators(now);
-            self.advance_groups(now, effects);
+            self.advance_groups(now);
             self.advance_quarantines(effects);
             self.advance_repairs(now);
             self.advance_transfers(now);
-            self.advance_segment_repairs(now);
-            self.advance_scrub(now);
-            self.advance_compactions(now);
-            self.advance_compacted_copies(now);
+            self.with_logs(|logs, host| logs.poll(host, now));
             self.advance_metadata(now, effects);
             if self.distrusted.is_some() {
                 return;
@@ -498,9 +439,9 @@ impl Broker {
         let (has_creations, has_batches) = (self.creations.end_turn(), self.unpacking.end_turn());
         self.goes_on = has_creations || has_batches;
         // A checkpoint waits for logs that are being written, and goes on in the turn in which the last of them is done.
-        self.settle_logs(now, effects);
+        self.with_logs(|logs, host| logs.settle_logs(host, now, effects));
         self.advance_checkpoint(now, effects);
-        self.record_trims();
+        self.with_logs(|logs, host| logs.record_trims(host));
         // Once per turn, when everything that the turn appends is there: it shares one write and one sync.
         self.wal.poll(now, effects, &mut self.ids, &mut self.wal_events);
         self.take_wal_events(now);
@@ -567,7 +508,7 @@ impl Broker {
 
     /// What an answer may have now.
     pub(crate) fn answer_room(&self) -> Room {
-        self.answers.room(self.reads.fetch_bytes())
+        self.answers.room(self.logs.reads().fetch_bytes())
     }
 
     /// A part of the answer is there, and waits for others.
@@ -582,7 +523,7 @@ impl Broker {
 
     /// Batches may be slices of this frame from now on.
     pub(crate) fn watch_frame(&mut self, frame: &Bytes) {
-        self.frames.watch(frame);
+        self.logs.watch_frame(frame);
     }
 
     pub(crate) fn set_deadline(&mut self, request: RequestId, at: Monotonic) {
@@ -597,19 +538,14 @@ impl Broker {
             self.campaigns.at,
             self.lost_majority.check_at,
             self.formation.next_deadline(),
-            self.write_deadline(),
+            self.logs.next_deadline(),
             checkpoint,
         ];
         let rest = rest.into_iter().chain([
             self.transfers.next_deadline(),
             self.repair_deadline(),
-            self.segment_repairs.next_deadline(),
             self.coordinators.next_deadline(),
-            self.scrub.next_deadline(),
-            self.retention.next_deadline(),
             self.producer_expiry.next_deadline(),
-            self.compactions.next_deadline(),
-            self.compacted_copies.next_deadline(),
         ]);
         let earliest_of = fixed.into_iter().chain(rest).fold(None, earliest);
         // What is left over from this turn is done in the next one, at once.
@@ -649,17 +585,8 @@ impl Broker {
     /// The time that entries are stamped with, as far as it can be known.
     fn wall(&self, now: Now) -> Wall {
         if planted!(OwnClockStamps) {
-            return self.agreed_wall(now).unwrap_or(now.wall);
+            return self.peers.agreed_wall(now).unwrap_or(now.wall);
         }
-        self.agreed_wall(now).unwrap_or_else(|| self.peers.likely_wall(now))
-    }
-
-    /// The time by this node's clock, or by those of a majority if it differs from them by more than
-    /// [`CLOCK_ERROR_MAX`](crate::limits::CLOCK_ERROR_MAX). `None` if no majority agrees: nothing is dropped because
-    /// one clock says that it is old.
-    fn agreed_wall(&self, now: Now) -> Option<Wall> {
-        let offset = self.peers.median_clock_offset(now)?;
-        let is_wrong = Duration::from_millis(offset.unsigned_abs()) > CLOCK_ERROR_MAX;
-        Some(if is_wrong { Wall(now.wall.0.saturating_add(offset)) } else { now.wall })
+        self.peers.agreed_wall(now).unwrap_or_else(|| self.peers.likely_wall(now))
     }
 }

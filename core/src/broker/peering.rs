@@ -3,9 +3,11 @@
 use slog::{info, warn};
 
 use super::{
-    Broker, compacted_copies,
+    Broker,
     controller_client::{calls, read_index},
-    elections, full_disks, joining, repair, segment_repair, transfer,
+    elections, full_disks, joining,
+    logs::PartitionLogs,
+    repair, transfer,
 };
 use crate::{
     ids::NodeId,
@@ -70,10 +72,9 @@ impl Broker {
                     transfer::ANSWER => self.heard_transfer_answer(now, from, &bytes),
                     repair::QUESTION => self.heard_repair_question(from, &bytes),
                     repair::ANSWER => self.heard_repair_answer(from, &bytes),
-                    segment_repair::QUESTION => self.heard_segment_question(from, &bytes),
-                    segment_repair::ANSWER => self.heard_segment_answer(now, from, &bytes),
-                    compacted_copies::QUESTION => self.heard_compacted_question(now, from, &bytes),
-                    compacted_copies::ANSWER => self.heard_compacted_answer(now, from, &bytes),
+                    kind if PartitionLogs::MESSAGES.contains(&kind) => {
+                        self.with_logs(|logs, host| logs.receive(host, now, from, kind, &bytes))
+                    }
                     calls::FORWARD => self.on_forwarded_command(from, &bytes),
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),
                     read_index::REQUEST => self.on_read_index_request(from, &bytes),

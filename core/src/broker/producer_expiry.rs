@@ -41,7 +41,7 @@ impl Broker {
         if now.monotonic < self.producer_expiry.at {
             return;
         }
-        let agreed = self.agreed_wall(now);
+        let agreed = self.peers.agreed_wall(now);
         let agreed = if planted!(OwnClockExpires) { Some(now.wall) } else { agreed };
         let expiration = i64::try_from(self.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
         // Without a time that nodes agree on, nobody was idle for too long.

@@ -20,8 +20,8 @@ use slog::{error, info, warn};
 
 use super::{
     Broker, Event, State,
+    logs::PartitionLogs,
     machine::{Poisonous, entry_of},
-    reads::Reads,
     runs::Run,
 };
 use crate::{
@@ -151,7 +151,7 @@ impl Entries {
     }
 
     /// Asks for entries that are on disk only.
-    fn read(&mut self, wanted: Vec<EntryRead>, ids: &mut OperationIds, reads: &mut Reads) {
+    fn read(&mut self, wanted: Vec<EntryRead>, ids: &mut OperationIds, logs: &mut PartitionLogs) {
         self.asked = wanted.last().map_or(self.asked, |read| self.asked.max(read.index));
         let mut runs: Vec<Run> = Vec::new();
         for (place, read) in wanted.into_iter().enumerate() {
@@ -161,7 +161,7 @@ impl Entries {
         }
         for run in runs {
             let id = ids.next_id();
-            reads.issue(DiskOperation { id, action: run.action() });
+            logs.issue(DiskOperation { id, action: run.action() });
             self.reads.insert(id, run);
         }
     }
@@ -357,7 +357,7 @@ impl Broker {
     }
 
     fn advance_entries(&mut self, id: GroupId, entries: &mut Entries) -> Result<bool, String> {
-        let Self { replicas, ids, reads, .. } = self;
+        let Self { replicas, ids, logs, .. } = self;
         let replica = replicas.get_mut(&id).expect("the rebuild is told when it is removed");
         if let Some(mut state) = entries.state.take() {
             while entries.applied < replica.group.applied() {
@@ -371,7 +371,7 @@ impl Broker {
                     }
                     Next::Read(wanted) => {
                         entries.state = Some(state);
-                        entries.read(wanted, ids, reads);
+                        entries.read(wanted, ids, logs);
                         return Ok(false);
                     }
                 }
@@ -395,7 +395,7 @@ impl Broker {
         if let Some(index) = replica.group.next_on_disk(entries.asked.max(entries.applied))
             && let Stored::OnDisk(wanted) = replica.group.stored(index, READ_BYTES)
         {
-            entries.read(wanted, ids, reads);
+            entries.read(wanted, ids, logs);
             return Ok(false);
         }
         replica.suspended = false;

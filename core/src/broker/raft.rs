@@ -90,25 +90,25 @@ impl Broker {
             }
         }
         self.finish_switches(now, write);
-        self.finish_trims(write);
+        self.with_logs(|logs, host| logs.finish_trims(host, write));
     }
 
-    pub(super) fn advance_groups(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn advance_groups(&mut self, now: Now) {
         let fill = self.wal.fill();
         let all =
             slowdown::is_slow(fill).then(|| self.replicas.values().map(|replica| replica.group.unapplied_bytes()));
         self.unapplied_while_slow = all.map(Iterator::sum);
         while planted!(OrderOfHashes) && !self.dirty.is_empty() {
             let groups: std::collections::HashSet<GroupId> = std::mem::take(&mut self.dirty).into_iter().collect();
-            groups.into_iter().for_each(|group| self.advance_group(now, group, effects));
+            groups.into_iter().for_each(|group| self.advance_group(now, group));
         }
         while let Some(group) = self.dirty.pop_first() {
-            self.advance_group(now, group, effects);
+            self.advance_group(now, group);
         }
         self.stepped_bytes = 0;
     }
 
-    fn advance_group(&mut self, now: Now, id: GroupId, effects: &mut Effects) {
+    fn advance_group(&mut self, now: Now, id: GroupId) {
         if self.replicas.get(&id).is_some_and(|replica| replica.stands_still()) {
             return;
         }
@@ -188,7 +188,7 @@ impl Broker {
                 self.transfer_announced(now, id, &offer);
             }
             for fetch in fetches {
-                self.read_entries(id, fetch, effects);
+                self.with_logs(|logs, host| logs.read_entries(host, id, fetch));
             }
             if let Some(change) = role {
                 self.role_changed(now, id, change);
@@ -214,7 +214,7 @@ impl Broker {
     fn apply_committed(&mut self, now: Now, id: GroupId) {
         loop {
             let Some(replica) = self.replicas.get_mut(&id) else { return };
-            if self.holds_back && replica.partition().is_some() {
+            if self.logs.pauses_apply() && replica.partition().is_some() {
                 self.held_back.insert(id);
                 return;
             }
@@ -340,8 +340,8 @@ impl Broker {
             self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result: Ok(Offset(0)) }));
             return Ok(());
         }
-        self.reads.last_token += 1;
-        let token = ReadToken(self.reads.last_token);
+        self.last_read_token += 1;
+        let token = ReadToken(self.last_read_token);
         replica.group.read_index(token).map_err(|error| match error {
             ReadError::NotLeader { .. } => ErrorCode::NotLeaderOrFollower,
             ReadError::Busy => ErrorCode::OffsetNotAvailable,
@@ -390,7 +390,8 @@ impl Broker {
         // What room there is on a full disk is for votes, members and deletions. And what is not applied, or not in a segment,
         // stays in memory.
         let in_memory = limits::FOLLOWER_ENTRY_BYTES_MAX;
-        let is_crowded = self.tails_full && (self.entry_bytes > in_memory || self.live_logs.is_full_beyond(in_memory));
+        let is_crowded =
+            self.logs.is_memory_full() && (self.entry_bytes > in_memory || self.logs.tails().is_full_beyond(in_memory));
         let Some(replica) = self.replicas.get_mut(&envelope.group) else { return };
         // The metadata group goes on, and so does what Raft itself appends: it is little.
         let known = replica.creation.topic.and_then(|_| replica.group.known_of(&message));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use slog::{error, info, warn};
 
-use super::{Broker, reads::Purpose, replica::Replica};
+use super::{Broker, replica::Replica};
 use crate::{
     ids::{GroupId, NodeId, ReplicaId},
     limits::{REPAIR_QUESTIONS_MAX, REPAIR_READS_MAX},
@@ -235,7 +235,7 @@ impl Broker {
     fn read_for_repair(&mut self, read: EntryRead, asked: AskedFor) {
         let id = self.ids.next_id();
         let action = read.action().expect("an entry without a payload is not on disk only");
-        self.reads.start(id, action, Purpose::Repair { read, asked: Box::new(asked) });
+        self.logs.read_for_peer(id, action, read, asked);
     }
 
     /// A read for another replica is over.

@@ -1,165 +1,133 @@
-//! Writing applied batches behind, and removing the files of deleted partitions.
-//!
-//! Invariant: few files are synced, a few per second unless memory runs short, and those with the most to write first
-//! (see [`writes_due`]). The WAL holds every batch until then and after.
+//! Connects [`PartitionLogs`] to the rest of the broker: lends it what it needs, and acts on its events.
 
-use std::{collections::BTreeMap, time::Duration};
+use kauri_protocol::ErrorCode;
 
-use slog::warn;
-
-use super::Broker;
+use super::{
+    Broker, Event, Machine, Refusal,
+    logs::{Host, LogEvent, PartitionLogs, ReadStart, SearchStart, TimeQuery},
+    proposals::Proposal,
+    replica::Owner,
+};
 use crate::{
-    ids::{GroupId, OperationId},
-    io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds, SegmentFile},
-    limits::{
-        FRAMES_BYTES_MAX, SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX, SHARD_TAIL_BYTES_MAX, TAIL_KEEP_BYTES, TICK,
-    },
-    log::segment::{PartitionLog, SyncPace, Unwritten, writes_due},
-    time::{Monotonic, Now, earliest},
+    ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, Waiter},
+    io::Effects,
+    limits::TICK,
+    partition::PartitionCommand,
+    time::Now,
 };
 
-/// A partition without new batches for so long keeps nothing in memory for readers.
-const IDLE_AFTER: Duration = Duration::from_secs(30);
-
-/// Where operations of partitions' files go, and what their syncs are charged to.
-struct Files<'a> {
-    now: Monotonic,
-    operations: &'a mut BTreeMap<OperationId, GroupId>,
-    pace: &'a mut SyncPace,
-    ids: &'a mut OperationIds,
-    effects: &'a mut Effects,
-}
-
-impl Files<'_> {
-    /// Bytes of the write that was begun.
-    fn poll(&mut self, log: &mut PartitionLog, budget: usize) -> u64 {
-        let first = self.effects.disk.len();
-        let bytes = log.poll(budget, self.effects, self.ids);
-        let begun = &self.effects.disk[first..];
-        self.operations.extend(begun.iter().map(|operation| (operation.id, log.group())));
-        // The sync of what is written follows, and is paid for at once.
-        let syncs = usize::from(bytes > 0) + begun.iter().filter(|operation| is_other_sync(&operation.action)).count();
-        if syncs > 0 {
-            self.pace.spend(self.now, syncs);
-        }
-        bytes
-    }
-}
-
-/// A sync of anything but a segment's data.
-fn is_other_sync(action: &DiskAction) -> bool {
-    match action {
-        DiskAction::Sync { file } => !matches!(file, FileName::Segment { kind: SegmentFile::Log, .. }),
-        DiskAction::SyncDirectory { .. } => true,
-        DiskAction::Create { .. }
-        | DiskAction::Write { .. }
-        | DiskAction::Read { .. }
-        | DiskAction::Truncate { .. }
-        | DiskAction::Rename { .. }
-        | DiskAction::Remove { .. }
-        | DiskAction::List { .. } => false,
-    }
-}
-
 impl Broker {
+    pub(super) fn with_logs<T>(&mut self, work: impl FnOnce(&mut PartitionLogs, &mut Host<'_>) -> T) -> T {
+        let mut host = Host {
+            is_catching_up: !self.takes_requests() || self.transfers.receiving() > 0,
+            is_stopping: self.shutdown.has_begun(),
+            is_wal_full: self.wal_full,
+            replicas: &mut self.replicas,
+            peers: &mut self.peers,
+            wal: &mut self.wal,
+            checkpoints: &mut self.checkpoints,
+            ids: &mut self.ids,
+            image: &self.image,
+            config: &self.config,
+            logger: &self.logger,
+        };
+        let result = work(&mut self.logs, &mut host);
+        self.take_log_events();
+        result
+    }
+
+    fn take_log_events(&mut self) {
+        for event in self.logs.take_events() {
+            match event {
+                LogEvent::Read(Waiter { request, part }, outcome) => {
+                    self.events.push_back((request, Event::Read { part, outcome }))
+                }
+                LogEvent::Propose(group, command) => self.propose_to_partition(group, command, Owner::Nobody),
+                LogEvent::EntriesRead(group, first, payloads) => {
+                    if let Some(replica) = self.replicas.get_mut(&group) {
+                        replica.group.fetched_partly(first, payloads);
+                        self.mark(group);
+                    }
+                }
+                LogEvent::EntryDamaged(read) => self.entry_damaged(&read),
+                LogEvent::EntryReadForPeer(read, asked, payload) => self.repair_read_ended(&read, &asked, payload),
+                LogEvent::TransferRead(pending, result) => self.transfer_read_ended(&pending, result),
+                LogEvent::EvictEntries(bytes) => self.evict_entries(bytes),
+                // State transfers that waited for memory ask for more.
+                LogEvent::MemoryFreed => self.goes_on = true,
+                LogEvent::DiskFull(since) => self.full_since = since,
+            }
+        }
+    }
+
+    /// Issues the disk operations of partitions at the end of a turn.
     pub(super) fn write_behind(&mut self, now: Now, effects: &mut Effects) {
-        self.reads.take_operations(effects);
-        self.removals.poll(self.wal.durable(), effects, &mut self.ids);
+        self.with_logs(|logs, host| logs.issue_reads_and_removals(host, effects));
         self.advance_leftovers(effects);
-        self.settle_logs(now, effects);
         let ticks = self.tick_at == now.monotonic + TICK;
-        if self.live_logs.is_look_due(now.monotonic, ticks) {
-            self.look_at_logs(now, effects);
-        }
-        self.begin_writes(now, effects);
-        // Batches wait in the Raft log, whose own budget then holds producers back, until there is room for them here.
-        let were_full = std::mem::replace(&mut self.tails_full, self.live_logs.is_full());
-        // Transfers that waited for it ask for more.
-        self.goes_on |= were_full && !self.tails_full;
-        let had_full_disk = self.has_full_disk();
-        self.segments_full = self.tails_full && self.live_logs.lacks_room(now.monotonic);
-        if self.segments_full && !had_full_disk {
-            warn!(self.logger, "the disk is full: produce requests are refused until there is room for segments");
-            self.full_since = now.monotonic;
-        }
-        // Nothing else makes room there but what is deleted: that is behind what leaders have accepted already. How much
-        // that can be is up to whoever takes appends.
-        self.holds_back = self.tails_full && !self.segments_full;
-        if !self.holds_back {
+        self.with_logs(|logs, host| logs.write_behind(host, now, ticks, effects));
+        if !self.logs.pauses_apply() {
             self.dirty.append(&mut self.held_back);
-        } else if !self.live_logs.is_urgent() {
-            self.live_logs.look_soon();
         }
     }
 
     /// Whether there is no room for what producers send.
     pub(crate) fn has_full_disk(&self) -> bool {
-        self.wal_full || self.segments_full
+        self.wal_full || self.logs.is_disk_full()
     }
 
-    /// Goes on with what changed in this turn.
-    pub(super) fn settle_logs(&mut self, now: Now, effects: &mut Effects) {
-        let Self { replicas, live_logs, segment_operations, sync_pace, ids, frames_held, trims, .. } = self;
-        let mut files = Files { now: now.monotonic, operations: segment_operations, pace: sync_pace, ids, effects };
-        let pressed = *frames_held || live_logs.memory() > SHARD_TAIL_BYTES_MAX / 2;
-        for id in live_logs.take_touched() {
-            let mut log = replicas.get_mut(&id).and_then(|replica| replica.partition_mut()).map(|own| &mut own.log);
-            if let Some(log) = &mut log {
-                trims.trim(log);
-                files.poll(log, 0);
-                let last = live_logs.last_append(id);
-                let idle = last.is_some_and(|at| now.monotonic.since(at) >= IDLE_AFTER);
-                log.release(if pressed || idle { 0 } else { TAIL_KEEP_BYTES });
-            }
-            live_logs.settle(id, log.as_deref());
-        }
+    /// See [`PartitionLogs::read`].
+    pub(crate) fn read(
+        &mut self,
+        group: GroupId,
+        from: Offset,
+        bytes_max: usize,
+        at_least_one: bool,
+        waiter: Waiter,
+    ) -> ReadStart {
+        self.with_logs(|logs, host| logs.read(host, group, from, bytes_max, at_least_one, waiter))
     }
 
-    /// Looks at all logs that have something, and chooses what is written next.
-    fn look_at_logs(&mut self, now: Now, effects: &mut Effects) {
-        let frames = self.frames.bytes();
-        self.frames_held = frames > FRAMES_BYTES_MAX;
-        let groups: Vec<GroupId> = self.live_logs.groups().collect();
-        groups.into_iter().for_each(|group| self.live_logs.touch(group));
-        self.settle_logs(now, effects);
-        let logs = self.live_logs.groups().filter_map(|id| Some(&self.replicas.get(&id)?.partition()?.log));
-        let unwritten: Vec<Unwritten> = logs.map(|log| log.unwritten()).collect();
-        let writes = writes_due(&unwritten, self.live_logs.memory(), self.frames_held, now.monotonic);
-        self.live_logs.looked(now.monotonic, self.replicas.len(), writes);
-        self.evict_entries(frames.saturating_sub(FRAMES_BYTES_MAX));
+    /// See [`PartitionLogs::search`].
+    pub(crate) fn search(&mut self, group: GroupId, query: TimeQuery, waiter: Waiter) -> SearchStart {
+        self.with_logs(|logs, host| logs.search(host, group, query, waiter))
     }
 
-    /// When [`Broker::write_behind`] has something to do, if nothing changes until then.
-    pub(super) fn write_deadline(&self) -> Option<Monotonic> {
-        let look = self.live_logs.look_deadline();
-        if let Some(retry_at) = self.live_logs.retry_at() {
-            return earliest(look, Some(retry_at));
-        }
-        let room = self.segments_full.then(|| self.live_logs.has_room_at());
-        let look = earliest(look, room);
-        let waits_for_pace = self.live_logs.has_chosen() && self.live_logs.writing() < SEGMENT_FILES_MAX;
-        earliest(look, waits_for_pace.then_some(self.sync_pace.allowed_at()))
+    fn propose_to_partition(&mut self, id: GroupId, command: PartitionCommand, owner: Owner) {
+        let replica = self.replicas.get_mut(&id).expect("it was just found to lead");
+        replica.queue.push(Proposal { kind: command.kind(), data: command.into_data(), correction: None, owner });
+        self.report_proposed(id);
+        self.mark(id);
     }
 
-    /// Begins to write what was chosen, and first what a checkpoint waits for, which shall not carry it, and what a state
-    /// transfer does.
-    fn begin_writes(&mut self, now: Now, effects: &mut Effects) {
-        if self.live_logs.waits_for_room(now.monotonic) {
-            return;
+    /// Has the records before an offset deleted, or all that are committed if none is named. The waiter hears of the new
+    /// log start offset when it is applied.
+    pub(crate) fn delete_records(
+        &mut self,
+        (topic, index): (&str, i32),
+        before: Option<Offset>,
+        waiter: Waiter,
+    ) -> Result<(), Refusal> {
+        let group = self.led_group(topic, index, LeaderEpoch::UNKNOWN)?;
+        let configs = self.image.topic_by_name(topic).map(|topic| &topic.configs);
+        if configs.is_some_and(|configs| !configs.deletes_old_records()) {
+            return Err(ErrorCode::PolicyViolation.into());
         }
-        let Self { replicas, live_logs, segment_operations, sync_pace, ids, checkpoints, .. } = self;
-        let mut files = Files { now: now.monotonic, operations: segment_operations, pace: sync_pace, ids, effects };
-        while live_logs.writing() < SEGMENT_FILES_MAX {
-            let may_be_chosen = live_logs.is_next_at_once() || files.pace.allows(now.monotonic);
-            let waited_for = checkpoints.flush.pop_front().or_else(|| live_logs.next_wanted());
-            let Some(id) = waited_for.or_else(|| if may_be_chosen { live_logs.next_chosen() } else { None }) else {
-                break;
-            };
-            let Some(partition) = replicas.get_mut(&id).and_then(|replica| replica.partition_mut()) else { continue };
-            if !partition.log.is_writing() && files.poll(&mut partition.log, SEGMENT_WRITE_BYTES_MAX) > 0 {
-                live_logs.settle(id, Some(&partition.log));
-            }
-        }
+        let Machine::Partition(partition) = &self.replicas[&group].machine else {
+            return Err(ErrorCode::InvalidTopicException.into());
+        };
+        // Whether there are so many is judged when it is applied: this node may have been deposed, and not know it.
+        let to = before.unwrap_or(partition.state.next_offset());
+        self.propose_to_partition(group, PartitionCommand::AdvanceLogStart { to }, Owner::Produce(waiter));
+        Ok(())
+    }
+
+    /// The partitions with a replica here, and the bytes of their batches.
+    pub(crate) fn stored_partitions(&self) -> impl Iterator<Item = (&str, PartitionIndex, u64)> {
+        self.replicas.iter().filter_map(|(id, replica)| {
+            let (topic, index) = self.image.topic_of_group(*id)?;
+            Some((topic.name.as_str(), index, replica.partition().map_or(0, |partition| partition.log.kept_bytes())))
+        })
     }
 
     /// Raft entries are kept in memory for followers and apply, within a budget for all groups.
@@ -182,29 +150,5 @@ impl Broker {
                 excess = excess.saturating_sub(replica.group.evict(excess));
             }
         }
-    }
-
-    pub(super) fn finish_storage(
-        &mut self,
-        operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<(), Exit> {
-        let Some(group) = self.segment_operations.remove(&operation) else {
-            return self.removals.handle(operation, result);
-        };
-        let Some(partition) = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
-            // The log of a partition that is gone.
-            return self.removals.handle_of(group, operation, result);
-        };
-        // Compaction can wait for room, and shall not keep others from trying.
-        let is_full = matches!(result, Err(DiskError::Full)) && !partition.log.compacts(operation);
-        partition.log.handle(operation, result)?;
-        if is_full {
-            self.live_logs.found_full();
-        }
-        self.live_logs.wake(group);
-        self.compactions.wake(group);
-        self.compacted_copies.wake(group);
-        Ok(())
     }
 }

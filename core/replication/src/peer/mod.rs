@@ -16,7 +16,10 @@ mod receive;
 pub mod section;
 mod window;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kauri_base::{
@@ -259,6 +262,15 @@ impl Peers {
     pub fn set_cluster(&mut self, cluster: ClusterId) {
         assert!(self.own.cluster.is_none_or(|known| known == cluster), "a node belongs to one cluster for ever");
         self.own.cluster = Some(cluster);
+    }
+
+    /// The time by this node's clock, or by those of a majority if it differs from them by more than
+    /// [`CLOCK_ERROR_MAX`](kauri_base::limits::CLOCK_ERROR_MAX). `None` if no majority agrees: nothing is dropped because
+    /// one clock says that it is old.
+    pub fn agreed_wall(&self, now: Now) -> Option<Wall> {
+        let offset = self.median_clock_offset(now)?;
+        let is_wrong = Duration::from_millis(offset.unsigned_abs()) > limits::CLOCK_ERROR_MAX;
+        Some(if is_wrong { Wall(now.wall.0.saturating_add(offset)) } else { now.wall })
     }
 
     /// Frames are written at the cluster's level.

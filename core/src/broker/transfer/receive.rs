@@ -78,7 +78,7 @@ impl Broker {
                 self.transfers.receivers.remove(&id);
                 continue;
             };
-            let local = local(replica, self.source(now.monotonic, replica), self.tails_full);
+            let local = local(replica, self.source(now.monotonic, replica), self.logs.is_memory_full());
             if self.transfers.switching.contains_key(&id) {
                 continue;
             }
@@ -152,7 +152,7 @@ impl Broker {
         if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
             return;
         }
-        let local = local(replica, None, self.tails_full);
+        let local = local(replica, None, self.logs.is_memory_full());
         let batches = match receiver.answer(now.monotonic, &local, answer) {
             Some(Taken::Append { from: _, batches }) => batches,
             Some(Taken::Begin(at)) => return self.begin_log(now, id, at),
@@ -161,7 +161,7 @@ impl Broker {
         let partition = replica.partition_mut().expect("a group without segments asks for no batches");
         match partition.log.append_ahead(now.monotonic, &batches) {
             Ok(_) => {
-                self.live_logs.appended(id, now.monotonic);
+                self.logs.appended(now.monotonic, id);
             }
             Err(AheadError::Damaged(damage)) => {
                 error!(self.logger, "a partition's files differ from what its leader has"; "group" => id.0,

@@ -178,7 +178,7 @@ impl Broker {
             ReadResult::NeedsDisk(plan) => {
                 self.transfers.reads += 1;
                 let pending = PendingAnswer { node, question: question.clone(), from, end };
-                self.start_transfer_read(question.group, plan, Box::new(pending));
+                self.with_logs(|logs, host| logs.start_transfer_read(host, question.group, plan, Box::new(pending)));
                 None
             }
             ReadResult::Empty => Some(Reply::Batches { from, end, batches: Vec::new() }),

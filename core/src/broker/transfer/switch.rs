@@ -52,11 +52,11 @@ impl Broker {
             && partition.log.unsynced_bytes() >= SEGMENT_FLUSH_BYTES as u64
         {
             // The leader's log grows meanwhile: this does not wait for its turn.
-            self.live_logs.want(id);
+            self.logs.flush(id);
             return;
         }
         // Reads of the old log would end in the new one.
-        if !replica.group.may_switch(position) || self.reads.reads_entries_of(id) {
+        if !replica.group.may_switch(position) || self.logs.reads().reads_entries_of(id) {
             return;
         }
         let Complete { head, image } = receiver.complete();
@@ -92,10 +92,10 @@ impl Broker {
         let is_behind =
             at.next_offset > log.next_offset() && (log.bytes() + 1..PARTITION_BYTES_MAX).contains(&at.bytes);
         let Some((position, start)) =
-            start.filter(|_| is_behind && log.is_at_rest() && !self.reads.reads_entries_of(id))
+            start.filter(|_| is_behind && log.is_at_rest() && !self.logs.reads().reads_entries_of(id))
         else {
             // It is asked for again, and told again. What is under way comes to its end meanwhile.
-            self.live_logs.wake(id);
+            self.logs.wake(id);
             self.transfers.receivers.get_mut(&id).expect("the caller looked it up").reject(now.monotonic);
             return;
         };
@@ -103,11 +103,9 @@ impl Broker {
         info!(self.logger, "a log begins anew: others let go of what it misses"; "group" => id.0,
             "from" => log.next_offset().0, "to" => at.next_offset.0);
         log.begin_at(at.next_offset, at.bytes);
-        // They may have compacted what they let go.
-        self.compacted_copies.want(id);
         let image = encode_image(&replica.machine);
         let state = State::restore(replica.creation.machine, &image).expect("it was just encoded");
-        self.live_logs.wake(id);
+        self.logs.restarted(id);
         self.append_switch(id, position, start, (state, image), false);
     }
 

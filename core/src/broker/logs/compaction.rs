@@ -9,8 +9,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use slog::{debug, info};
 
-use super::{Broker, Machine, Partition, proposals::Proposal, replica::Owner};
+use super::{Host, LogEvent, PartitionLogs};
 use crate::{
+    broker::{Machine, Partition, proposals::Proposal, replica::Owner},
     ids::{GroupId, Offset},
     io::{DiskError, DiskOutput},
     limits::{COMPACTION_PAUSE, COMPACTION_PAUSE_MAX, COMPACTION_RATE},
@@ -95,17 +96,17 @@ fn wanted(partition: &Partition) -> Option<Compaction> {
     (is_due && is_whole()).then_some(newest)
 }
 
-impl Broker {
+impl PartitionLogs {
     /// Looks for what is to be compacted, and goes on with what is under way.
-    pub(super) fn advance_compactions(&mut self, now: Now) {
+    pub(super) fn advance_compactions(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic >= self.compactions.look_at {
             self.compactions.look_at = now.monotonic + self.compactions.interval;
-            self.decide_compactions(now);
+            self.decide_compactions(host, now);
         }
         if now.monotonic < self.compactions.begin_at {
             return;
         }
-        if self.shutdown.has_begun() || self.compactions.pass.is_none() && self.has_full_disk() {
+        if host.is_stopping || self.compactions.pass.is_none() && (host.is_wal_full || self.segments_full) {
             self.compactions.begin_at = now.monotonic + COMPACTION_PAUSE;
             return;
         }
@@ -113,16 +114,16 @@ impl Broker {
             Some(pass) if pass.reading => {}
             Some(pass) => {
                 let group = pass.group;
-                self.go_on_with_pass(now, group);
+                self.go_on_with_pass(host, now, group);
             }
-            None => self.begin_pass(now),
+            None => self.begin_pass(host, now),
         }
     }
 
-    fn decide_compactions(&mut self, now: Now) {
-        let agreed = self.agreed_wall(now);
+    fn decide_compactions(&mut self, host: &mut Host<'_>, now: Now) {
+        let agreed = host.peers.agreed_wall(now);
         let mut decided = Vec::new();
-        for (id, replica) in &mut self.replicas {
+        for (id, replica) in host.replicas.iter_mut() {
             if replica.partition_mut().is_some_and(|partition| partition.log.forget_offers(now.monotonic)) {
                 self.live_logs.wake(*id);
             }
@@ -131,7 +132,7 @@ impl Broker {
                 self.compacted_copies.want(*id);
             } else if wanted(partition).is_some() {
                 self.compactions.due.insert(*id);
-            } else if let Some((topic, _)) = self.image.topic_of_group(*id).filter(|_| replica.is_serving())
+            } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
                 // The command says when it was decided, and that has to be true.
                 && let Some(next) = agreed.and_then(|now| next_compaction(&topic.configs, partition, now))
             {
@@ -139,37 +140,33 @@ impl Broker {
             }
         }
         for (id, next) in decided {
-            debug!(self.logger, "a partition is to be compacted"; "group" => id.0, "until" => next.until.0);
+            debug!(host.logger, "a partition is to be compacted"; "group" => id.0, "until" => next.until.0);
             let command = PartitionCommand::Compact(next);
-            let replica = self.replicas.get_mut(&id).expect("it was just found to lead");
-            let (kind, data) = (command.kind(), command.into_data());
-            replica.queue.push(Proposal { kind, data, correction: None, owner: Owner::Nobody });
-            self.report_proposed(id);
-            self.mark(id);
+            self.events.push(LogEvent::Propose(id, command));
         }
     }
 
     /// Something was applied: perhaps that the partition is to be compacted.
-    pub(super) fn compaction_applied(&mut self, group: GroupId) {
-        let partition = self.replicas.get(&group).and_then(|replica| replica.partition());
+    pub(super) fn compaction_applied(&mut self, host: &mut Host<'_>, group: GroupId) {
+        let partition = host.replicas.get(&group).and_then(|replica| replica.partition());
         if partition.is_some_and(|partition| wanted(partition).is_some()) {
             self.compactions.due.insert(group);
         }
     }
 
-    fn begin_pass(&mut self, now: Now) {
+    fn begin_pass(&mut self, host: &mut Host<'_>, now: Now) {
         let Some(group) = self.compactions.due.pop_first() else { return };
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some(partition) = partition else { return };
         let Some(target) = wanted(partition) else { return };
         let from = partition.log.compacted_until();
         partition.log.begin_pass(target);
         self.compactions.pass = Some(Pass { group, target, from, reading: false, waits: false });
-        self.go_on_with_pass(now, group);
+        self.go_on_with_pass(host, now, group);
     }
 
-    fn go_on_with_pass(&mut self, now: Now, group: GroupId) {
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+    fn go_on_with_pass(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let partition = partition.expect("a group that goes is forgotten");
         let target = self.compactions.pass.as_ref().map(|pass| pass.target.until);
         if target <= Some(partition.log.log_start()) {
@@ -178,9 +175,9 @@ impl Broker {
             self.live_logs.wake(group);
         }
         match partition.log.advance_pass() {
-            PassStep::Read(result) => self.pass_read(now, group, result),
+            PassStep::Read(result) => self.pass_read(host, now, group, result),
             PassStep::Writes => self.set_pass(|pass| pass.waits = true),
-            PassStep::Over => self.end_pass(now, group),
+            PassStep::Over => self.end_pass(host, now, group),
         }
     }
 
@@ -188,15 +185,15 @@ impl Broker {
         change(self.compactions.pass.as_mut().expect("a pass is under way"));
     }
 
-    fn pass_read(&mut self, now: Now, group: GroupId, result: ReadResult) {
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+    fn pass_read(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, result: ReadResult) {
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let partition = partition.expect("the caller looked it up");
         let batches = match result {
             ReadResult::Ready(batches) => batches,
             ReadResult::Empty => Default::default(),
             ReadResult::NeedsDisk(plan) => {
                 self.set_pass(|pass| pass.reading = true);
-                return self.start_pass_read(group, plan);
+                return self.start_pass_read(host, group, plan);
             }
             ReadResult::OutOfRange | ReadResult::Damaged => {
                 let target = self.compactions.pass.as_ref().expect("a pass is under way").target;
@@ -215,40 +212,41 @@ impl Broker {
     /// A read for a pass is over.
     pub(super) fn pass_read_ended(
         &mut self,
+        host: &mut Host<'_>,
         now: Now,
         group: GroupId,
         plan: ReadPlan,
         result: Result<DiskOutput, DiskError>,
     ) {
-        let Some(partition) = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
+        let Some(partition) = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
             return self.removals.read_ended(group, |removal| removal.read_ended(plan));
         };
         let result = match partition.log.complete_read(plan, result) {
             Ok(result) => result,
             Err(error) => {
-                self.damage_found(group, &error);
+                self.damage_found(host, group, &error);
                 ReadResult::Damaged
             }
         };
         // Of a replica that had the place of this one, nobody waits for it.
         if let Some(pass) = self.compactions.pass.as_mut().filter(|pass| pass.group == group && pass.reading) {
             pass.reading = false;
-            self.pass_read(now, group, result);
+            self.pass_read(host, now, group, result);
         } else if let ReadResult::NeedsDisk(plan) = result
-            && let Some(partition) = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut())
+            && let Some(partition) = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut())
         {
             partition.log.cancel_read(plan);
         }
     }
 
-    fn end_pass(&mut self, now: Now, group: GroupId) {
+    fn end_pass(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
         let pass = self.compactions.pass.take().expect("a pass is under way");
-        let partition = self.replicas.get(&group).and_then(|replica| replica.partition());
+        let partition = host.replicas.get(&group).and_then(|replica| replica.partition());
         let log = &partition.expect("the caller looked it up").log;
         if log.compacted_until() > pass.from {
             self.compactions.done += 1;
             self.compactions.pause = COMPACTION_PAUSE;
-            info!(self.logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
+            info!(host.logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
                 "of" => pass.target.until.0, "bytes" => log.kept_bytes());
         } else {
             // There is no room for it, or something is damaged; or its records are deleted by now.

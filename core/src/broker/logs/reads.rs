@@ -11,8 +11,9 @@ use kauri_protocol::{
     records::{BatchView, Batches as RecordBatches},
 };
 
-use super::{Broker, Event, repair::AskedFor, runs::Run, transfer::PendingAnswer};
+use super::{Host, LogEvent, PartitionLogs};
 use crate::{
+    broker::{Event, repair::AskedFor, runs::Run, transfer::PendingAnswer},
     ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit},
     limits::SEARCH_RECORDS_BYTES_MAX,
@@ -76,11 +77,10 @@ pub enum SearchStart {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(in crate::broker) struct Reads {
     open: BTreeMap<OperationId, Purpose>,
     /// Issued, not yet handed to the driver.
     start: Vec<DiskOperation>,
-    pub(super) last_token: u64,
     fetch_bytes: usize,
     /// Reads of entries that are not complete.
     entries: BTreeMap<(GroupId, LogIndex), EntryBatch>,
@@ -163,7 +163,7 @@ struct EntryBatch {
 
 impl Reads {
     /// Files from which entries are being read.
-    pub(super) fn entry_files(&self) -> impl Iterator<Item = EntryFile> {
+    pub(in crate::broker) fn entry_files(&self) -> impl Iterator<Item = EntryFile> {
         self.open.values().filter_map(|purpose| match purpose {
             Purpose::Entries { run, .. } => Some(run.file),
             Purpose::Repair { read, .. } => Some(read.location.file),
@@ -194,12 +194,12 @@ impl Reads {
     }
 
     /// Memory that reads under way for fetches will take.
-    pub(super) fn fetch_bytes(&self) -> usize {
+    pub(in crate::broker) fn fetch_bytes(&self) -> usize {
         self.fetch_bytes
     }
 
     /// Whether entries of a group's Raft log are being read.
-    pub(super) fn reads_entries_of(&self, group: GroupId) -> bool {
+    pub(in crate::broker) fn reads_entries_of(&self, group: GroupId) -> bool {
         self.entries.range((group, LogIndex(0))..=(group, LogIndex(u64::MAX))).next().is_some()
     }
 
@@ -217,17 +217,18 @@ impl Reads {
     }
 }
 
-impl Broker {
+impl PartitionLogs {
     /// Batches of a partition that this node leads, from `from` on.
-    pub(crate) fn read(
+    pub(in crate::broker) fn read(
         &mut self,
+        host: &mut Host<'_>,
         group: GroupId,
         from: Offset,
         bytes_max: usize,
         at_least_one: bool,
         waiter: Waiter,
     ) -> ReadStart {
-        let Some(replica) = self.replicas.get_mut(&group) else {
+        let Some(replica) = host.replicas.get_mut(&group) else {
             return ReadStart::Failed(ErrorCode::NotLeaderOrFollower);
         };
         let Some(partition) = replica.partition_mut() else { return ReadStart::Empty };
@@ -241,7 +242,7 @@ impl Broker {
             ReadResult::NeedsDisk(plan) => {
                 let read_bytes = plan.bytes();
                 let bytes = read_bytes.min(bytes_max.max(1));
-                let id = self.ids.next_id();
+                let id = host.ids.next_id();
                 self.reads.start(id, plan.action(), Purpose::Fetch { group, plan, waiter });
                 ReadStart::Waiting { bytes, read_bytes }
             }
@@ -255,8 +256,14 @@ impl Broker {
     }
 
     /// Looks for a record by its time, within what is committed.
-    pub(crate) fn search(&mut self, _now: Now, group: GroupId, query: TimeQuery, waiter: Waiter) -> SearchStart {
-        let Some(replica) = self.replicas.get_mut(&group) else {
+    pub(in crate::broker) fn search(
+        &mut self,
+        host: &mut Host<'_>,
+        group: GroupId,
+        query: TimeQuery,
+        waiter: Waiter,
+    ) -> SearchStart {
+        let Some(replica) = host.replicas.get_mut(&group) else {
             return SearchStart::Failed(ErrorCode::NotLeaderOrFollower);
         };
         let Some(partition) = replica.partition_mut() else { return SearchStart::Found(None) };
@@ -268,7 +275,7 @@ impl Broker {
                 None => (partition.log.log_start(), i64::MIN),
             },
         };
-        match self.look(group, from, goal, waiter) {
+        match self.look(host, group, from, goal, waiter) {
             Ok(Some(outcome)) => match outcome {
                 ReadOutcome::Found(found) => SearchStart::Found(found),
                 ReadOutcome::Failed(error) => SearchStart::Failed(error),
@@ -282,13 +289,14 @@ impl Broker {
     /// Goes on with a search from an offset; `None` if it waits for the disk.
     fn look(
         &mut self,
+        host: &mut Host<'_>,
         group: GroupId,
         mut from: Offset,
         goal: i64,
         waiter: Waiter,
     ) -> Result<Option<ReadOutcome>, ErrorCode> {
         loop {
-            let partition = self
+            let partition = host
                 .replicas
                 .get_mut(&group)
                 .and_then(|replica| replica.partition_mut())
@@ -300,7 +308,7 @@ impl Broker {
                     Err(next) => from = next,
                 },
                 ReadResult::NeedsDisk(plan) => {
-                    let id = self.ids.next_id();
+                    let id = host.ids.next_id();
                     self.reads.start(id, plan.action(), Purpose::Search { group, plan, waiter, goal });
                     return Ok(None);
                 }
@@ -314,8 +322,8 @@ impl Broker {
     }
 
     /// Entries that a follower, or apply, needs and that are no longer in memory.
-    pub(super) fn read_entries(&mut self, group: GroupId, fetch: Fetch, _effects: &mut Effects) {
-        if !self.replicas.contains_key(&group) {
+    pub(in crate::broker) fn read_entries(&mut self, host: &mut Host<'_>, group: GroupId, fetch: Fetch) {
+        if !host.replicas.contains_key(&group) {
             return;
         }
         let missing = fetch.locations.len();
@@ -331,7 +339,7 @@ impl Broker {
             }
         }
         for run in runs {
-            let id = self.ids.next_id();
+            let id = host.ids.next_id();
             self.reads.start(id, run.action(), Purpose::Entries { group, first: fetch.first, run });
         }
         self.reads.entries.insert((group, fetch.first), batch);
@@ -343,13 +351,12 @@ impl Broker {
             return;
         }
         let batch = self.reads.entries.remove(&(group, first)).expect("looked at above");
-        let Some(replica) = self.replicas.get_mut(&group) else { return };
-        replica.group.fetched_partly(first, batch.payloads);
-        self.mark(group);
+        self.events.push(LogEvent::EntriesRead(group, first, batch.payloads));
     }
 
     pub(super) fn finish_read(
         &mut self,
+        host: &mut Host<'_>,
         now: Now,
         operation: OperationId,
         result: Result<DiskOutput, DiskError>,
@@ -363,7 +370,7 @@ impl Broker {
                     Err(DiskError::Io { .. }) if run.entries.len() > 1 => {
                         for (place, read) in run.entries {
                             let run = Run::of(place, read);
-                            let id = self.ids.next_id();
+                            let id = host.ids.next_id();
                             self.reads.start(id, run.action(), Purpose::Entries { group, first, run });
                         }
                         return Ok(());
@@ -377,7 +384,7 @@ impl Broker {
                 for (place, read) in &run.entries {
                     let payload = read.check(run.slice(&bytes, read)).ok();
                     if payload.is_none() {
-                        self.entry_damaged(read);
+                        self.events.push(LogEvent::EntryDamaged(*read));
                     }
                     if let Some(batch) = self.reads.entries.get_mut(&(group, first)) {
                         batch.payloads[*place] = payload.map(|(context, data)| Payload { context, data });
@@ -397,11 +404,11 @@ impl Broker {
                     }
                 };
                 let payload = payload.map(|(context, data)| Payload { context, data });
-                self.repair_read_ended(&read, &asked, payload);
+                self.events.push(LogEvent::EntryReadForPeer(read, asked, payload));
             }
             Purpose::Fetch { group, plan, waiter } => {
                 self.reads.fetch_bytes -= plan.bytes();
-                let Some(partition) = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
+                let Some(partition) = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
                     self.read_of_removed(group, plan);
                     self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
                     return Ok(());
@@ -414,7 +421,7 @@ impl Broker {
                 match completed {
                     Ok(ReadResult::Ready(batches)) => self.tell_read(waiter, ReadOutcome::Records(batches)),
                     Ok(ReadResult::NeedsDisk(plan)) => {
-                        let id = self.ids.next_id();
+                        let id = host.ids.next_id();
                         self.reads.start(id, plan.action(), Purpose::Fetch { group, plan, waiter });
                     }
                     Ok(ReadResult::Empty | ReadResult::OutOfRange) => {
@@ -425,47 +432,47 @@ impl Broker {
                         self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
                     }
                     Err(error) => {
-                        self.damage_found(group, &error);
+                        self.damage_found(host, group, &error);
                         self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
                     }
                 }
             }
             Purpose::Transfer { group, plan, pending } => {
-                let Some(partition) = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
+                let Some(partition) = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
                     self.read_of_removed(group, plan);
-                    self.transfer_read_ended(&pending, Err(None));
+                    self.events.push(LogEvent::TransferRead(pending, Err(None)));
                     return Ok(());
                 };
                 match partition.log.complete_read(plan, result) {
                     Ok(ReadResult::Ready(batches)) => {
                         let kept = partition.log.without_replaced(batches);
-                        self.transfer_read_ended(&pending, Ok(kept));
+                        self.events.push(LogEvent::TransferRead(pending, Ok(kept)));
                     }
-                    Ok(ReadResult::NeedsDisk(plan)) => self.start_transfer_read(group, plan, pending),
+                    Ok(ReadResult::NeedsDisk(plan)) => self.start_transfer_read(host, group, plan, pending),
                     Ok(ReadResult::Empty | ReadResult::OutOfRange) => {
-                        self.transfer_read_ended(&pending, Ok(Kept::Batches(Vec::new())));
+                        self.events.push(LogEvent::TransferRead(pending, Ok(Kept::Batches(Vec::new()))));
                     }
                     Ok(ReadResult::Damaged) => {
                         self.damage_met(group);
-                        self.transfer_read_ended(&pending, Err(None));
+                        self.events.push(LogEvent::TransferRead(pending, Err(None)));
                     }
                     Err(error) => {
-                        self.damage_found(group, &error);
-                        self.transfer_read_ended(&pending, Err(Some(error)));
+                        self.damage_found(host, group, &error);
+                        self.events.push(LogEvent::TransferRead(pending, Err(Some(error))));
                     }
                 }
             }
             Purpose::Look { group, plan } => {
-                match self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) {
+                match host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) {
                     Some(partition) => match partition.log.complete_piece(plan, result) {
-                        Ok(read) => self.looked_again(group, &read),
-                        Err(plan) => self.start_look(group, plan),
+                        Ok(read) => self.looked_again(host, group, &read),
+                        Err(plan) => self.start_look(host, group, plan),
                     },
                     None => self.chunks_of_removed(group, plan),
                 }
             }
             Purpose::Learn { group, plan } => {
-                match self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) {
+                match host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) {
                     Some(partition) => {
                         let learnt = partition.log.complete_read(plan, result);
                         self.learnt(group);
@@ -481,35 +488,35 @@ impl Broker {
                 }
             }
             Purpose::Rebuild { group, plan } => {
-                match self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) {
+                match host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) {
                     Some(partition) => {
                         let entries = partition.log.complete_rebuild(plan, result);
-                        self.rebuilt(now, group, entries);
+                        self.rebuilt(host, now, group, entries);
                     }
                     None => self.chunks_of_removed(group, plan),
                 }
             }
-            Purpose::Compact { group, plan } => self.pass_read_ended(now, group, plan, result),
-            Purpose::Part { plan, node, question } => self.part_read_ended(node, &question, plan, result),
+            Purpose::Compact { group, plan } => self.pass_read_ended(host, now, group, plan, result),
+            Purpose::Part { plan, node, question } => self.part_read_ended(host, node, &question, plan, result),
             Purpose::Scrub { group, plan } => {
-                if self.replicas.get(&group).is_some_and(|replica| replica.partition().is_some()) {
-                    self.scrubbed(now, group, plan, result);
+                if host.replicas.get(&group).is_some_and(|replica| replica.partition().is_some()) {
+                    self.scrubbed(host, now, group, plan, result);
                 } else {
                     self.scrub_of_removed();
                     self.removals.read_ended(group, |removal| removal.scrub_ended(plan));
                 }
             }
             Purpose::Serve { plan, node, question } => {
-                match self.replicas.get_mut(&question.group).and_then(|replica| replica.partition_mut()) {
+                match host.replicas.get_mut(&question.group).and_then(|replica| replica.partition_mut()) {
                     Some(partition) => {
                         let serving = partition.log.complete_serve(plan, result);
-                        self.served(node, question, serving);
+                        self.served(host, node, question, serving);
                     }
                     None => self.serve_of_removed(question.group, plan),
                 }
             }
             Purpose::Search { group, plan, waiter, goal } => {
-                let Some(partition) = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
+                let Some(partition) = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else {
                     self.read_of_removed(group, plan);
                     self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
                     return Ok(());
@@ -518,14 +525,14 @@ impl Broker {
                 let outcome = match partition.log.complete_read(plan, result) {
                     Ok(ReadResult::Ready(batches)) => match resolve(&batches, log_start, goal) {
                         Ok(Ok(found)) => Some(ReadOutcome::Found(Some(found))),
-                        Ok(Err(next)) => match self.look(group, next, goal, waiter) {
+                        Ok(Err(next)) => match self.look(host, group, next, goal, waiter) {
                             Ok(outcome) => outcome,
                             Err(error) => Some(ReadOutcome::Failed(error)),
                         },
                         Err(error) => Some(ReadOutcome::Failed(error)),
                     },
                     Ok(ReadResult::NeedsDisk(plan)) => {
-                        let id = self.ids.next_id();
+                        let id = host.ids.next_id();
                         self.reads.start(id, plan.action(), Purpose::Search { group, plan, waiter, goal });
                         None
                     }
@@ -535,7 +542,7 @@ impl Broker {
                         Some(ReadOutcome::Failed(ErrorCode::KafkaStorageError))
                     }
                     Err(error) => {
-                        self.damage_found(group, &error);
+                        self.damage_found(host, group, &error);
                         Some(ReadOutcome::Failed(ErrorCode::KafkaStorageError))
                     }
                 };
@@ -547,54 +554,66 @@ impl Broker {
         Ok(())
     }
 
-    pub(super) fn start_transfer_read(&mut self, group: GroupId, plan: ReadPlan, pending: Box<PendingAnswer>) {
-        let id = self.ids.next_id();
+    pub(in crate::broker) fn start_transfer_read(
+        &mut self,
+        host: &mut Host<'_>,
+        group: GroupId,
+        plan: ReadPlan,
+        pending: Box<PendingAnswer>,
+    ) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Transfer { group, plan, pending });
     }
 
     fn tell_read(&mut self, waiter: Waiter, outcome: ReadOutcome) {
-        self.events.push_back((waiter.request, Event::Read { part: waiter.part, outcome }));
+        self.events.push(LogEvent::Read(waiter, outcome));
     }
 
     /// A read of a pass that compacts a log.
-    pub(super) fn start_pass_read(&mut self, group: GroupId, plan: ReadPlan) {
-        let id = self.ids.next_id();
+    pub(super) fn start_pass_read(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Compact { group, plan });
     }
 
     /// A read of a compacted file for another replica.
-    pub(super) fn start_part_read(&mut self, node: NodeId, question: compacted::Question, plan: PartPlan) {
-        let id = self.ids.next_id();
+    pub(super) fn start_part_read(
+        &mut self,
+        host: &mut Host<'_>,
+        node: NodeId,
+        question: compacted::Question,
+        plan: PartPlan,
+    ) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Part { plan, node, question });
     }
 
     /// A second look at what was damaged.
-    pub(super) fn start_look(&mut self, group: GroupId, plan: ChunkPlan) {
-        let id = self.ids.next_id();
+    pub(super) fn start_look(&mut self, host: &mut Host<'_>, group: GroupId, plan: ChunkPlan) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Look { group, plan });
     }
 
     /// A read of a side file that may be damaged.
-    pub(super) fn start_learn(&mut self, group: GroupId, plan: ReadPlan) {
-        let id = self.ids.next_id();
+    pub(super) fn start_learn(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Learn { group, plan });
     }
 
     /// A read from which lost entries of a side file are found out.
-    pub(super) fn start_rebuild(&mut self, group: GroupId, plan: ChunkPlan) {
-        let id = self.ids.next_id();
+    pub(super) fn start_rebuild(&mut self, host: &mut Host<'_>, group: GroupId, plan: ChunkPlan) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Rebuild { group, plan });
     }
 
     /// A read of the walk that looks for damage.
-    pub(super) fn start_scrub(&mut self, group: GroupId, plan: ScrubPlan) {
-        let id = self.ids.next_id();
+    pub(super) fn start_scrub(&mut self, host: &mut Host<'_>, group: GroupId, plan: ScrubPlan) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Scrub { group, plan });
     }
 
     /// A read for another replica's repair.
-    pub(super) fn start_serve(&mut self, node: NodeId, question: Question, plan: ServePlan) {
-        let id = self.ids.next_id();
+    pub(super) fn start_serve(&mut self, host: &mut Host<'_>, node: NodeId, question: Question, plan: ServePlan) {
+        let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Serve { plan, node, question });
     }
 

@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Removals {
+pub(in crate::broker) struct Removals {
     all: BTreeMap<GroupId, Removal>,
     /// Those that were not begun, with the write that holds the record, in order.
     waiting: VecDeque<(WriteNumber, GroupId)>,
@@ -33,7 +33,7 @@ impl Removals {
     }
 
     /// `write` holds the record of the group's end; no earlier call named a later one.
-    pub(super) fn add(&mut self, write: WriteNumber, removal: Removal) {
+    pub(in crate::broker) fn add(&mut self, write: WriteNumber, removal: Removal) {
         assert!(self.waiting.back().is_none_or(|(last, _)| *last <= write), "records come in the order of writes");
         let group = removal.group();
         self.waiting.push_back((write, group));
@@ -42,7 +42,7 @@ impl Removals {
     }
 
     /// For files that no record vouches for: they go at once.
-    pub(super) fn add_now(&mut self, removal: Removal) {
+    pub(in crate::broker) fn add_now(&mut self, removal: Removal) {
         let group = removal.group();
         self.waiting.push_front((WriteNumber(0), group));
         let before = self.all.insert(group, removal);
@@ -50,7 +50,7 @@ impl Removals {
     }
 
     /// Whether files of the group are still to be removed.
-    pub(super) fn contains(&self, group: GroupId) -> bool {
+    pub(in crate::broker) fn contains(&self, group: GroupId) -> bool {
         self.all.contains_key(&group)
     }
 

@@ -27,7 +27,7 @@ const LOOK_SOON_PER_LOG: Duration = Duration::from_micros(5);
 const LOOK_INTERVAL_PER_GROUP: Duration = Duration::from_micros(5);
 
 #[derive(Debug)]
-pub(super) struct LiveLogs {
+pub(in crate::broker) struct LiveLogs {
     logs: BTreeMap<GroupId, Live>,
     /// Changed since they were settled.
     touched: BTreeSet<GroupId>,
@@ -196,7 +196,7 @@ impl LiveLogs {
     }
 
     /// Groups with the bytes that are not on disk.
-    pub(super) fn unsynced_each(&self) -> impl Iterator<Item = (GroupId, u64)> {
+    pub(in crate::broker) fn unsynced_each(&self) -> impl Iterator<Item = (GroupId, u64)> {
         self.logs.iter().map(|(group, live)| (*group, live.unsynced))
     }
 
@@ -211,17 +211,17 @@ impl LiveLogs {
     }
 
     /// And so many bytes more.
-    pub(super) fn is_full_beyond(&self, more: usize) -> bool {
+    pub(in crate::broker) fn is_full_beyond(&self, more: usize) -> bool {
         self.memory > self.memory_max + more
     }
 
     /// Bytes of all logs that are not on disk.
-    pub(super) fn unsynced(&self) -> u64 {
+    pub(in crate::broker) fn unsynced(&self) -> u64 {
         self.unsynced
     }
 
     /// Logs with a write or a sync under way.
-    pub(super) fn writing(&self) -> usize {
+    pub(in crate::broker) fn writing(&self) -> usize {
         self.writing
     }
 

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use slog::{info, warn};
 
-use super::Broker;
+use super::{Host, PartitionLogs};
 use crate::{
     ids::{GroupId, NodeId, Offset, ReplicaId},
     io::{DiskError, DiskOutput},
@@ -116,22 +116,22 @@ impl CompactedCopies {
     }
 }
 
-impl Broker {
-    pub(super) fn advance_compacted_copies(&mut self, now: Now) {
+impl PartitionLogs {
+    pub(super) fn advance_compacted_copies(&mut self, host: &mut Host<'_>, now: Now) {
         for (node, answer) in std::mem::take(&mut self.compacted_copies.answers) {
             // If it gets lost, it is asked for again.
-            let _ = self.peers.send_control_parts(now, node, ANSWER, answer.encode());
+            let _ = host.peers.send_control_parts(now, node, ANSWER, answer.encode());
         }
         for group in std::mem::take(&mut self.compacted_copies.wanted) {
             self.compacted_copies.copies.insert(group, Copy::new(now.monotonic));
         }
         let groups: Vec<GroupId> = self.compacted_copies.copies.keys().copied().collect();
         for group in groups {
-            self.advance_copy(now, group);
+            self.advance_copy(host, now, group);
         }
     }
 
-    fn advance_copy(&mut self, now: Now, group: GroupId) {
+    fn advance_copy(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
         let copy = self.compacted_copies.copies.get_mut(&group).expect("its key was just listed");
         if let Some(late) = copy.asked.take_if(|asked| now.monotonic >= asked.until) {
             copy.unanswered += 1;
@@ -144,12 +144,12 @@ impl Broker {
         if copy.asked.is_some() || now.monotonic < copy.ask_at {
             return;
         }
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some((log, before)) = partition.and_then(|partition| {
             let before = partition.log.lacks_before()?;
             Some((&mut partition.log, before))
         }) else {
-            return self.end_copy(group);
+            return self.end_copy(host, group);
         };
         let ask = match copy.source {
             Some((source, offer)) if log.is_compacting() => {
@@ -174,17 +174,17 @@ impl Broker {
         };
         match ask {
             Some((to, ask)) => {
-                if !self.ask_for_compacted(now, group, to, ask) {
+                if !self.ask_for_compacted(host, now, group, to, ask) {
                     self.compacted_copies.copies.get_mut(&group).expect("looked at above").pass_on();
                 }
             }
-            None => self.look_for_source(now, group, before),
+            None => self.look_for_source(host, now, group, before),
         }
     }
 
     /// Asks the next member whether it has what is lacking: first the leader, which has what is newest.
-    fn look_for_source(&mut self, now: Now, group: GroupId, before: Offset) {
-        let replica = &self.replicas[&group];
+    fn look_for_source(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, before: Offset) {
+        let replica = &host.replicas[&group];
         let (own, leader) = (replica.group.replica(), replica.group.leader());
         // A replica that joins knows of no members yet.
         let members: BTreeSet<ReplicaId> = replica.group.membership().members().into_iter().chain(leader).collect();
@@ -193,7 +193,7 @@ impl Broker {
             members.into_iter().filter(|member| *member != own && !tried.contains(member)).collect();
         others.sort_by_key(|member| (Some(*member) != leader, *member < own, *member));
         for to in others {
-            if self.ask_for_compacted(now, group, to, Ask::Before(before)) {
+            if self.ask_for_compacted(host, now, group, to, Ask::Before(before)) {
                 return;
             }
         }
@@ -202,18 +202,18 @@ impl Broker {
         copy.tried.clear();
         copy.ask_at = now.monotonic + copy.pause;
         copy.pause = (copy.pause * 2).min(SEGMENT_REPAIR_PAUSE_MAX);
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         partition.expect("looked at above").log.forget_compacted_damage();
     }
 
-    fn ask_for_compacted(&mut self, now: Now, group: GroupId, to: ReplicaId, ask: Ask) -> bool {
-        let replica = &self.replicas[&group];
+    fn ask_for_compacted(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, to: ReplicaId, ask: Ask) -> bool {
+        let replica = &host.replicas[&group];
         self.compacted_copies.last_number += 1;
         let number = self.compacted_copies.last_number;
         let question = Question { group, from: replica.group.replica(), to, number, ask };
         let node = replica.node_of(to);
         let copy = self.compacted_copies.copies.get_mut(&group).expect("the caller looked it up");
-        if node.is_some_and(|node| self.peers.send_control(now, node, QUESTION, question.encode()).is_ok()) {
+        if node.is_some_and(|node| host.peers.send_control(now, node, QUESTION, question.encode()).is_ok()) {
             copy.asked = Some(Asked { replica: to, number, until: now.monotonic + TRANSFER_ANSWER_TIMEOUT });
             return true;
         }
@@ -221,17 +221,17 @@ impl Broker {
         false
     }
 
-    pub(super) fn heard_compacted_answer(&mut self, now: Now, from: NodeId, bytes: &Bytes) {
+    pub(super) fn heard_compacted_answer(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {
         let answer = match Answer::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
-                warn!(self.logger, "an answer about what is compacted cannot be read"; "from" => from.0,
+                warn!(host.logger, "an answer about what is compacted cannot be read"; "from" => from.0,
                     "reason" => %error);
                 return;
             }
         };
         let group = answer.group;
-        let Some(replica) = self.replicas.get_mut(&group) else { return };
+        let Some(replica) = host.replicas.get_mut(&group) else { return };
         if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
             return;
         }
@@ -264,7 +264,7 @@ impl Broker {
                 let nanos = bytes.len() as u64 * 1_000_000_000 / COMPACTION_RATE;
                 copy.ask_at = now.monotonic + Duration::from_nanos(nanos);
                 if log.copy(bytes).is_err() {
-                    warn!(self.logger, "what a replica sent is not the file that it offered"; "group" => group.0,
+                    warn!(host.logger, "what a replica sent is not the file that it offered"; "group" => group.0,
                         "from" => from.0);
                     copy.pass_on();
                 }
@@ -278,9 +278,9 @@ impl Broker {
     }
 
     /// The replica has everything now, or does not need it any more.
-    fn end_copy(&mut self, group: GroupId) {
+    fn end_copy(&mut self, host: &mut Host<'_>, group: GroupId) {
         let copy = self.compacted_copies.copies.remove(&group);
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some((source, offer)) = copy.and_then(|copy| copy.source) else { return };
         let Some(log) = partition.map(|partition| &mut partition.log) else { return };
         if log.is_compacting() {
@@ -288,21 +288,21 @@ impl Broker {
             return self.live_logs.wake(group);
         }
         sometimes!(CompactedCopied);
-        info!(self.logger, "what others compacted was copied"; "group" => group.0, "from" => source.0,
+        info!(host.logger, "what others compacted was copied"; "group" => group.0, "from" => source.0,
             "bytes" => offer.file_bytes());
         self.compacted_copies.done += 1;
     }
 
-    pub(super) fn heard_compacted_question(&mut self, now: Now, from: NodeId, bytes: &Bytes) {
+    pub(super) fn heard_compacted_question(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {
         let question = match Question::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
-                warn!(self.logger, "a question for what is compacted cannot be read"; "from" => from.0,
+                warn!(host.logger, "a question for what is compacted cannot be read"; "from" => from.0,
                     "reason" => %error);
                 return;
             }
         };
-        let Some(replica) = self.replicas.get_mut(&question.group) else { return };
+        let Some(replica) = host.replicas.get_mut(&question.group) else { return };
         if replica.node_of(question.from) != Some(from)
             || question.to != replica.group.replica()
             || !replica.group.membership().contains(question.from)
@@ -322,7 +322,7 @@ impl Broker {
                 match partition.log.plan_offered(now.monotonic, file, place, bytes_max) {
                     Some(plan) => {
                         self.compacted_copies.reads += 1;
-                        return self.start_part_read(from, question, plan);
+                        return self.start_part_read(host, from, question, plan);
                     }
                     None => Reply::Unavailable,
                 }
@@ -334,13 +334,14 @@ impl Broker {
     /// A read for another replica is over.
     pub(super) fn part_read_ended(
         &mut self,
+        host: &mut Host<'_>,
         node: NodeId,
         question: &Question,
         plan: PartPlan,
         result: Result<DiskOutput, DiskError>,
     ) {
         self.compacted_copies.reads -= 1;
-        let partition = self.replicas.get_mut(&question.group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&question.group).and_then(|replica| replica.partition_mut());
         let Some(partition) = partition else {
             return self.removals.read_ended(question.group, |removal| removal.part_ended(plan));
         };

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use slog::{debug, error};
 
-use super::{Broker, segment_repair};
+use super::{Host, PartitionLogs, segment_repair};
 use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, GroupId, OperationId, ReplicaId},
@@ -144,20 +144,19 @@ impl Scrub {
     }
 }
 
-impl Broker {
+impl PartitionLogs {
     /// Called every turn.
-    pub(super) fn advance_scrub(&mut self, now: Now) {
-        self.judge_comparison(now);
+    pub(super) fn advance_scrub(&mut self, host: &mut Host<'_>, now: Now) {
+        self.judge_comparison(host, now);
         let scrub = &self.scrub;
         if scrub.reading || scrub.rate == 0 || now.monotonic < scrub.begin_at {
             return;
         }
-        let is_busy = !self.takes_requests()
-            || self.wal.queued_bytes() > SCRUB_WAL_QUEUED_BYTES_MAX
+        let is_busy = host.is_catching_up
+            || host.wal.queued_bytes() > SCRUB_WAL_QUEUED_BYTES_MAX
             || self.tails_full
             || self.reads.fetch_bytes() > 0
-            || self.transfers.receiving() > 0
-            || self.shutdown.has_begun();
+            || host.is_stopping;
         if is_busy {
             self.scrub.begin_at = now.monotonic + SCRUB_BUSY_PAUSE;
             return;
@@ -165,27 +164,27 @@ impl Broker {
         match std::mem::replace(&mut self.scrub.stage, Stage::Resting) {
             Stage::Resting => {
                 // Wherever the last process stopped: all groups get their turn, however often it starts.
-                let groups: Vec<GroupId> = self.replicas.keys().copied().collect();
+                let groups: Vec<GroupId> = host.replicas.keys().copied().collect();
                 let first = groups.get(self.scrub.random.below(groups.len().max(1) as u64) as usize).copied();
                 self.scrub.before_first = first;
-                self.walk(now, first.unwrap_or_default(), ScrubCursor::default());
+                self.walk(host, now, first.unwrap_or_default(), ScrubCursor::default());
             }
-            Stage::Segments(group, cursor) => self.walk(now, group, cursor),
-            Stage::Checkpoint(walk) => self.read_checkpoint(now, walk),
+            Stage::Segments(group, cursor) => self.walk(host, now, group, cursor),
+            Stage::Checkpoint(walk) => self.read_checkpoint(host, now, walk),
         }
     }
 
     /// Goes on with the partition, or the next one that there is.
-    fn walk(&mut self, now: Now, group: GroupId, mut cursor: ScrubCursor) {
+    fn walk(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, mut cursor: ScrubCursor) {
         let mut from = group;
         loop {
             let end = self.scrub.end.unwrap_or(GroupId(u64::MAX));
-            let mut rest = self.replicas.range_mut(from..end.max(from));
+            let mut rest = host.replicas.range_mut(from..end.max(from));
             let next = rest.find_map(|(id, replica)| Some((*id, replica.partition_mut()?)));
             let Some((id, partition)) = next else {
                 let Some(first) = self.scrub.before_first.take() else {
                     self.scrub.end = None;
-                    return self.begin_checkpoint_walk(now);
+                    return self.begin_checkpoint_walk(host, now);
                 };
                 self.scrub.end = Some(first);
                 from = GroupId(0);
@@ -197,7 +196,7 @@ impl Broker {
             if let Some(plan) = partition.log.scrub(&mut cursor) {
                 self.scrub.reading = true;
                 self.scrub.stage = Stage::Segments(id, cursor);
-                self.start_scrub(id, plan);
+                self.start_scrub(host, id, plan);
                 return;
             }
             from = GroupId(id.0 + 1);
@@ -207,6 +206,7 @@ impl Broker {
     /// A read of the walk is over.
     pub(super) fn scrubbed(
         &mut self,
+        host: &mut Host<'_>,
         now: Now,
         group: GroupId,
         plan: ScrubPlan,
@@ -214,15 +214,15 @@ impl Broker {
     ) {
         self.scrub.reading = false;
         self.scrub.pay(now.monotonic, plan.bytes());
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let partition = partition.expect("the caller looked it up");
         let Stage::Segments(_, cursor) = &mut self.scrub.stage else { unreachable!("a read of the walk was open") };
         let Scrubbed { damage, digest } = partition.log.complete_scrub(cursor, plan, result);
         if let Some(damage) = damage {
-            self.damage_found(group, &damage);
+            self.damage_found(host, group, &damage);
         }
         if let Some(digest) = digest {
-            self.compare(now, group, digest);
+            self.compare(host, now, group, digest);
         }
     }
 
@@ -235,11 +235,11 @@ impl Broker {
     }
 
     /// Asks the other members of a group whether they have the same.
-    fn compare(&mut self, now: Now, group: GroupId, digest: SegmentDigest) {
+    fn compare(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, digest: SegmentDigest) {
         if self.scrub.comparison.is_some() {
             return;
         }
-        let replica = &self.replicas[&group];
+        let replica = &host.replicas[&group];
         let own = replica.group.replica();
         let number = self.segment_repairs.next_number();
         let mut asked = Vec::new();
@@ -248,7 +248,7 @@ impl Broker {
             let question = Question { group, from: own, to, number, position, bytes, ask: Ask::Digest };
             let node = replica.node_of(to);
             if node.is_some_and(|node| {
-                self.peers.send_control(now, node, segment_repair::QUESTION, question.encode()).is_ok()
+                host.peers.send_control(now, node, segment_repair::QUESTION, question.encode()).is_ok()
             }) {
                 asked.push(to);
             }
@@ -275,7 +275,7 @@ impl Broker {
         }
     }
 
-    fn judge_comparison(&mut self, now: Now) {
+    fn judge_comparison(&mut self, host: &mut Host<'_>, now: Now) {
         let is_over = |open: &mut Comparison| open.asked.is_empty() || now.monotonic >= open.until;
         let Some(Comparison { group, digest, answers, .. }) = self.scrub.comparison.take_if(is_over) else { return };
         let others = || answers.iter().filter(|(_, crc)| **crc != digest.crc);
@@ -293,34 +293,34 @@ impl Broker {
             _ => "which one is wrong cannot be told",
         };
         let found: Vec<String> = answers.iter().map(|(replica, crc)| format!("{replica}: {crc:08x}")).collect();
-        error!(self.logger, "replicas of a segment differ although each is whole: {verdict}"; "group" => group.0,
+        error!(host.logger, "replicas of a segment differ although each is whole: {verdict}"; "group" => group.0,
             "position" => digest.position, "bytes" => digest.bytes, "own" => format!("{:08x}", digest.crc),
             "others" => found.join(", "));
     }
 
-    fn begin_checkpoint_walk(&mut self, now: Now) {
-        match self.checkpoints.newest() {
+    fn begin_checkpoint_walk(&mut self, host: &mut Host<'_>, now: Now) {
+        match host.checkpoints.newest() {
             Some(number) => {
-                let files = self.checkpoints.files_of_newest();
-                self.read_checkpoint(now, CheckpointWalk { number, files, at: 0, crc: 0, operation: None });
+                let files = host.checkpoints.files_of_newest();
+                self.read_checkpoint(host, now, CheckpointWalk { number, files, at: 0, crc: 0, operation: None });
             }
             None => self.scrub.rest(now.monotonic),
         }
     }
 
-    fn read_checkpoint(&mut self, now: Now, walk: CheckpointWalk) {
+    fn read_checkpoint(&mut self, host: &mut Host<'_>, now: Now, walk: CheckpointWalk) {
         if walk.operation.is_some() {
             self.scrub.stage = Stage::Checkpoint(walk);
             return;
         }
         // Once a newer one is done, this one's files may be gone.
-        let is_newest = self.checkpoints.newest() == Some(walk.number);
+        let is_newest = host.checkpoints.newest() == Some(walk.number);
         let Some(written) = walk.files.front().filter(|_| is_newest) else {
-            debug!(self.logger, "everything was looked at"; "bytes" => self.scrub.counts.bytes);
+            debug!(host.logger, "everything was looked at"; "bytes" => self.scrub.counts.bytes);
             return self.scrub.rest(now.monotonic);
         };
         let length = (written.length - walk.at).min(SCRUB_READ_BYTES as u64);
-        let operation = self.ids.next_id();
+        let operation = host.ids.next_id();
         let action = DiskAction::Read {
             file: written.file,
             offset: walk.at,
@@ -333,6 +333,7 @@ impl Broker {
     /// False if the operation is no read of a checkpoint.
     pub(super) fn finish_checkpoint_read(
         &mut self,
+        host: &mut Host<'_>,
         now: Now,
         operation: OperationId,
         result: &Result<DiskOutput, DiskError>,
@@ -356,13 +357,13 @@ impl Broker {
             let number = walk.number;
             walk.files.pop_front();
             (walk.at, walk.crc) = (0, 0);
-            if !is_whole && self.checkpoints.newest() == Some(number) {
+            if !is_whole && host.checkpoints.newest() == Some(number) {
                 // Another one is newer by the next read, and this walk is over.
-                error!(self.logger, "the newest checkpoint is damaged: another one is taken"; "number" => number.0,
+                error!(host.logger, "the newest checkpoint is damaged: another one is taken"; "number" => number.0,
                     "file" => written.file.path());
                 sometimes!(CheckpointDamaged);
                 self.scrub.counts.damaged_checkpoints += 1;
-                self.checkpoints.replace(written.file);
+                host.checkpoints.replace(written.file);
             }
         }
         self.scrub.pay(now.monotonic, bytes.len());

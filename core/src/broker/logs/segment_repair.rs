@@ -13,8 +13,9 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use slog::{debug, error, info, warn};
 
-use super::{Broker, Replica};
+use super::{Host, PartitionLogs};
 use crate::{
+    broker::Replica,
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{
         SEGMENT_REPAIR_ANSWER_BYTES_MAX, SEGMENT_REPAIR_ANSWER_TIMEOUT, SEGMENT_REPAIR_PAUSE_MAX,
@@ -170,10 +171,10 @@ fn cost(bytes: usize) -> Duration {
     Duration::from_nanos(bytes as u64 * 1_000_000_000 / SEGMENT_REPAIR_RATE)
 }
 
-impl Broker {
+impl PartitionLogs {
     /// A read of a partition's files failed. What it was to read is marked.
-    pub(super) fn damage_found(&mut self, group: GroupId, what: &ReadError) {
-        error!(self.logger, "a segment is damaged"; "group" => group.0, "what" => %what);
+    pub(super) fn damage_found(&mut self, host: &mut Host<'_>, group: GroupId, what: &ReadError) {
+        error!(host.logger, "a segment is damaged"; "group" => group.0, "what" => %what);
         self.segment_repairs.counts.found += 1;
         self.damage_met(group);
     }
@@ -184,29 +185,29 @@ impl Broker {
     }
 
     /// Replicas with damage that is not repaired yet, or without what others compacted.
-    pub(super) fn damaged_replicas(&self) -> usize {
+    pub(in crate::broker) fn damaged_replicas(&self, replicas: &BTreeMap<GroupId, Replica>) -> usize {
         let lacks =
             |replica: &Replica| replica.partition().is_some_and(|partition| partition.log.lacks_before().is_some());
-        self.segment_repairs.damaged() + self.replicas.values().filter(|replica| lacks(replica)).count()
+        self.segment_repairs.damaged() + replicas.values().filter(|replica| lacks(replica)).count()
     }
 
-    pub(super) fn advance_segment_repairs(&mut self, now: Now) {
-        self.send_repair_answers(now);
+    pub(super) fn advance_segment_repairs(&mut self, host: &mut Host<'_>, now: Now) {
+        self.send_repair_answers(host, now);
         match &mut self.segment_repairs.job {
             None => {}
             Some(Job { stage: Stage::Looking | Stage::Salvaging(_), .. }) => return,
             Some(Job { group, stage: Stage::Mending(chunks) }) => {
                 let (group, chunks) = (*group, *chunks);
-                let log = self.replicas[&group].partition().map(|partition| &partition.log);
+                let log = host.replicas[&group].partition().map(|partition| &partition.log);
                 if log.is_some_and(|log| log.is_mending()) {
                     return;
                 }
                 if log.is_some_and(|log| log.is_mending_without_room()) {
-                    warn!(self.logger, "there is no room to repair a segment: it will be tried again"; "group" => group.0);
+                    warn!(host.logger, "there is no room to repair a segment: it will be tried again"; "group" => group.0);
                     return self.segment_repairs.give_up(now.monotonic);
                 }
                 sometimes!(SegmentRepaired);
-                info!(self.logger, "damage of a segment is repaired"; "group" => group.0, "chunks" => chunks);
+                info!(host.logger, "damage of a segment is repaired"; "group" => group.0, "chunks" => chunks);
                 self.segment_repairs.counts.repaired += chunks;
                 self.segment_repairs.job = None;
             }
@@ -215,7 +216,7 @@ impl Broker {
                     fetching.pass_on();
                 }
                 if fetching.asked.is_none() {
-                    self.ask_next(now);
+                    self.ask_next(host, now);
                 }
                 if self.segment_repairs.job.is_some() {
                     return;
@@ -223,12 +224,12 @@ impl Broker {
             }
         }
         if now.monotonic >= self.segment_repairs.begin_at {
-            self.begin_repair(now.monotonic);
+            self.begin_repair(host, now.monotonic);
         }
     }
 
     /// Looks at the next damage.
-    fn begin_repair(&mut self, now: Monotonic) {
+    fn begin_repair(&mut self, host: &mut Host<'_>, now: Monotonic) {
         use std::ops::Bound::{Excluded, Unbounded};
         let (cursor, from) = self.segment_repairs.cursor.unwrap_or_default();
         let damaged = &self.segment_repairs.damaged;
@@ -236,7 +237,7 @@ impl Broker {
         let next = here.or_else(|| damaged.range((Excluded(cursor), Unbounded)).next().copied());
         let Some(group) = next.or_else(|| damaged.first().copied()) else { return };
         let from = if group == cursor { from } else { 0 };
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some(partition) = partition.filter(|partition| partition.log.is_damaged()) else {
             self.segment_repairs.damaged.remove(&group);
             return;
@@ -246,16 +247,16 @@ impl Broker {
                 // The next group's turn comes when this one was gone through.
                 self.segment_repairs.cursor = Some(if is_last { (GroupId(group.0 + 1), 0) } else { (group, position) });
                 self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
-                self.start_look(group, plan);
+                self.start_look(host, group, plan);
             }
             Look::Learn(plan) => {
                 self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
-                self.start_learn(group, plan);
+                self.start_learn(host, group, plan);
             }
             Look::Rebuild(plan) => {
                 self.segment_repairs.begin_at = self.segment_repairs.begin_at.max(now) + cost(plan.bytes());
                 self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
-                self.start_rebuild(group, plan);
+                self.start_rebuild(host, group, plan);
             }
             Look::Nothing => {
                 // What is known and was lost of side files is written with the next look at the logs.
@@ -267,13 +268,13 @@ impl Broker {
     }
 
     /// The second look is over, or what can be read was.
-    pub(super) fn looked_again(&mut self, group: GroupId, read: &ChunkRead) {
+    pub(super) fn looked_again(&mut self, host: &mut Host<'_>, group: GroupId, read: &ChunkRead) {
         if let Some(Job { stage: Stage::Salvaging(_), .. }) =
             self.segment_repairs.job.as_ref().filter(|job| job.group == group)
         {
             return self.salvaged(read);
         }
-        let log = self.replicas[&group].partition().map(|partition| &partition.log);
+        let log = host.replicas[&group].partition().map(|partition| &partition.log);
         let want = log.and_then(|log| log.want(read));
         let Some(job) = self.segment_repairs.job.as_mut().filter(|job| job.group == group) else { return };
         match want {
@@ -294,7 +295,7 @@ impl Broker {
     }
 
     /// Some of the bytes were read from which entries of a side file are found out; their number, if that is over.
-    pub(super) fn rebuilt(&mut self, now: Now, group: GroupId, entries: Option<usize>) {
+    pub(super) fn rebuilt(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, entries: Option<usize>) {
         if self.segment_repairs.job.take_if(|job| job.group == group).is_none() {
             return;
         }
@@ -303,7 +304,7 @@ impl Broker {
             Some(0) => self.segment_repairs.give_up(now.monotonic),
             Some(entries) => {
                 sometimes!(ChecksumsRebuilt);
-                info!(self.logger, "what a damaged checksum file said is known again"; "group" => group.0,
+                info!(host.logger, "what a damaged checksum file said is known again"; "group" => group.0,
                     "entries" => entries);
                 self.segment_repairs.counts.rebuilt += entries as u64;
                 self.live_logs.wake(group);
@@ -312,10 +313,10 @@ impl Broker {
     }
 
     /// Asks the next member for what is still missing.
-    fn ask_next(&mut self, now: Now) {
+    fn ask_next(&mut self, host: &mut Host<'_>, now: Now) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.segment_repairs.job else { return };
         let group = *group;
-        let replica = &self.replicas[&group];
+        let replica = &host.replicas[&group];
         let own = replica.group.replica();
         let members = replica.group.membership().members();
         // The one that leads has everything, so it is asked last: it is busy already.
@@ -336,7 +337,7 @@ impl Broker {
                 ask: if fetching.as_it_is { Ask::BytesAsTheyAre } else { Ask::Bytes },
             };
             let node = replica.node_of(to);
-            let sent = node.is_some_and(|node| self.peers.send_control(now, node, QUESTION, question.encode()).is_ok());
+            let sent = node.is_some_and(|node| host.peers.send_control(now, node, QUESTION, question.encode()).is_ok());
             if sent {
                 let patience = if fetching.as_it_is { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_ANSWER_TIMEOUT };
                 let until = now.monotonic + patience;
@@ -350,17 +351,17 @@ impl Broker {
             && !fetching.want.has_replaced()
             && let Some(replaced) = log.replace_deleted(&mut fetching.want, fetching.begin)
         {
-            debug!(self.logger, "only deleted records are lost at the beginning of a chunk"; "group" => group.0,
+            debug!(host.logger, "only deleted records are lost at the beginning of a chunk"; "group" => group.0,
                 "position" => fetching.want.position, "bytes" => replaced.len());
-            return self.replace_deleted(now, replaced);
+            return self.replace_deleted(host, now, replaced);
         }
         if !fetching.as_it_is && !fetching.want.has_replaced() && fetching.want.witnesses.is_empty() {
-            debug!(self.logger, "no replica has what is lost of a segment as it was"; "group" => group.0,
+            debug!(host.logger, "no replica has what is lost of a segment as it was"; "group" => group.0,
                 "position" => fetching.want.position);
             fetching.as_it_is = true;
             fetching.tried.clear();
             fetching.drop_received();
-            return if fetching.want.copies.is_empty() { self.salvage() } else { self.ask_next(now) };
+            return if fetching.want.copies.is_empty() { self.salvage(host) } else { self.ask_next(host, now) };
         }
         // One sent a copy that it verified, and nobody has another one: a member that is being filled may wait for this very
         // repair.
@@ -369,28 +370,28 @@ impl Broker {
         let is_only_copy = fetching.sent == 1 && fetching.tried.iter().filter(might_differ).count() == 1;
         let is_only_copy = is_only_copy && !planted!(OnlyCopyRefused);
         if is_only_copy && let Some(copy) = fetching.want.witnesses.last().cloned() {
-            let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+            let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
             let partition = partition.expect("only segments are repaired");
             if partition.log.mend(&fetching.want, &copy, true) == Mended::Accepted {
                 return self.mending(group);
             }
         }
-        warn!(self.logger, "no replica could help to repair a segment"; "group" => group.0,
+        warn!(host.logger, "no replica could help to repair a segment"; "group" => group.0,
             "position" => fetching.want.position);
         self.segment_repairs.give_up(now.monotonic);
     }
 
     /// Something stands for the first bytes that are wanted; the others come from whoever has them.
-    fn replace_deleted(&mut self, now: Now, replaced: Bytes) {
+    fn replace_deleted(&mut self, host: &mut Host<'_>, now: Now, replaced: Bytes) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.segment_repairs.job else { return };
         let group = *group;
         (fetching.got, fetching.got_bytes) = (vec![replaced.clone()], replaced.len());
         fetching.tried.clear();
         fetching.lacking.clear();
         if replaced.len() < fetching.want.bytes {
-            return self.ask_next(now);
+            return self.ask_next(host, now);
         }
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         match partition.expect("only segments are repaired").log.mend(&fetching.want, &replaced, false) {
             Mended::Accepted => self.mending(group),
             Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => self.segment_repairs.give_up(now.monotonic),
@@ -407,15 +408,15 @@ impl Broker {
     }
 
     /// Reads what can be read here of what nobody has.
-    fn salvage(&mut self) {
+    fn salvage(&mut self, host: &mut Host<'_>) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = self.segment_repairs.job.take() else {
             unreachable!("the caller looked")
         };
-        let partition = self.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         // What was wanted may have changed meanwhile.
         if let Some(plan) = partition.and_then(|partition| partition.log.plan_salvage(&fetching.want)) {
             self.segment_repairs.job = Some(Job { group, stage: Stage::Salvaging(fetching) });
-            self.start_look(group, plan);
+            self.start_look(host, group, plan);
         }
     }
 
@@ -427,20 +428,20 @@ impl Broker {
         self.segment_repairs.job = Some(Job { group, stage: Stage::Fetching(fetching) });
     }
 
-    pub(super) fn heard_segment_answer(&mut self, now: Now, from: NodeId, bytes: &Bytes) {
+    pub(super) fn heard_segment_answer(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {
         let answer = match Answer::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
-                warn!(self.logger, "an answer of a repair cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(host.logger, "an answer of a repair cannot be read"; "from" => from.0, "reason" => %error);
                 return;
             }
         };
-        let Some(replica) = self.replicas.get(&answer.group) else { return };
+        let Some(replica) = host.replicas.get(&answer.group) else { return };
         if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
             return;
         }
         self.heard_digest(answer.group, answer.from, answer.number, &answer.reply);
-        let Some(replica) = self.replicas.get_mut(&answer.group) else { return };
+        let Some(replica) = host.replicas.get_mut(&answer.group) else { return };
         let Some(job) = self.segment_repairs.job.as_mut().filter(|job| job.group == answer.group) else { return };
         let Stage::Fetching(fetching) = &mut job.stage else { return };
         let is_answer = |asked: &Asked| (asked.replica, asked.number) == (answer.from, answer.number);
@@ -465,7 +466,7 @@ impl Broker {
         };
         let bytes: usize = slices.iter().map(Bytes::len).sum();
         if bytes > fetching.want.bytes - fetching.got_bytes {
-            warn!(self.logger, "an answer of a repair has more than was asked for"; "from" => from.0);
+            warn!(host.logger, "an answer of a repair has more than was asked for"; "from" => from.0);
             fetching.pass_on();
             return;
         }
@@ -487,14 +488,14 @@ impl Broker {
                 return;
             };
             sometimes!(CopiesMerged);
-            info!(self.logger, "what is lost of a segment is put together of damaged copies"; "group" => answer.group.0,
+            info!(host.logger, "what is lost of a segment is put together of damaged copies"; "group" => answer.group.0,
                 "position" => fetching.want.position);
             whole = merged;
         }
         match partition.log.mend(&fetching.want, &whole, is_only_other) {
             Mended::Accepted => self.mending(answer.group),
             Mended::Mismatch => {
-                warn!(self.logger, "what a replica sent is not what was lost here"; "group" => answer.group.0,
+                warn!(host.logger, "what a replica sent is not what was lost here"; "group" => answer.group.0,
                     "from" => from.0, "position" => fetching.want.position);
                 fetching.drop_received();
                 fetching.pass_on();
@@ -506,21 +507,21 @@ impl Broker {
                 fetching.pass_on();
             }
             Mended::Moot => {
-                debug!(self.logger, "what was to be repaired has changed meanwhile"; "group" => answer.group.0);
+                debug!(host.logger, "what was to be repaired has changed meanwhile"; "group" => answer.group.0);
                 self.segment_repairs.job = None;
             }
         }
     }
 
-    pub(super) fn heard_segment_question(&mut self, from: NodeId, bytes: &Bytes) {
+    pub(super) fn heard_segment_question(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) {
         let question = match Question::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
-                warn!(self.logger, "a question of a repair cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(host.logger, "a question of a repair cannot be read"; "from" => from.0, "reason" => %error);
                 return;
             }
         };
-        let Some(replica) = self.replicas.get_mut(&question.group) else { return };
+        let Some(replica) = host.replicas.get_mut(&question.group) else { return };
         if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
             return;
         }
@@ -556,7 +557,7 @@ impl Broker {
             }
             Serving::NeedsDisk(plan) => {
                 self.segment_repairs.reads += 1;
-                self.start_serve(from, question, plan);
+                self.start_serve(host, from, question, plan);
             }
             Serving::Ready(slices) => self.answer_segment_question(from, &question, Reply::Bytes(slices)),
             Serving::Unavailable => {
@@ -566,14 +567,14 @@ impl Broker {
     }
 
     /// A read for another replica's repair is over.
-    pub(super) fn served(&mut self, node: NodeId, question: Question, serving: Serving) {
+    pub(super) fn served(&mut self, host: &mut Host<'_>, node: NodeId, question: Question, serving: Serving) {
         let reply = match serving {
-            Serving::NeedsDisk(plan) => return self.start_serve(node, question, plan),
+            Serving::NeedsDisk(plan) => return self.start_serve(host, node, question, plan),
             Serving::Ready(slices) => Reply::Bytes(slices),
             Serving::Unavailable => Reply::Unavailable,
         };
         // It may be this read that found the damage, also if what could be read was wanted as it is.
-        let partition = self.replicas.get(&question.group).and_then(|replica| replica.partition());
+        let partition = host.replicas.get(&question.group).and_then(|replica| replica.partition());
         let is_damaged = partition.is_some_and(|partition| partition.log.is_damaged());
         let is_damaged = is_damaged && !planted!(HelperHidesDamage);
         if is_damaged {
@@ -592,10 +593,10 @@ impl Broker {
         self.segment_repairs.answers.push((node, Answer { group, from: to, to: from, number, reply }));
     }
 
-    fn send_repair_answers(&mut self, now: Now) {
+    fn send_repair_answers(&mut self, host: &mut Host<'_>, now: Now) {
         for (node, answer) in std::mem::take(&mut self.segment_repairs.answers) {
             // If it gets lost, another replica is asked.
-            let _ = self.peers.send_control_parts(now, node, ANSWER, answer.encode());
+            let _ = host.peers.send_control_parts(now, node, ANSWER, answer.encode());
         }
     }
 }

@@ -8,8 +8,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use kauri_protocol::error::ErrorCode;
 
-use super::{Broker, Machine, Refusal, proposals::Proposal, replica::Owner};
+use super::{Host, LogEvent, PartitionLogs};
 use crate::{
+    broker::{Machine, Refusal, proposals::Proposal, replica::Owner},
     ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, ReplicaId, Waiter, WriteNumber},
     log::{
         record::WalRecord,
@@ -56,93 +57,55 @@ impl Trims {
     }
 }
 
-impl Broker {
+impl PartitionLogs {
     /// Proposes what is due for the partitions that this node leads.
-    pub(super) fn tend_retention(&mut self, now: Now) {
+    pub(in crate::broker) fn tend_retention(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic < self.retention.at {
             return;
         }
-        self.retention.at = now.monotonic + self.config.retention_check;
-        let agreed = self.agreed_wall(now);
+        self.retention.at = now.monotonic + host.config.retention_check;
+        let agreed = host.peers.agreed_wall(now);
         let agreed = if planted!(OwnClockDeletes) { Some(now.wall) } else { agreed };
         let mut due = Vec::new();
-        for (id, replica) in &self.replicas {
+        for (id, replica) in host.replicas.iter() {
             let Machine::Partition(partition) = &replica.machine else { continue };
             if partition.log.holds_old_segments() {
                 // Somebody read them when they were to go.
                 self.live_logs.touch(*id);
             }
-            let Some((topic, _)) = self.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
+            let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
             let start = partition.log.start_to_keep(retention(&topic.configs, agreed));
             if start > partition.state.log_start() {
                 due.push((*id, start));
             }
         }
         for (id, to) in due {
-            self.propose_log_start(id, to, Owner::Nobody);
+            self.events.push(LogEvent::Propose(id, PartitionCommand::AdvanceLogStart { to }));
         }
-    }
-
-    fn propose_log_start(&mut self, id: GroupId, to: Offset, owner: Owner) {
-        let command = PartitionCommand::AdvanceLogStart { to };
-        let replica = self.replicas.get_mut(&id).expect("it was just found to lead");
-        replica.queue.push(Proposal { kind: command.kind(), data: command.into_data(), correction: None, owner });
-        self.report_proposed(id);
-        self.mark(id);
-    }
-
-    /// Has the records before an offset deleted, or all that are committed if none is named. The waiter hears of the new
-    /// log start offset when it is applied.
-    pub(crate) fn delete_records(
-        &mut self,
-        (topic, index): (&str, i32),
-        before: Option<Offset>,
-        waiter: Waiter,
-    ) -> Result<(), Refusal> {
-        let group = self.led_group(topic, index, LeaderEpoch::UNKNOWN)?;
-        let configs = self.image.topic_by_name(topic).map(|topic| &topic.configs);
-        if configs.is_some_and(|configs| !configs.deletes_old_records()) {
-            return Err(ErrorCode::PolicyViolation.into());
-        }
-        let Machine::Partition(partition) = &self.replicas[&group].machine else {
-            return Err(ErrorCode::InvalidTopicException.into());
-        };
-        // Whether there are so many is judged when it is applied: this node may have been deposed, and not know it.
-        let to = before.unwrap_or(partition.state.next_offset());
-        self.propose_log_start(group, to, Owner::Produce(waiter));
-        Ok(())
-    }
-
-    /// The partitions with a replica here, and the bytes of their batches.
-    pub(crate) fn stored_partitions(&self) -> impl Iterator<Item = (&str, PartitionIndex, u64)> {
-        self.replicas.iter().filter_map(|(id, replica)| {
-            let (topic, index) = self.image.topic_of_group(*id)?;
-            Some((topic.name.as_str(), index, replica.partition().map_or(0, |partition| partition.log.kept_bytes())))
-        })
     }
 
     /// Appends where logs begin that let go of something. What was committed goes along: a start would otherwise miss the
     /// records and not know that they were deleted, and whoever needs its state could not have it.
-    pub(super) fn record_trims(&mut self) {
+    pub(in crate::broker) fn record_trims(&mut self, host: &mut Host<'_>) {
         for (group, (before, position)) in std::mem::take(&mut self.trims.due) {
-            let Some(known) = self.replicas.get_mut(&group) else { continue };
+            let Some(known) = host.replicas.get_mut(&group) else { continue };
             let replica = known.group.replica();
             let trim = WalRecord::Trim { group, replica, before, position };
             // The state that replaces a suspended one says itself what is committed: its log may end before that.
             let commit = if known.suspended { None } else { known.group.commit_record() };
             let commit = commit.filter(|_| !planted!(TrimWithoutCommit));
-            let write = self.wal.append(commit.into_iter().chain([trim]));
+            let write = host.wal.append(commit.into_iter().chain([trim]));
             self.trims.written.push_back((write, group, replica, before));
         }
     }
 
     /// Has the files removed that no start will look for.
-    pub(super) fn finish_trims(&mut self, durable: WriteNumber) {
+    pub(in crate::broker) fn finish_trims(&mut self, host: &mut Host<'_>, durable: WriteNumber) {
         while let Some(&(write, group, of, begin)) = self.trims.written.front()
             && write <= durable
         {
             self.trims.written.pop_front();
-            let replica = self.replicas.get_mut(&group).filter(|replica| replica.group.replica() == of);
+            let replica = host.replicas.get_mut(&group).filter(|replica| replica.group.replica() == of);
             if let Some(partition) = replica.and_then(|replica| replica.partition_mut()) {
                 partition.log.begin_recorded(begin);
                 self.live_logs.wake(group);
