@@ -90,7 +90,7 @@ impl Shard {
             }
             Input::ClientWritten { connection, bytes } => {
                 let waits = self.sessions.may_wait_for_sockets()
-                    || matches!(&self.phase, Phase::Running(broker) if broker.has_starved_answers());
+                    || matches!(&self.phase, Phase::Running(broker) if broker.has_starved_responses());
                 self.sessions.written(now, connection, bytes);
                 return if waits { Urgency::Now } else { Urgency::CanWait };
             }

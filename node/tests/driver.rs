@@ -219,13 +219,13 @@ fn a_socket_is_not_read_beyond_its_window() {
 
 #[test]
 fn a_connection_closes_after_its_last_answer_even_to_a_slow_reader() {
-    const ANSWER: usize = 32 << 20;
+    const RESPONSE: usize = 32 << 20;
     let (report, reports) = mpsc::channel();
     let mut answered = false;
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientFrame { connection, .. } if !answered => {
             answered = true;
-            let slices = vec![Bytes::from(vec![1; ANSWER / 2]), Bytes::new(), Bytes::from(vec![2; ANSWER / 2])];
+            let slices = vec![Bytes::from(vec![1; RESPONSE / 2]), Bytes::new(), Bytes::from(vec![2; RESPONSE / 2])];
             effects.client_sends.push(ClientSend { connection, slices });
             effects.client_closes.push(connection);
         }
@@ -245,29 +245,29 @@ fn a_connection_closes_after_its_last_answer_even_to_a_slow_reader() {
             count => received.extend_from_slice(&buffer[..count]),
         }
     }
-    assert_eq!(received.len(), ANSWER);
-    assert!(received[..ANSWER / 2].iter().all(|&byte| byte == 1));
-    assert!(received[ANSWER / 2..].iter().all(|&byte| byte == 2));
+    assert_eq!(received.len(), RESPONSE);
+    assert!(received[..RESPONSE / 2].iter().all(|&byte| byte == 1));
+    assert!(received[RESPONSE / 2..].iter().all(|&byte| byte == 2));
     drop(client);
     let mut written = 0;
     while let Some(bytes) = reports.recv().unwrap() {
         written += bytes;
     }
     fixture.abandon();
-    assert_eq!(written, ANSWER, "each byte was reported, before the end of the connection");
+    assert_eq!(written, RESPONSE, "each byte was reported, before the end of the connection");
     assert_eq!(reports.try_recv(), Err(mpsc::TryRecvError::Disconnected), "the end was reported once");
 }
 
 #[test]
 fn a_connection_is_aborted_although_its_client_does_not_read_and_although_it_was_to_be_closed() {
-    const ANSWER: usize = 64 << 20;
+    const RESPONSE: usize = 64 << 20;
     for closed_before in [false, true] {
         let (report, reports) = mpsc::channel();
         let mut stuck = None;
         let fixture = Fixture::scripted(move |input, effects| match input {
             Input::ClientFrame { connection, .. } if stuck.is_none() => {
                 stuck = Some(connection);
-                effects.client_sends.push(ClientSend { connection, slices: vec![Bytes::from(vec![1; ANSWER])] });
+                effects.client_sends.push(ClientSend { connection, slices: vec![Bytes::from(vec![1; RESPONSE])] });
                 if closed_before {
                     effects.client_closes.push(connection);
                 }
@@ -285,7 +285,7 @@ fn a_connection_is_aborted_although_its_client_does_not_read_and_although_it_was
         reports.recv().unwrap();
         let mut left = Vec::new();
         assert!(client.read_to_end(&mut left).is_err(), "reset");
-        assert!(left.len() < ANSWER);
+        assert!(left.len() < RESPONSE);
         drop(other);
         fixture.abandon();
     }

@@ -25,7 +25,7 @@ use kauri_protocol::{
 use crate::patience::until;
 
 /// No answer may take longer.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
+const RESPONSE_PATIENCE: Duration = Duration::from_secs(20);
 const DIAL_PATIENCE: Duration = Duration::from_secs(5);
 const CLIENT_ID: &str = "kauri-tests";
 
@@ -40,8 +40,8 @@ impl Connection {
     pub fn open(address: &str) -> io::Result<Self> {
         let address = address.to_socket_addrs()?.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let stream = TcpStream::connect_timeout(&address, DIAL_PATIENCE)?;
-        stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
-        stream.set_write_timeout(Some(ANSWER_PATIENCE))?;
+        stream.set_read_timeout(Some(RESPONSE_PATIENCE))?;
+        stream.set_write_timeout(Some(RESPONSE_PATIENCE))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream, correlation: 0 })
     }

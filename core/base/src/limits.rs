@@ -296,11 +296,11 @@ pub const LEADER_RECORDS_MAX: usize = 4096;
 pub const FETCH_SESSIONS_MAX: usize = 1000;
 /// Memory that answers, and reads for them, may hold until sockets take them. A fetch takes at most a quarter of what is
 /// free; beyond it a connection starts nothing before its socket took all it was given.
-pub const ANSWER_BYTES_MAX: usize = 64 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Beyond that, for answers with small batches. When it is used up as well nothing but produce requests is started.
-pub const ANSWER_RESERVE_BYTES: usize = 16 << 20;
+pub const RESPONSE_RESERVE_BYTES: usize = 16 << 20;
 /// Batches of an answer from the reserve.
-pub const ANSWER_SMALL_BYTES: usize = 16 << 10;
+pub const RESPONSE_SMALL_BYTES: usize = 16 << 10;
 /// A client that takes nothing of its answers for so long is closed.
 pub const CLIENT_STALL_MAX: Duration = Duration::from_secs(30);
 /// And so is one that takes nothing for so long while others wait for the memory.
@@ -367,9 +367,9 @@ pub const COMPACTIONS_MAX: usize = 8;
 /// State transfers that a shard receives at a time; further ones wait for their turn.
 pub const TRANSFERS_MAX: usize = 8;
 /// Batches, or a part of an image, in one answer of a state transfer, unless a single batch is larger.
-pub const TRANSFER_ANSWER_BYTES_MAX: usize = 1 << 20;
+pub const TRANSFER_RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The same after answers did not come in time: a slow path is not filled with answers that nobody waits for any more.
-pub const TRANSFER_ANSWER_BYTES_MIN: usize = 16 << 10;
+pub const TRANSFER_RESPONSE_BYTES_MIN: usize = 16 << 10;
 /// A replica that is so close to its leader's end asks for a snapshot: what is left is fetched below that.
 pub const TRANSFER_DELTA_BYTES_MAX: u64 = 8 << 20;
 /// The image of one state machine that can be transferred: it becomes part of one record of the WAL.
@@ -382,7 +382,7 @@ pub const TRANSFER_RATE_MAX: u64 = 1 << 30;
 /// Reads from the disk for other replicas' transfers under way.
 pub const TRANSFER_READS_MAX: usize = 8;
 /// A question without an answer for this long is asked again.
-pub const TRANSFER_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const TRANSFER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a refusal.
 pub const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 /// A transfer that did not get on for this long ends; the leader announces another if it is needed.
@@ -393,24 +393,24 @@ pub const TRANSFER_SILENCE: Duration = Duration::from_secs(10);
 pub const TRANSFER_REPORT: Duration = Duration::from_secs(10);
 
 /// A member that does not answer a question for a lost payload for so long is passed over.
-pub const REPAIR_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two rounds in which all members are asked.
 pub const REPAIR_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Questions of a node that are open at a time.
-pub const REPAIR_QUESTIONS_MAX: usize = 16;
+pub const REPAIR_REQUESTS_MAX: usize = 16;
 /// Reads of a node under way for replicas that ask.
 pub const REPAIR_READS_MAX: usize = 8;
 /// Chunks of a segment that are repaired at once; a shard repairs one such run at a time.
 pub const SEGMENT_REPAIR_CHUNKS_MAX: usize = 4;
 /// What one answer of a repair holds at most.
-pub const SEGMENT_REPAIR_ANSWER_BYTES_MAX: usize = SEGMENT_REPAIR_CHUNKS_MAX * SEGMENT_CHUNK_BYTES;
+pub const SEGMENT_REPAIR_RESPONSE_BYTES_MAX: usize = SEGMENT_REPAIR_CHUNKS_MAX * SEGMENT_CHUNK_BYTES;
 /// Reads from the disk for other replicas' repairs under way.
 pub const SEGMENT_REPAIR_READS_MAX: usize = 4;
 /// Bytes per second that a shard fetches to repair segments.
 pub const SEGMENT_REPAIR_RATE: u64 = 16 << 20;
 /// A question of a repair without an answer for this long goes to another replica.
-pub const SEGMENT_REPAIR_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+pub const SEGMENT_REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for a question after whatever can be read: a disk may take seconds for each sector that it cannot read.
 pub const SEGMENT_SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pieces in which a chunk is read that cannot be read as a whole: a page, the least that a kernel reads.
@@ -431,7 +431,8 @@ pub const SCRUB_BUSY_PAUSE: Duration = Duration::from_millis(100);
 pub const SCRUB_READ_BYTES: usize = 256 << 10;
 
 const _: () = assert!(BATCH_BYTES_MAX < PRODUCE_FRAME_BYTES_MAX, "the largest batch fits into a frame");
-const _: () = assert!(FETCH_BYTES_MAX * 4 <= ANSWER_BYTES_MAX, "a fetch gets all it may have when nothing else waits");
+const _: () =
+    assert!(FETCH_BYTES_MAX * 4 <= RESPONSE_BYTES_MAX, "a fetch gets all it may have when nothing else waits");
 const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());
 const _: () = assert!(BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest batch fits into a peer's frame");
 const _: () = assert!(BATCH_BYTES_MAX as u64 + (1 << 20) < WAL_FILE_BYTES, "the largest batch fits into a WAL file");
@@ -458,9 +459,9 @@ const _: () = assert!(SEGMENT_FLUSH_BYTES <= SEGMENT_WRITE_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_DEFAULT <= SEGMENT_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX + (BATCH_BYTES_MAX as u64) < u32::MAX as u64, "a position fits 32 bits");
 const _: () = assert!(HEARTBEAT_TICKS * 3 < ELECTION_TICKS, "two lost heartbeats start no election");
-const _: () = assert!(TRANSFER_ANSWER_BYTES_MAX <= PEER_GROUP_WINDOW_BYTES);
+const _: () = assert!(TRANSFER_RESPONSE_BYTES_MAX <= PEER_GROUP_WINDOW_BYTES);
 const _: () =
-    assert!(TRANSFER_ANSWER_TIMEOUT.as_nanos() * 2 < TRANSFER_SILENCE.as_nanos(), "a lost answer is no failure");
+    assert!(TRANSFER_RESPONSE_TIMEOUT.as_nanos() * 2 < TRANSFER_SILENCE.as_nanos(), "a lost answer is no failure");
 const _: () = assert!(TRANSFER_SILENCE.as_nanos() < TRANSFER_STUCK.as_nanos());
 const _: () = assert!(TRANSFER_RATE_MIN <= TRANSFER_RATE_MAX);
 const _: () =

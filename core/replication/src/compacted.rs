@@ -15,7 +15,7 @@ const VERSION: u8 = 1;
 
 /// A question of one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct PeerRequest {
     pub group: GroupId,
     /// Who asks.
     pub from: ReplicaId,
@@ -36,7 +36,7 @@ pub enum Ask {
 
 /// An answer; it repeats what the question said.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct PeerResponse {
     pub group: GroupId,
     /// Who answers.
     pub from: ReplicaId,
@@ -74,7 +74,7 @@ fn offset(from: &mut Decoder<'_>) -> Result<Offset, CodecError> {
     }
 }
 
-impl Question {
+impl PeerRequest {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         put_head(&mut out, self.group, self.from, self.to, self.number);
@@ -108,7 +108,7 @@ impl Question {
     }
 }
 
-impl Answer {
+impl PeerResponse {
     /// The parts to be sent one after the other; bytes of files are behind the first of them and not copied.
     pub fn encode(self) -> Vec<Bytes> {
         let mut out = Vec::new();
@@ -168,12 +168,12 @@ mod tests {
 
     use super::*;
 
-    fn question(ask: Ask) -> Question {
-        Question { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask }
+    fn question(ask: Ask) -> PeerRequest {
+        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask }
     }
 
-    fn answer(reply: Reply) -> Answer {
-        Answer { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
+    fn answer(reply: Reply) -> PeerResponse {
+        PeerResponse { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
     }
 
     #[test]
@@ -190,13 +190,13 @@ mod tests {
     #[test]
     fn what_was_said_is_heard() {
         for ask in [Ask::Before(Offset(9)), Ask::Bytes { file: 1, place: 2, bytes_max: 3 }] {
-            assert_eq!(Question::decode(&question(ask).encode()), Ok(question(ask)));
+            assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
         }
         let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
         let bytes = Reply::Bytes(Bytes::from_static(b"batches"));
         for reply in [Reply::Offer(offer), bytes, Reply::Deleted, Reply::Unavailable, Reply::Busy] {
             let encoded = Bytes::from(answer(reply.clone()).encode().concat());
-            assert_eq!(Answer::decode(&encoded), Ok(answer(reply)));
+            assert_eq!(PeerResponse::decode(&encoded), Ok(answer(reply)));
         }
     }
 
@@ -204,10 +204,10 @@ mod tests {
         #[test]
         fn hostile_bytes_are_refused_or_mean_something(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let bytes = Bytes::from(bytes);
-            if let Ok(question) = Question::decode(&bytes) {
+            if let Ok(question) = PeerRequest::decode(&bytes) {
                 prop_assert_eq!(question.encode(), bytes.clone());
             }
-            if let Ok(answer) = Answer::decode(&bytes) {
+            if let Ok(answer) = PeerResponse::decode(&bytes) {
                 prop_assert_eq!(answer.encode().concat(), bytes.to_vec());
             }
         }

@@ -13,7 +13,7 @@ const VERSION: u8 = 1;
 
 /// A question of one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct PeerRequest {
     pub group: GroupId,
     /// Who asks.
     pub from: ReplicaId,
@@ -39,7 +39,7 @@ pub enum Ask {
 
 /// An answer; it repeats what the question said.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct PeerResponse {
     pub group: GroupId,
     /// Who answers.
     pub from: ReplicaId,
@@ -72,7 +72,7 @@ fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, n
     out.put_u64(number);
 }
 
-impl Question {
+impl PeerRequest {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         put_head(&mut out, self.group, self.from, self.to, self.number);
@@ -106,7 +106,7 @@ impl Question {
     }
 }
 
-impl Answer {
+impl PeerResponse {
     /// The parts to be sent one after the other; bytes of segments are behind the first of them and not copied.
     pub fn encode(self) -> Vec<Bytes> {
         let mut out = Vec::new();
@@ -169,13 +169,13 @@ mod tests {
 
     use super::*;
 
-    fn question(ask: Ask) -> Question {
+    fn question(ask: Ask) -> PeerRequest {
         let (from, to) = (ReplicaId(2), ReplicaId(3));
-        Question { group: GroupId(1), from, to, number: 4, position: 65_536, bytes: 131_072, ask }
+        PeerRequest { group: GroupId(1), from, to, number: 4, position: 65_536, bytes: 131_072, ask }
     }
 
-    fn answer(reply: Reply) -> Answer {
-        Answer { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
+    fn answer(reply: Reply) -> PeerResponse {
+        PeerResponse { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
     }
 
     #[test]
@@ -192,27 +192,27 @@ mod tests {
     #[test]
     fn what_was_said_is_heard() {
         for ask in [Ask::Bytes, Ask::Digest, Ask::BytesAsTheyAre] {
-            assert_eq!(Question::decode(&question(ask).encode()), Ok(question(ask)));
+            assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
         }
         let bytes = Reply::Bytes(vec![Bytes::from_static(b"chunk")]);
         let begins = Reply::Begins { offset: Offset(8), position: 9 };
         for reply in [bytes, Reply::Digest(7), Reply::Unavailable, Reply::Busy, begins] {
             let encoded = Bytes::from(answer(reply.clone()).encode().concat());
-            assert_eq!(Answer::decode(&encoded), Ok(answer(reply)));
+            assert_eq!(PeerResponse::decode(&encoded), Ok(answer(reply)));
         }
-        assert!(Answer::decode(&Bytes::from(answer(Reply::Bytes(Vec::new())).encode().concat())).is_err());
-        let endless = Question { position: u64::MAX, ..question(Ask::Bytes) };
-        assert!(Question::decode(&endless.encode()).is_err());
+        assert!(PeerResponse::decode(&Bytes::from(answer(Reply::Bytes(Vec::new())).encode().concat())).is_err());
+        let endless = PeerRequest { position: u64::MAX, ..question(Ask::Bytes) };
+        assert!(PeerRequest::decode(&endless.encode()).is_err());
     }
 
     proptest! {
         #[test]
         fn hostile_bytes_are_refused_or_mean_something(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let bytes = Bytes::from(bytes);
-            if let Ok(question) = Question::decode(&bytes) {
+            if let Ok(question) = PeerRequest::decode(&bytes) {
                 prop_assert_eq!(question.encode(), bytes.clone());
             }
-            if let Ok(answer) = Answer::decode(&bytes) {
+            if let Ok(answer) = PeerResponse::decode(&bytes) {
                 prop_assert_eq!(answer.encode().concat(), bytes.to_vec());
             }
         }

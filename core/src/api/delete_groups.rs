@@ -37,7 +37,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
         DeletableGroupResult { group_id, error_code }
     });
     let response = DeleteGroupsResponse { results: results.collect(), ..Default::default() };
-    go_on(context, Pending { response, open })
+    respond_if_complete(context, Pending { response, open })
 }
 
 fn delete(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(), ErrorCode> {
@@ -51,10 +51,10 @@ fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending
     let GroupEvent { part, outcome } = event;
     pending.open -= 1;
     pending.response.results[part as usize].error_code = outcome.err().unwrap_or(ErrorCode::None);
-    go_on(context, pending)
+    respond_if_complete(context, pending)
 }
 
-fn go_on(context: &RequestContext, pending: Pending) -> Progress {
+fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
     if pending.open > 0 {
         return wait(pending, resume);
     }

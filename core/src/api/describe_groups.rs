@@ -52,7 +52,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
         let error_code = waits.as_ref().err().copied().unwrap_or(ErrorCode::None);
         (DescribedGroup { group_id, error_code, ..Default::default() }, waits.ok())
     });
-    go_on(
+    respond_if_complete(
         context,
         Pending { groups: groups.collect(), bytes: 0, asks_operations: request.include_authorized_operations },
     )
@@ -85,10 +85,10 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
             }
         }
     }
-    go_on(context, pending)
+    respond_if_complete(context, pending)
 }
 
-fn go_on(context: &RequestContext, pending: Pending) -> Progress {
+fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
     if pending.groups.iter().any(|(_, waits)| waits.is_some()) {
         return wait(pending, resume);
     }

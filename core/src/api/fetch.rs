@@ -227,7 +227,7 @@ impl Pending {
     /// Looks at every partition in order, within the byte limits. The first that has records gives at least one
     /// batch, however large (KIP-74).
     fn evaluate(&mut self, broker: &mut Broker, context: &RequestContext) -> Evaluated {
-        let room = broker.answer_room();
+        let room = broker.response_room();
         let limit = self.bytes_max.min(room.bytes);
         let mut sum =
             Evaluated { room, limit, bytes: 0, read_bytes: 0, reads: 0, has_news: false, repeats: false, readable: 0 };
@@ -311,7 +311,7 @@ impl Pending {
         let has_news = |answer: &FetchPartitionData| {
             answer.error_code != ErrorCode::None || answer.records.as_ref().is_some_and(|records| !records.is_empty())
         };
-        now.monotonic < self.deadline && !broker.answer_room().at_least_one && !self.answers.iter().any(has_news)
+        now.monotonic < self.deadline && !broker.response_room().at_least_one && !self.answers.iter().any(has_news)
     }
 
     /// An offset behind the end that this node knew, now that a majority said whether it leads.

@@ -7,10 +7,10 @@ use crate::{
     coordinator::{
         AnyReply,
         group::{
-            answer::GroupAnswer,
             classic::ClassicGroup,
             commands::{Action, GroupCommand},
             names::{GroupName, InstanceId, MemberId},
+            reply::GroupReply,
             state::GroupsState,
             timers::Timers,
         },
@@ -47,7 +47,7 @@ pub(super) fn instance(id: Option<&Str>) -> Option<InstanceId> {
 #[derive(Debug)]
 pub(super) struct GroupEvent {
     pub(super) part: u32,
-    pub(super) outcome: Result<GroupAnswer, ErrorCode>,
+    pub(super) outcome: Result<GroupReply, ErrorCode>,
 }
 
 impl TryFrom<Event> for GroupEvent {

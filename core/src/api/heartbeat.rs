@@ -8,7 +8,7 @@ use kauri_protocol::{
 use super::{Progress, RequestContext, done, groups};
 use crate::{
     broker::Broker,
-    coordinator::group::{answer::Refusal, state::GroupsState},
+    coordinator::group::{reply::Refusal, state::GroupsState},
     time::Now,
 };
 

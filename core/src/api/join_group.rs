@@ -12,10 +12,10 @@ use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
-        answer::{GroupAnswer, Joined},
         commands::{Action, Join},
         member::{Profile, Protocol},
         names::{GroupName, MemberId},
+        reply::{GroupReply, Joined},
         state::GroupsState,
     },
     ids::{GroupId, Waiter},
@@ -136,7 +136,7 @@ fn join(
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: GroupEvent) -> Progress {
     let response = match event.outcome {
-        Ok(GroupAnswer::Joined(joined)) => answer(context, joined),
+        Ok(GroupReply::Joined(joined)) => answer(context, joined),
         Err(error) => {
             if let (ErrorCode::GroupMaxSizeReached | ErrorCode::InconsistentGroupProtocol, Some(given)) =
                 (error, pending.given)

@@ -12,8 +12,8 @@ use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
-        answer::{GroupAnswer, Refusal},
         commands::{Action, Leave, Leaving},
+        reply::{GroupReply, Refusal},
         state::GroupsState,
     },
     ids::Waiter,
@@ -70,7 +70,7 @@ fn leave(
 
 fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: GroupEvent) -> Progress {
     match event.outcome {
-        Ok(GroupAnswer::Each(results)) => {
+        Ok(GroupReply::Each(results)) => {
             let open = pending.members.iter_mut().filter(|(_, result)| result.is_none());
             for ((_, open), result) in open.zip(results) {
                 *open = Some(result.map_or_else(Refusal::code, |()| ErrorCode::None));

@@ -12,9 +12,9 @@ use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
-        answer::{GroupAnswer, Refusal},
         commands::{Action, DeleteOffsets},
         names::GroupName,
+        reply::{GroupReply, Refusal},
         state::GroupsState,
     },
     ids::{PartitionIndex, Waiter},
@@ -56,7 +56,7 @@ fn delete(broker: &mut Broker, context: &RequestContext, request: &OffsetDeleteR
 
 fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: GroupEvent) -> Progress {
     match event.outcome {
-        Ok(GroupAnswer::Each(results)) => {
+        Ok(GroupReply::Each(results)) => {
             let partitions = pending.response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             for (partition, result) in partitions.zip(results) {
                 partition.error_code = result.map_or_else(Refusal::code, |()| ErrorCode::None);

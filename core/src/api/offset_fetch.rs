@@ -67,7 +67,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
         }
         asked
     });
-    go_on(context, Pending { groups: groups.collect() })
+    respond_if_complete(context, Pending { groups: groups.collect() })
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
@@ -78,10 +78,10 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
         Ok(_) => asked.fill(broker, &group, partition),
         Err(_) => asked.fail(context.version, ErrorCode::NotCoordinator),
     }
-    go_on(context, pending)
+    respond_if_complete(context, pending)
 }
 
-fn go_on(context: &RequestContext, pending: Pending) -> Progress {
+fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
     if pending.groups.iter().any(|asked| asked.waits.is_some()) {
         return wait(pending, resume);
     }

@@ -10,8 +10,8 @@ use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
-        answer::{Assigned, GroupAnswer},
         commands::{Action, Sync},
+        reply::{Assigned, GroupReply},
         state::GroupsState,
     },
     ids::Waiter,
@@ -51,7 +51,7 @@ fn sync(broker: &mut Broker, now: Now, context: &RequestContext, request: &SyncG
 
 fn resume(_: &mut Broker, _: Now, context: &RequestContext, (): (), event: GroupEvent) -> Progress {
     let response = match event.outcome {
-        Ok(GroupAnswer::Assigned(assigned)) => {
+        Ok(GroupReply::Assigned(assigned)) => {
             let Assigned { protocol_type, protocol, assignment } = assigned;
             SyncGroupResponse {
                 protocol_type: Some(Str::from(&*protocol_type)),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kauri_protocol::{error::ErrorCode, messages::produce::BatchIndexAndErrorMessage};
 
-use super::{Broker, Replica, proposals::Proposal, replica::Owner, views::Leader};
+use super::{Broker, Replica, proposals::Proposal, replica::ProposalOrigin, views::Leader};
 use crate::{
     ids::{GroupId, LeaderEpoch, RequestId, Waiter},
     limits::BATCH_SHARED_BYTES_MIN,
@@ -63,10 +63,10 @@ impl Broker {
             return Err(Refusal { message: Some(sentence.to_owned()), ..ErrorCode::KafkaStorageError.into() });
         }
         let wall = self.wall(now);
-        let allowed = self.unpacking.allowance(context);
+        let allowed = self.decompression.allowance(context);
         let mut left = allowed;
         let valid = validate(records, context.version, rules, wall, &mut left);
-        self.unpacking.unpacked(allowed - left);
+        self.decompression.unpacked(allowed - left);
         let Valid { batch, max_timestamp } = valid.map_err(|Invalid { code: error, message, records }| Refusal {
             message: Some(message),
             records,
@@ -76,7 +76,7 @@ impl Broker {
         let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
         let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
         let command = PartitionCommand::Append(batch);
-        let owner = Owner::Produce(waiter);
+        let owner = ProposalOrigin::Produce(waiter);
         let replica = self.replicas.get_mut(&group).expect("it was just found to lead");
         replica.queue.push(Proposal {
             kind: command.kind(),
@@ -100,12 +100,12 @@ impl Broker {
 
     /// Whether a produce request may start. A node that refuses it at once needs no room for that.
     pub(crate) fn has_proposal_room(&self) -> bool {
-        self.has_full_disk() || self.proposed_bytes.has_room() && self.unpacking.has_room()
+        self.has_full_disk() || self.proposed_bytes.has_room() && self.decompression.has_room()
     }
 
     /// Whether batches may be checked whose client is gone: they do not wait for another turn.
     pub(crate) fn may_check_last_batches(&self) -> bool {
-        self.unpacking.has_room_for_last()
+        self.decompression.has_room_for_last()
     }
 
     /// To be called when a group's queue, its log or its role may have changed.
@@ -121,12 +121,12 @@ impl Broker {
     pub(crate) fn withdraw(&mut self, request: RequestId) {
         for (group, replica) in self.replicas.iter_mut().filter(|(_, replica)| !replica.queue.is_empty()) {
             replica.queue.retain(|proposal| match proposal.owner {
-                Owner::Produce(waiter) => waiter.request != request,
-                Owner::Nobody
-                | Owner::Call(_)
-                | Owner::Liveness(_)
-                | Owner::Forwarded { .. }
-                | Owner::Coordinator(_) => true,
+                ProposalOrigin::Produce(waiter) => waiter.request != request,
+                ProposalOrigin::Nobody
+                | ProposalOrigin::Call(_)
+                | ProposalOrigin::Liveness(_)
+                | ProposalOrigin::Forwarded { .. }
+                | ProposalOrigin::Coordinator(_) => true,
             });
             self.proposed_bytes.report(*group, replica.proposed_bytes());
         }

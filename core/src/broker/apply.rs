@@ -5,8 +5,8 @@ use slog::error;
 use super::{
     Broker, Event,
     controller_client::calls::Forwarded,
-    machine::{Applied, ApplyFailure, Poisonous},
-    replica::Owner,
+    machine::{Applied, ApplyFailure, PoisonEntry},
+    replica::ProposalOrigin,
 };
 use crate::{
     command::Entry,
@@ -15,11 +15,11 @@ use crate::{
 };
 
 impl Broker {
-    pub(super) fn apply(&mut self, now: Now, id: GroupId, entry: &Entry) -> Result<(), Poisonous> {
+    pub(super) fn apply(&mut self, now: Now, id: GroupId, entry: &Entry) -> Result<(), PoisonEntry> {
         let Some(replica) = self.replicas.get_mut(&id) else { return Ok(()) };
         let applied = match replica.machine.apply(now, entry, self.config.poison.as_ref()) {
             Ok(applied) => applied,
-            Err(ApplyFailure::Poisonous(poisonous)) => return Err(poisonous),
+            Err(ApplyFailure::PoisonEntry(poisonous)) => return Err(poisonous),
             Err(ApplyFailure::Exit(exit)) => {
                 error!(self.logger, "a partition's files differ from its log"; "group" => id.0, "reason" => %exit);
                 self.exit.get_or_insert(exit);
@@ -34,22 +34,23 @@ impl Broker {
                     if response.origin != own {
                         continue;
                     }
-                    match self.take_owner(id, response.token, response.term) {
-                        Some(Owner::Call(call)) => {
+                    match self.take_origin(id, response.token, response.term) {
+                        Some(ProposalOrigin::Call(call)) => {
                             // The image that callers see is the state's own from the next step of this turn on.
                             let version = response.response.version;
                             self.controller_client.on_result(call, Forwarded::Applied(response.response), version);
                         }
-                        Some(Owner::Forwarded { node, call }) => {
+                        Some(ProposalOrigin::Forwarded { node, call }) => {
                             self.controller.respond(node, call, Forwarded::Applied(response.response))
                         }
-                        Some(Owner::Liveness(node)) => self.liveness_settled(node),
-                        Some(Owner::Produce(_) | Owner::Coordinator(_) | Owner::Nobody) | None => {}
+                        Some(ProposalOrigin::Liveness(node)) => self.liveness_settled(node),
+                        Some(ProposalOrigin::Produce(_) | ProposalOrigin::Coordinator(_) | ProposalOrigin::Nobody)
+                        | None => {}
                     }
                 }
             }
             Applied::Coordinator(out) => {
-                self.take_owner(id, entry.header.token, entry.term);
+                self.take_origin(id, entry.header.token, entry.term);
                 self.tell_coordinators(|runtime| runtime.applied(now.monotonic, id, out));
             }
             Applied::Partition(out) => {
@@ -59,7 +60,7 @@ impl Broker {
                     if response.origin != own {
                         continue;
                     }
-                    if let Some(Owner::Produce(waiter)) = self.take_owner(id, response.token, response.term) {
+                    if let Some(ProposalOrigin::Produce(waiter)) = self.take_origin(id, response.token, response.term) {
                         let event = Event::Appended { part: waiter.part, outcome: response.response };
                         self.events.push_back((waiter.request, event));
                     }
@@ -70,7 +71,7 @@ impl Broker {
     }
 
     /// Whoever waits for this very command: same token, same term.
-    fn take_owner(&mut self, id: GroupId, token: crate::command::WaiterToken, term: Term) -> Option<Owner> {
+    fn take_origin(&mut self, id: GroupId, token: crate::command::WaiterToken, term: Term) -> Option<ProposalOrigin> {
         let replica = self.replicas.get_mut(&id)?;
         let proposed = replica.proposed.get(&token).filter(|proposed| proposed.term == term)?;
         let owner = proposed.owner;

@@ -15,7 +15,7 @@ use super::{
         read_index,
     },
     proposals::Proposal,
-    replica::Owner,
+    replica::ProposalOrigin,
 };
 use crate::{
     ids::{GroupId, ImageVersion, NodeId},
@@ -65,7 +65,7 @@ impl Broker {
             let others: Vec<NodeId> = self.other_nodes().collect();
             for node in others {
                 // A node that is not connected gets all leaders when it connects.
-                self.outbox.send(now, &mut self.peers, node, super::peering::GOSSIP, bytes.clone());
+                self.outbox.send(now, &mut self.peers, node, super::peer_messages::GOSSIP, bytes.clone());
             }
         }
         self.send_controller_responses(now);
@@ -82,7 +82,7 @@ impl Broker {
 
     fn act_for_client(&mut self, now: Now, action: Action) {
         match action {
-            Action::Propose { call, command } => self.propose_metadata(command, Owner::Call(call)),
+            Action::Propose { call, command } => self.propose_metadata(command, ProposalOrigin::Call(call)),
             Action::Forward { to, call, bytes } => {
                 if self.peers.send_control(now, to, calls::FORWARD, bytes).is_err() {
                     self.controller_client.on_result(call, Forwarded::NotProposed, self.image.version());
@@ -124,7 +124,7 @@ impl Broker {
     pub(super) fn on_forwarded_command(&mut self, from: NodeId, bytes: &[u8]) {
         match calls::decode_forward(bytes) {
             Ok((call, command)) if self.leads_metadata() => {
-                self.propose_metadata(command, Owner::Forwarded { node: from, call })
+                self.propose_metadata(command, ProposalOrigin::Forwarded { node: from, call })
             }
             Ok((call, _)) => self.controller.respond(from, call, Forwarded::NotProposed),
             Err(error) => warn!(self.logger, "malformed forwarded command"; "from" => from.0, "reason" => %error),
@@ -137,7 +137,7 @@ impl Broker {
                 if let Forwarded::Applied(response) = &result
                     && let Ok(MetadataOutcome::NodeRegistered { replica, members }) = &response.result
                 {
-                    self.taken_in(now, response.version, *replica, members.clone());
+                    self.on_registered(now, response.version, *replica, members.clone());
                 }
                 self.controller_client.on_result(call, result, self.image.version());
             }
@@ -209,9 +209,9 @@ impl Broker {
     }
 
     /// Queues a command of the metadata group, which this node leads.
-    pub(super) fn propose_metadata(&mut self, command: MetadataCommand, owner: Owner) {
+    pub(super) fn propose_metadata(&mut self, command: MetadataCommand, owner: ProposalOrigin) {
         let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) else {
-            self.fail_owner(owner, true);
+            self.fail_proposal(owner, true);
             return;
         };
         replica.queue.push(Proposal { kind: command.kind(), data: command.encode(), correction: None, owner });

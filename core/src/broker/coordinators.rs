@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kauri_protocol::error::ErrorCode;
 
-use super::{Broker, Event, proposals::Proposal, replica::Owner};
+use super::{Broker, Event, proposals::Proposal, replica::ProposalOrigin};
 use crate::{
     coordinator,
     coordinator::{
@@ -98,7 +98,7 @@ impl Broker {
                 kind: ENTRY_KIND,
                 data,
                 correction: None,
-                owner: Owner::Coordinator(ticket),
+                owner: ProposalOrigin::Coordinator(ticket),
             });
             self.report_proposed(ticket.partition);
             self.mark(ticket.partition);

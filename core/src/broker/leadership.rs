@@ -91,12 +91,12 @@ impl Broker {
     pub(super) fn start_campaigns(&mut self, now: Now) {
         let groups: Vec<GroupId> = self.replicas.keys().copied().collect();
         for group in groups {
-            self.miss_leader(now, group, false);
+            self.on_leader_lost(now, group, false);
         }
     }
 
     /// The group's leader is gone as far as this node can see, or none is known.
-    pub(super) fn miss_leader(&mut self, now: Now, group: GroupId, ignore_lease: bool) {
+    pub(super) fn on_leader_lost(&mut self, now: Now, group: GroupId, ignore_lease: bool) {
         // A replica that is held leaves it to the others.
         let Some(replica) = self.replicas.get_mut(&group).filter(|replica| replica.hold.is_none()) else { return };
         if ignore_lease {
@@ -152,7 +152,7 @@ impl Broker {
             let Some(campaign) = &mut replica.campaign else { continue };
             let campaigns = campaign.poll(now.monotonic, &electorate.as_ref(), jitter);
             next = earliest(next, campaign.next_deadline());
-            if campaigns && !replica.stands_still() && replica.campaigns_from <= now.monotonic {
+            if campaigns && !replica.is_paused() && replica.campaigns_from <= now.monotonic {
                 under_way += 1;
                 replica.group.campaign();
                 dirty.insert(id);
@@ -180,7 +180,7 @@ impl Broker {
                 self.leaders.withdraw(id, term);
             }
             if leader.is_none() {
-                self.miss_leader(now, id, false);
+                self.on_leader_lost(now, id, false);
             }
         }
     }
@@ -196,7 +196,7 @@ impl Broker {
             .map(|(id, _)| *id)
             .collect();
         for group in groups {
-            self.miss_leader(now, group, true);
+            self.on_leader_lost(now, group, true);
         }
         self.unreachable(node);
         self.controller_client.on_peer_lost(node);
@@ -226,7 +226,7 @@ impl Broker {
     }
 
     /// What is looked after now and then.
-    pub(super) fn tick_duties(&mut self, now: Now) {
+    pub(super) fn run_periodic_tasks(&mut self, now: Now) {
         if !self.ticks.is_multiple_of(DUTY_TICKS) {
             return;
         }
@@ -241,11 +241,11 @@ impl Broker {
         self.prefer_leaders(now);
         #[cfg(feature = "simulation")]
         self.move_leaders(now);
-        self.tend_memberships();
+        self.reconcile_memberships();
         self.tend_leftovers();
         self.know_if_needed();
         self.watch_nodes(now);
-        for replica in self.replicas.values_mut().filter(|replica| !replica.stands_still()) {
+        for replica in self.replicas.values_mut().filter(|replica| !replica.is_paused()) {
             if let Some(record) = replica.group.commit_record() {
                 self.wal.append([record]);
             }
@@ -365,7 +365,10 @@ impl Broker {
         for change in changes {
             let node = change.node;
             self.liveness.proposed.insert(node);
-            self.propose_metadata(MetadataCommand::SetNodeLiveness(change), super::replica::Owner::Liveness(node));
+            self.propose_metadata(
+                MetadataCommand::SetNodeLiveness(change),
+                super::replica::ProposalOrigin::Liveness(node),
+            );
         }
     }
 

@@ -81,7 +81,7 @@ impl Broker {
         let is_lost = |node: NodeId| down_since.get(&node).is_some_and(|since| due(since) <= now.monotonic);
         let mut stepped_down = 0;
         for (id, replica) in &mut self.replicas {
-            if replica.group.is_leader() && !replica.stands_still() && !has_majority(replica, is_lost) {
+            if replica.group.is_leader() && !replica.is_paused() && !has_majority(replica, is_lost) {
                 replica.group.step_down();
                 self.dirty.insert(*id);
                 stepped_down += 1;

@@ -116,7 +116,7 @@ impl<P: BorrowMut<PartitionState>> Machine<P> {
     }
 
     /// Applies an entry to the state and stores nothing. After an error the state must not be used.
-    pub(super) fn apply_to_state(&mut self, entry: &Entry, poison: Option<&Bytes>) -> Result<Applied, Poisonous> {
+    pub(super) fn apply_to_state(&mut self, entry: &Entry, poison: Option<&Bytes>) -> Result<Applied, PoisonEntry> {
         let applied = catch_unwind(AssertUnwindSafe(|| {
             if let Some(poison) = poison.filter(|poison| !poison.is_empty()) {
                 let is_poisoned = entry.data.windows(poison.len()).any(|window| window == &poison[..]);
@@ -128,7 +128,7 @@ impl<P: BorrowMut<PartitionState>> Machine<P> {
                 Self::Coordinator(state) => Applied::Coordinator(state.apply_any(entry)),
             }
         }));
-        applied.map_err(|panic| Poisonous { index: entry.index, term: entry.term, what: said(&*panic) })
+        applied.map_err(|panic| PoisonEntry { index: entry.index, term: entry.term, what: said(&*panic) })
     }
 }
 
@@ -174,16 +174,16 @@ fn said(panic: &(dyn Any + Send)) -> String {
 }
 
 /// The command of a committed entry, from its payload.
-pub(crate) fn entry_of(index: LogIndex, term: Term, context: &[u8], data: Bytes) -> Result<Entry, Poisonous> {
+pub(crate) fn entry_of(index: LogIndex, term: Term, context: &[u8], data: Bytes) -> Result<Entry, PoisonEntry> {
     match CommandHeader::decode(context) {
         Ok(header) => Ok(Entry { index, term, header, data }),
-        Err(error) => Err(Poisonous { index, term, what: error.to_string() }),
+        Err(error) => Err(PoisonEntry { index, term, what: error.to_string() }),
     }
 }
 
 /// This build cannot apply an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Poisonous {
+pub(crate) struct PoisonEntry {
     pub(crate) index: LogIndex,
     pub(crate) term: Term,
     /// What the panic says, or why the command is not understood.
@@ -193,13 +193,13 @@ pub(crate) struct Poisonous {
 /// Why an entry is not applied.
 #[derive(Debug)]
 pub(crate) enum ApplyFailure {
-    Poisonous(Poisonous),
+    PoisonEntry(PoisonEntry),
     Exit(Exit),
 }
 
-impl From<Poisonous> for ApplyFailure {
-    fn from(poisonous: Poisonous) -> Self {
-        Self::Poisonous(poisonous)
+impl From<PoisonEntry> for ApplyFailure {
+    fn from(poisonous: PoisonEntry) -> Self {
+        Self::PoisonEntry(poisonous)
     }
 }
 

@@ -101,13 +101,13 @@ impl<'a> GroupView<'a> {
 
 impl Broker {
     /// Looked after now and then, for groups that shall not have the members they were created with.
-    pub(super) fn tend_memberships(&mut self) {
+    pub(super) fn reconcile_memberships(&mut self) {
         let Self { image, replicas, dirty, logger, shutdown, .. } = self;
         if shutdown.has_begun() {
             return;
         }
         let mut proposed = 0;
-        for (id, replica) in replicas.iter_mut().filter(|(_, replica)| replica.has_moved && !replica.stands_still()) {
+        for (id, replica) in replicas.iter_mut().filter(|(_, replica)| replica.has_moved && !replica.is_paused()) {
             if !replica.is_serving() || proposed >= CHANGES_MAX {
                 continue;
             }

@@ -7,59 +7,55 @@
 //! Invariant: everything a group wants written is appended to the WAL in the order the group asked for it, and a group
 //! hears of durability only from the WAL's own report. Groups are visited in the order of their ids.
 
-mod answers;
 mod append;
 mod apply;
+mod backpressure;
 pub mod broker_config;
 mod checkpoint;
+mod cluster_formation;
+mod coalesced_reads;
 mod controller;
 pub mod controller_client;
 mod coordinators;
-mod creations;
 mod deadlines;
-mod elections;
+mod decompression_budget;
+mod directory_replacement;
 mod event;
 pub(crate) mod fetch_sessions;
-mod forming;
 mod full_disks;
-mod groups;
 mod inspect;
-mod joining;
 mod leadership;
-mod leftovers;
 pub mod logs;
 mod lost_majority;
 mod machine;
-mod measure;
 mod membership;
+mod metrics;
 mod new_partitions;
 mod outbox;
-mod peering;
-mod places;
+mod peer_messages;
+mod preferred_leader;
+mod previous_incarnation;
 mod producer_expiry;
 mod proposals;
 mod quarantine;
+mod quorum_loss_recovery;
 mod raft;
-mod rebuild;
 mod repair;
 mod replica;
-mod runs;
+mod replica_assignment;
+mod replica_creation;
+mod replica_lifecycle;
+mod response_budget;
 mod shutdown;
-mod slowdown;
 mod storage;
 mod topics;
 mod transfer;
-mod unpacking;
 mod unsupported_requests;
 mod views;
 mod watch;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-pub(crate) use answers::Room;
 pub use append::Refusal;
 use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
@@ -69,34 +65,35 @@ pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
 pub use logs::{RepairCounts, ScrubCounts};
 pub(crate) use machine::{ApplyFailure, Machine, Partition, State, entry_of};
 pub(crate) use quarantine::{Hold, Met, Transferred};
-pub use rebuild::{NotRebuilt, Rebuilt};
-pub(crate) use rebuild::{Rebuild, RebuildOrder, RebuildStep};
+pub use quorum_loss_recovery::{NotRebuilt, Rebuilt};
+pub(crate) use quorum_loss_recovery::{QuorumLossRecovery, RecoveryOrder, RecoveryStep};
 pub(crate) use replica::Replica;
+pub(crate) use response_budget::Room;
 use slog::{Logger, error, info, warn};
 pub use views::{Leader, View};
 
 use self::{
-    answers::Answers,
     checkpoint::Checkpoints,
     controller::Controller,
     controller_client::ControllerClient,
-    creations::Creations,
     deadlines::Deadlines,
+    decompression_budget::DecompressionBudget,
     fetch_sessions::FetchSessions,
     full_disks::FullDisks,
     leadership::{Campaigns, Liveness},
-    leftovers::Leftovers,
     logs::PartitionLogs,
     lost_majority::LostMajority,
     new_partitions::NewPartitions,
     outbox::Outbox,
+    previous_incarnation::Leftovers,
     producer_expiry::ProducerExpiry,
     proposals::ProposedBytes,
     quarantine::Quarantines,
     repair::Repairs,
+    replica_creation::Creations,
+    response_budget::ResponseBudget,
     shutdown::Shutdown,
     transfer::Transfers,
-    unpacking::Unpacking,
     unsupported_requests::UnsupportedRequests,
     watch::Watch,
 };
@@ -108,11 +105,9 @@ use crate::{
     },
     io::{DiskError, DiskOutput, Effects, Exit, FileName, Input, Notice, OperationIds, Urgency},
     limits,
-    limits::CLOCK_ERROR_MAX,
     log::{
         identity::{Identity, IdentityKeeper},
         record::WalEvent,
-        segment::SyncPace,
         wal::Wal,
     },
     metadata::{
@@ -212,16 +207,16 @@ pub struct Broker {
     /// While the WAL slows producers down: what all groups together hold that is proposed and not applied.
     unapplied_while_slow: Option<usize>,
     /// The end of the last turn brought something that was wanted earlier in it.
-    goes_on: bool,
+    needs_another_turn: bool,
     /// Groups that wait with apply until segments were written.
     held_back: BTreeSet<GroupId>,
     shutdown: Shutdown,
     unsupported_requests: UnsupportedRequests,
     mint: Stream,
     jitter: Stream,
-    answers: Answers,
+    response_budget: ResponseBudget,
     proposed_bytes: ProposedBytes,
-    unpacking: Unpacking,
+    decompression: DecompressionBudget,
     notices: Vec<Notice>,
     /// Why this node ends as soon as its next start can know.
     distrusted: Option<Exit>,
@@ -278,7 +273,7 @@ impl Broker {
             logs: PartitionLogs::new(now.monotonic, &config, &replicas, segment_operations, removed, stream("scrub")),
             last_read_token: 0,
             creations: Creations::default(),
-            leftovers: Leftovers::new(identity.life, replicas.iter()),
+            leftovers: Leftovers::new(identity.incarnation, replicas.iter()),
             outbox: Outbox::default(),
             stepped_bytes: 0,
             full_disks: FullDisks::default(),
@@ -312,15 +307,15 @@ impl Broker {
             full_since: now.monotonic,
             entry_bytes: 0,
             unapplied_while_slow: None,
-            goes_on: false,
+            needs_another_turn: false,
             held_back: BTreeSet::new(),
             shutdown: Shutdown::default(),
             unsupported_requests: UnsupportedRequests::default(),
             mint: stream("mint"),
             jitter: stream("campaign"),
-            answers: Answers::default(),
+            response_budget: ResponseBudget::default(),
             proposed_bytes: ProposedBytes::default(),
-            unpacking: Unpacking::default(),
+            decompression: DecompressionBudget::default(),
             notices: vec![Notice::Recovered],
             distrusted: None,
             exit: None,
@@ -389,7 +384,7 @@ impl Broker {
         }
         self.tick_if_due(now);
         self.create_replicas(now);
-        self.with_logs(|logs, host| logs.tend_retention(host, now));
+        self.with_logs(|logs, host| logs.check_retention(host, now));
         self.expire_producers(now);
         self.outbox.poll(now, &mut self.peers);
         loop {
@@ -436,8 +431,8 @@ impl Broker {
     }
 
     fn finish_turn(&mut self, now: Now, effects: &mut Effects) {
-        let (has_creations, has_batches) = (self.creations.end_turn(), self.unpacking.end_turn());
-        self.goes_on = has_creations || has_batches;
+        let (has_creations, has_batches) = (self.creations.end_turn(), self.decompression.end_turn());
+        self.needs_another_turn = has_creations || has_batches;
         // A checkpoint waits for logs that are being written, and goes on in the turn in which the last of them is done.
         self.with_logs(|logs, host| logs.settle_logs(host, now, effects));
         self.advance_checkpoint(now, effects);
@@ -461,7 +456,7 @@ impl Broker {
     pub(crate) fn forget(&mut self, request: RequestId) {
         self.deadlines.remove(request);
         self.watch.remove(request);
-        self.answers.remove(request);
+        self.response_budget.remove(request);
         self.controller_client.forget(request);
         self.coordinators.forget(request);
     }
@@ -495,30 +490,30 @@ impl Broker {
 
     /// How much answers hold that sockets have not taken.
     pub(crate) fn set_unsent(&mut self, bytes: usize) {
-        self.answers.set_unsent(bytes);
-        if self.answer_room().at_least_one {
-            self.events.extend(self.answers.take_starved().into_iter().map(|request| (request, Event::Woken)));
+        self.response_budget.set_unsent(bytes);
+        if self.response_room().at_least_one {
+            self.events.extend(self.response_budget.take_starved().into_iter().map(|request| (request, Event::Woken)));
         }
     }
 
     /// Whether a request waits for room for its answer.
-    pub(crate) fn has_starved_answers(&self) -> bool {
-        self.answers.has_starved()
+    pub(crate) fn has_starved_responses(&self) -> bool {
+        self.response_budget.has_starved()
     }
 
     /// What an answer may have now.
-    pub(crate) fn answer_room(&self) -> Room {
-        self.answers.room(self.logs.reads().fetch_bytes())
+    pub(crate) fn response_room(&self) -> Room {
+        self.response_budget.room(self.logs.reads().fetch_bytes())
     }
 
     /// A part of the answer is there, and waits for others.
     pub(crate) fn keep_part(&mut self, request: RequestId, held_bytes: usize) {
-        self.answers.keep(request, held_bytes);
+        self.response_budget.keep(request, held_bytes);
     }
 
     /// The request is woken when there is room for its answer.
     pub(crate) fn wait_for_room(&mut self, request: RequestId) {
-        self.answers.starve(request);
+        self.response_budget.starve(request);
     }
 
     /// Batches may be slices of this frame from now on.
@@ -549,7 +544,8 @@ impl Broker {
         ]);
         let earliest_of = fixed.into_iter().chain(rest).fold(None, earliest);
         // What is left over from this turn is done in the next one, at once.
-        let idle = !self.goes_on && self.peer_events.is_empty() && self.dirty.is_empty() && self.events.is_empty();
+        let idle =
+            !self.needs_another_turn && self.peer_events.is_empty() && self.dirty.is_empty() && self.events.is_empty();
         if idle { earliest_of } else { Some(Monotonic(0)) }
     }
 

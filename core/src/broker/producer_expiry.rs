@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Broker, Machine, proposals::Proposal, replica::Owner};
+use super::{Broker, Machine, proposals::Proposal, replica::ProposalOrigin};
 use crate::{
     ids::GroupId,
     limits::{PRODUCER_EXPIRY_PARTITIONS, PRODUCER_EXPIRY_PAUSE, PRODUCERS_MAX},
@@ -79,7 +79,7 @@ impl Broker {
             replica.queue.push(Proposal {
                 kind: command.kind(),
                 data: command.into_data(),
-                owner: Owner::Nobody,
+                owner: ProposalOrigin::Nobody,
                 correction: None,
             });
             self.report_proposed(id);

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::replica::Owner;
+use super::replica::ProposalOrigin;
 use crate::{ids::GroupId, limits::SHARD_PROPOSED_BYTES_MAX};
 
 /// A command to be proposed.
@@ -22,7 +22,7 @@ pub(super) struct Proposal {
     pub(super) data: Bytes,
     /// See [`CommandHeader::correction`](crate::command::CommandHeader::correction).
     pub(super) correction: Option<i64>,
-    pub(super) owner: Owner,
+    pub(super) owner: ProposalOrigin,
 }
 
 /// Commands of one group that wait for budget, or for the group to be ready for them.
@@ -111,7 +111,7 @@ mod tests {
         let mut queue = ProposalQueue::default();
         for length in 1..=10 {
             let data = Bytes::from(vec![0; length.into()]);
-            queue.push(Proposal { kind: length, data, correction: None, owner: Owner::Nobody });
+            queue.push(Proposal { kind: length, data, correction: None, owner: ProposalOrigin::Nobody });
         }
         assert_eq!((queue.len(), queue.bytes()), (10, 55));
         assert_eq!(queue.take(4).map(|proposal| proposal.data.len()).sum::<usize>(), 10);

@@ -20,9 +20,9 @@ use slog::{error, info, warn};
 
 use super::{
     Broker, Event, State,
+    coalesced_reads::Run,
     logs::PartitionLogs,
-    machine::{Poisonous, entry_of},
-    runs::Run,
+    machine::{PoisonEntry, entry_of},
 };
 use crate::{
     ids::{CheckpointNumber, GroupId, LogIndex, MachineKind, OperationId, ReplicaId, Term, WriteNumber},
@@ -52,7 +52,7 @@ pub(crate) struct Hold {
 /// What was found at an entry.
 #[derive(Clone, Debug)]
 pub(crate) struct Met {
-    pub(crate) poisonous: Poisonous,
+    pub(crate) poisonous: PoisonEntry,
     /// The command was not shown to the state machine, which is as the entry before left it.
     pub(crate) is_intact: bool,
 }
@@ -77,7 +77,7 @@ pub(crate) struct Transferred {
 #[derive(Debug, Default)]
 pub(super) struct Quarantines {
     waiting: BTreeMap<GroupId, Waiting>,
-    current: Option<Rebuild>,
+    current: Option<StateRebuild>,
 }
 
 #[derive(Debug)]
@@ -88,7 +88,7 @@ struct Waiting {
 }
 
 #[derive(Debug)]
-struct Rebuild {
+struct StateRebuild {
     group: GroupId,
     /// The replica was removed; what is being read is awaited all the same.
     is_gone: bool,
@@ -129,8 +129,8 @@ impl Quarantines {
     /// False if the operation is none of these.
     pub(super) fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> bool {
         match &mut self.current {
-            Some(Rebuild { stage: Stage::Checkpoint(reader), .. }) => reader.handle(operation, result),
-            Some(Rebuild { stage: Stage::Entries(entries), .. }) => entries.handle(operation, result),
+            Some(StateRebuild { stage: Stage::Checkpoint(reader), .. }) => reader.handle(operation, result),
+            Some(StateRebuild { stage: Stage::Entries(entries), .. }) => entries.handle(operation, result),
             None => false,
         }
     }
@@ -243,8 +243,8 @@ impl Broker {
     }
 
     /// An entry cannot be applied. `is_intact`: the state is as the entry before left it.
-    pub(super) fn quarantine(&mut self, now: Now, id: GroupId, poisonous: &Poisonous, is_intact: bool) {
-        let Poisonous { index, term, what } = poisonous;
+    pub(super) fn quarantine(&mut self, now: Now, id: GroupId, poisonous: &PoisonEntry, is_intact: bool) {
+        let PoisonEntry { index, term, what } = poisonous;
         let replica = self.replicas.get_mut(&id).expect("its entry was applied");
         sometimes!(ReplicaHeld);
         error!(self.logger, "an entry cannot be applied: its replica is held before it until another build is started";
@@ -269,7 +269,7 @@ impl Broker {
             self.role_changed(now, id, change);
         }
         for (owner, never_proposed) in owners {
-            self.fail_owner(owner, never_proposed);
+            self.fail_proposal(owner, never_proposed);
         }
         for waiter in confirming.into_values() {
             let result = Err(ErrorCode::NotLeaderOrFollower);
@@ -304,7 +304,7 @@ impl Broker {
     }
 
     /// The first one whose record is durable.
-    fn next_rebuild(&mut self) -> Option<Rebuild> {
+    fn next_rebuild(&mut self) -> Option<StateRebuild> {
         let durable = self.wal.durable();
         let waiting = &mut self.quarantines.waiting;
         let group = waiting.iter().find(|(_, waiting)| waiting.write <= durable).map(|(id, _)| *id)?;
@@ -320,7 +320,7 @@ impl Broker {
         } else {
             Stage::Entries(Box::new(self.created_entries(group)))
         };
-        Some(Rebuild { group, is_gone: false, stage })
+        Some(StateRebuild { group, is_gone: false, stage })
     }
 
     /// No checkpoint has the group yet.
@@ -333,7 +333,7 @@ impl Broker {
     }
 
     /// True when it is over.
-    fn advance_rebuild(&mut self, rebuild: &mut Rebuild, effects: &mut Effects) -> Result<bool, String> {
+    fn advance_rebuild(&mut self, rebuild: &mut StateRebuild, effects: &mut Effects) -> Result<bool, String> {
         let id = rebuild.group;
         loop {
             match &mut rebuild.stage {

@@ -5,16 +5,14 @@ use std::{collections::BTreeSet, sync::Arc};
 use slog::{debug, warn};
 
 use super::{
-    Broker, Event,
+    Broker, Event, backpressure,
     controller_client::calls::Forwarded,
-    machine::Poisonous,
-    replica::{Owner, Replica},
-    slowdown,
+    machine::PoisonEntry,
+    replica::{ProposalOrigin, Replica},
 };
 use crate::{
     command::CommandHeader,
     ids::{GroupId, NodeId, Offset, ReplicaId, Waiter, WriteNumber},
-    io::Effects,
     limits,
     log::{record::WalEvent, wal::ENTRY_ITEM_BYTES},
     partition::PartitionCommand,
@@ -43,7 +41,7 @@ impl Broker {
         self.peers.tick(now);
         let is_anxious = self.ticks.is_multiple_of(limits::ANXIOUS_HEARTBEAT_TICKS);
         let Self { replicas, peers, dirty, .. } = self;
-        for (id, replica) in replicas.iter_mut().filter(|(_, replica)| !replica.stands_still()) {
+        for (id, replica) in replicas.iter_mut().filter(|(_, replica)| !replica.is_paused()) {
             replica.group.tick();
             // Whoever is down is told everything when it comes back.
             let is_up = |member| replica.node_of(member).is_some_and(|node| peers.is_up(node));
@@ -57,7 +55,7 @@ impl Broker {
             }
         }
         self.expire_transfers(now.monotonic);
-        self.tick_duties(now);
+        self.run_periodic_tasks(now);
     }
 
     pub(super) fn take_wal_events(&mut self, now: Now) {
@@ -76,7 +74,7 @@ impl Broker {
                     self.wal_full = true;
                     self.full_since = now.monotonic;
                     // A checkpoint may make room, and is decided on before the WAL writes.
-                    self.goes_on = true;
+                    self.needs_another_turn = true;
                 }
                 WalEvent::Room => self.wal_full = false,
             }
@@ -96,7 +94,7 @@ impl Broker {
     pub(super) fn advance_groups(&mut self, now: Now) {
         let fill = self.wal.fill();
         let all =
-            slowdown::is_slow(fill).then(|| self.replicas.values().map(|replica| replica.group.unapplied_bytes()));
+            backpressure::is_slow(fill).then(|| self.replicas.values().map(|replica| replica.group.unapplied_bytes()));
         self.unapplied_while_slow = all.map(Iterator::sum);
         while planted!(OrderOfHashes) && !self.dirty.is_empty() {
             let groups: std::collections::HashSet<GroupId> = std::mem::take(&mut self.dirty).into_iter().collect();
@@ -109,13 +107,13 @@ impl Broker {
     }
 
     fn advance_group(&mut self, now: Now, id: GroupId) {
-        if self.replicas.get(&id).is_some_and(|replica| replica.stands_still()) {
+        if self.replicas.get(&id).is_some_and(|replica| replica.is_paused()) {
             return;
         }
         let mut out = std::mem::take(&mut self.group_output);
         // Every pass may make another necessary: an entry that is applied frees budget for proposals.
         for pass in 0.. {
-            let Some(replica) = self.replicas.get(&id).filter(|replica| !replica.stands_still()) else { break };
+            let Some(replica) = self.replicas.get(&id).filter(|replica| !replica.is_paused()) else { break };
             let proposes = replica.is_serving() && !replica.queue.is_empty();
             let lacks_room = proposes && (self.has_full_disk() || !self.majority_has_room(replica));
             // What would be cut off there, again and again, is not sent while others have room for it.
@@ -128,12 +126,12 @@ impl Broker {
                 let before = replica.group.unapplied_bytes();
                 // What all groups together may have is looked at only when that is less than they may have each.
                 let room = match self.unapplied_while_slow {
-                    Some(all) => slowdown::allowed(self.wal.fill(), limits::SHARD_PROPOSED_BYTES_MAX)
+                    Some(all) => backpressure::allowed(self.wal.fill(), limits::SHARD_PROPOSED_BYTES_MAX)
                         .saturating_sub(all.saturating_sub(before)),
                     None => limits::GROUP_PROPOSED_BYTES_MAX,
                 };
                 let until_full = before.saturating_add(usize::try_from(self.wal.room_bytes()).unwrap_or(usize::MAX));
-                let allowed = slowdown::allowed(self.wal.fill(), limits::GROUP_PROPOSED_BYTES_MAX);
+                let allowed = backpressure::allowed(self.wal.fill(), limits::GROUP_PROPOSED_BYTES_MAX);
                 if lacks_room {
                     replica.refuse_batches();
                 }
@@ -248,7 +246,7 @@ impl Broker {
                 Ok(Committed::Reading | Committed::None) => return,
                 Err(ApplyError::Header { index, error }) => {
                     let term = replica.group.log().log_term(index);
-                    let poisonous = Poisonous { index, term, what: error.to_string() };
+                    let poisonous = PoisonEntry { index, term, what: error.to_string() };
                     return self.quarantine(now, id, &poisonous, true);
                 }
             }
@@ -300,16 +298,16 @@ impl Broker {
     fn fail_lost_proposals(&mut self, id: GroupId) {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         for (owner, never_proposed) in replica.take_failed() {
-            self.fail_owner(owner, never_proposed);
+            self.fail_proposal(owner, never_proposed);
         }
     }
 
-    pub(super) fn fail_owner(&mut self, owner: Owner, never_proposed: bool) {
+    pub(super) fn fail_proposal(&mut self, owner: ProposalOrigin, never_proposed: bool) {
         let result = if never_proposed { Forwarded::NotProposed } else { Forwarded::Lost };
         match owner {
-            Owner::Nobody => {}
+            ProposalOrigin::Nobody => {}
             // Retriable either way; an idempotent producer repeats the batch without writing it twice.
-            Owner::Produce(waiter) => self.events.push_back((
+            ProposalOrigin::Produce(waiter) => self.events.push_back((
                 waiter.request,
                 Event::Appended {
                     part: waiter.part,
@@ -317,11 +315,11 @@ impl Broker {
                 },
             )),
 
-            Owner::Call(call) => self.controller_client.on_result(call, result, self.image.version()),
-            Owner::Liveness(_) if planted!(LivenessProposedOnce) => {}
-            Owner::Liveness(node) => self.liveness_settled(node),
-            Owner::Coordinator(ticket) => self.tell_coordinators(|runtime| runtime.fail(ticket)),
-            Owner::Forwarded { node, call } => self.controller.respond(node, call, result),
+            ProposalOrigin::Call(call) => self.controller_client.on_result(call, result, self.image.version()),
+            ProposalOrigin::Liveness(_) if planted!(LivenessProposedOnce) => {}
+            ProposalOrigin::Liveness(node) => self.liveness_settled(node),
+            ProposalOrigin::Coordinator(ticket) => self.tell_coordinators(|runtime| runtime.fail(ticket)),
+            ProposalOrigin::Forwarded { node, call } => self.controller.respond(node, call, result),
         }
     }
 
@@ -375,7 +373,7 @@ impl Broker {
     /// A message of another node's replica.
     pub(super) fn step(&mut self, from: NodeId, envelope: Envelope, mut message: RaftMessage) {
         let Some(replica) = self.replicas.get_mut(&envelope.group) else {
-            self.keep_early(from, envelope, message);
+            self.buffer_vote_request(from, envelope, message);
             return;
         };
         let known = envelope.to == replica.group.replica()
@@ -384,7 +382,7 @@ impl Broker {
         if !known {
             return;
         }
-        if replica.stands_still() || self.waits_for_leftovers(envelope.group, is_from_leader(&message)) {
+        if replica.is_paused() || self.waits_for_leftovers(envelope.group, is_from_leader(&message)) {
             return;
         }
         // What room there is on a full disk is for votes, members and deletions. And what is not applied, or not in a segment,
@@ -422,7 +420,7 @@ impl Broker {
 
     /// The first replica of a new topic to hear of it campaigns at once, often before others have heard of it too. Their
     /// votes wait for them; otherwise the next in rank would be elected, and hand over a moment later.
-    fn keep_early(&mut self, from: NodeId, envelope: Envelope, message: RaftMessage) {
+    fn buffer_vote_request(&mut self, from: NodeId, envelope: Envelope, message: RaftMessage) {
         // Anything else is sent again, and what carries bytes would keep its frame in memory.
         let is_kept = asks_for_vote_only(&message);
         let may_come =
@@ -435,7 +433,7 @@ impl Broker {
     }
 
     /// A replica that somebody asked for its vote already came to be.
-    pub(super) fn take_early(&mut self, group: GroupId) {
+    pub(super) fn deliver_vote_request(&mut self, group: GroupId) {
         if let Some((from, envelope, message)) = self.early.remove(&group) {
             self.step(from, envelope, message);
         }

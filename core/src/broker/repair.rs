@@ -11,21 +11,21 @@ use slog::{error, info, warn};
 use super::{Broker, replica::Replica};
 use crate::{
     ids::{GroupId, NodeId, ReplicaId},
-    limits::{REPAIR_QUESTIONS_MAX, REPAIR_READS_MAX},
+    limits::{REPAIR_READS_MAX, REPAIR_REQUESTS_MAX},
     log::{read::EntryRead, record::EntryFile},
     replication::{
         group::{Copy, Damage, Payload},
         peer::ControlKind,
         repair::{
             asking::{Asking, Next},
-            message::{Answer, Question, Refusal, Reply},
+            message::{PeerRequest, PeerResponse, Refusal, Reply},
         },
     },
     time::{Monotonic, Now, earliest},
 };
 
-pub(super) const QUESTION: ControlKind = ControlKind(34);
-pub(super) const ANSWER: ControlKind = ControlKind(35);
+pub(super) const REQUEST: ControlKind = ControlKind(34);
+pub(super) const RESPONSE: ControlKind = ControlKind(35);
 
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
@@ -35,7 +35,7 @@ pub(super) struct Repairs {
     lost: BTreeSet<GroupId>,
     last_question: u64,
     /// Answers to be sent.
-    answers: Vec<(NodeId, Answer)>,
+    answers: Vec<(NodeId, PeerResponse)>,
     /// Reads from the disk for answers.
     reads: usize,
     /// Entries since the start.
@@ -46,7 +46,7 @@ pub(super) struct Repairs {
 #[derive(Debug)]
 pub(super) struct AskedFor {
     node: NodeId,
-    question: Question,
+    question: PeerRequest,
 }
 
 impl Repairs {
@@ -84,21 +84,24 @@ impl Broker {
         let has_room = self.may_ask_more();
         let asking = self.repairs.asking.iter().filter(|(id, asking)| {
             let lacks = |replica: &Replica| replica.group.faulty().next().is_some();
-            (asking.is_waiting() || has_room) && self.goes_on(**id).is_some_and(lacks)
+            (asking.is_waiting() || has_room) && self.active_replica(**id).is_some_and(lacks)
         });
         asking.map(|(_, asking)| asking.next_deadline()).fold(None, earliest)
     }
 
     /// The replica, unless it stands still: then it asks for nothing and takes no answer.
-    fn goes_on(&self, id: GroupId) -> Option<&Replica> {
-        self.replicas.get(&id).filter(|replica| !replica.stands_still())
+    fn active_replica(&self, id: GroupId) -> Option<&Replica> {
+        self.replicas.get(&id).filter(|replica| !replica.is_paused())
     }
 
     /// Not while as many replicas wait for answers as may.
     fn may_ask_more(&self) -> bool {
-        let waiting =
-            self.repairs.asking.iter().filter(|(id, asking)| asking.is_waiting() && self.goes_on(**id).is_some());
-        waiting.count() < REPAIR_QUESTIONS_MAX
+        let waiting = self
+            .repairs
+            .asking
+            .iter()
+            .filter(|(id, asking)| asking.is_waiting() && self.active_replica(**id).is_some());
+        waiting.count() < REPAIR_REQUESTS_MAX
     }
 
     /// Called in every turn.
@@ -108,11 +111,11 @@ impl Broker {
             self.advance_repair(now, id);
         }
         for (node, answer) in std::mem::take(&mut self.repairs.answers) {
-            let refused = Answer { reply: Reply::Refused(Refusal::Busy), ..answer };
-            let parts = Answer { reply: answer.reply, ..refused.clone() }.encode();
-            if self.peers.send_control_parts(now, node, ANSWER, parts).is_err() {
+            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
+            let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
+            if self.peers.send_control_parts(now, node, RESPONSE, parts).is_err() {
                 // What is small may get through; if not, another member is asked after a while.
-                let _ = self.peers.send_control_parts(now, node, ANSWER, refused.encode());
+                let _ = self.peers.send_control_parts(now, node, RESPONSE, refused.encode());
             }
         }
     }
@@ -128,7 +131,7 @@ impl Broker {
                 return;
             };
             // What is lost may all be repaired, and not be on the disk yet.
-            let Some(entry) = replica.group.faulty().next().filter(|_| !replica.stands_still()) else { return };
+            let Some(entry) = replica.group.faulty().next().filter(|_| !replica.is_paused()) else { return };
             if !self.repairs.asking[&id].is_waiting() && !self.may_ask_more() {
                 return;
             }
@@ -141,8 +144,8 @@ impl Broker {
                 Next::Wait => return,
                 Next::Ask(question) => {
                     let node = replica.node_of(question.to);
-                    let sent = node
-                        .is_some_and(|node| self.peers.send_control(now, node, QUESTION, question.encode()).is_ok());
+                    let sent =
+                        node.is_some_and(|node| self.peers.send_control(now, node, REQUEST, question.encode()).is_ok());
                     if !sent {
                         self.repairs.asking.get_mut(&id).expect("it was just polled").not_sent();
                     }
@@ -164,7 +167,7 @@ impl Broker {
     }
 
     pub(super) fn heard_repair_answer(&mut self, from: NodeId, bytes: &Bytes) {
-        let answer = match Answer::decode(bytes) {
+        let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
                 warn!(self.logger, "an answer with a payload cannot be read"; "from" => from.0, "reason" => %error);
@@ -176,7 +179,7 @@ impl Broker {
             return;
         };
         let is_for_us = replica.node_of(answer.from) == Some(from) && answer.to == replica.group.replica();
-        if !is_for_us || replica.stands_still() {
+        if !is_for_us || replica.is_paused() {
             return;
         }
         let sender = answer.from;
@@ -199,7 +202,7 @@ impl Broker {
     }
 
     pub(super) fn heard_repair_question(&mut self, from: NodeId, bytes: &Bytes) {
-        let question = match Question::decode(bytes) {
+        let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
                 warn!(self.logger, "a question for a payload cannot be read"; "from" => from.0, "reason" => %error);
@@ -227,9 +230,9 @@ impl Broker {
         self.answer_repair(from, &question, reply);
     }
 
-    fn answer_repair(&mut self, node: NodeId, question: &Question, reply: Reply) {
-        let Question { group, from, to, number, .. } = *question;
-        self.repairs.answers.push((node, Answer { group, from: to, to: from, number, reply }));
+    fn answer_repair(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        let PeerRequest { group, from, to, number, .. } = *question;
+        self.repairs.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
     }
 
     fn read_for_repair(&mut self, read: EntryRead, asked: AskedFor) {

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use super::{
     Machine, Partition,
     full_disks::Stuck,
-    places::Places,
     proposals::{Proposal, ProposalQueue},
     quarantine::{Hold, Transferred},
+    replica_assignment::ReplicaAssignment,
 };
 use crate::{
     command::{CommandHeader, WaiterToken},
@@ -33,7 +33,7 @@ pub(crate) struct Replica {
     node: NodeId,
     pub(super) group: Group,
     pub(super) creation: GroupCreation,
-    pub(super) places: Places,
+    pub(super) places: ReplicaAssignment,
     /// The group shall not have the members, or not all of them, that it was created with.
     pub(super) has_moved: bool,
     pub(super) machine: Machine,
@@ -46,7 +46,7 @@ pub(crate) struct Replica {
     pub(super) queue: ProposalQueue,
     pub(super) proposed: BTreeMap<WaiterToken, Proposed>,
     /// Owners of commands that were refused, to be told.
-    refused: Vec<Owner>,
+    refused: Vec<ProposalOrigin>,
     pub(super) refused_batches: RefusedBatches,
     next_token: u64,
     pub(super) confirming: BTreeMap<ReadToken, Waiter>,
@@ -75,12 +75,12 @@ pub(crate) struct Replica {
 #[derive(Debug)]
 pub(super) struct Proposed {
     pub(super) term: Term,
-    pub(super) owner: Owner,
+    pub(super) owner: ProposalOrigin,
 }
 
 /// Who waits for a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(super) enum ProposalOrigin {
     Nobody,
     /// One partition of a client's request to append a batch, or to delete records.
     Produce(Waiter),
@@ -99,7 +99,7 @@ pub(super) enum Owner {
 
 /// What a producer sent.
 fn is_batch(proposal: &Proposal) -> bool {
-    matches!(proposal.owner, Owner::Produce(_)) && PartitionCommand::is_batch(proposal.kind)
+    matches!(proposal.owner, ProposalOrigin::Produce(_)) && PartitionCommand::is_batch(proposal.kind)
 }
 
 impl Replica {
@@ -107,7 +107,7 @@ impl Replica {
         Self {
             node,
             group,
-            places: Places::of_creation(&creation),
+            places: ReplicaAssignment::of_creation(&creation),
             has_moved: false,
             creation,
             machine,
@@ -139,7 +139,7 @@ impl Replica {
     }
 
     /// Neither ticks, nor votes, nor takes anything.
-    pub(super) fn stands_still(&self) -> bool {
+    pub(super) fn is_paused(&self) -> bool {
         self.suspended || self.hold.is_some()
     }
 
@@ -163,7 +163,7 @@ impl Replica {
     }
 
     /// The metadata place the group's replicas there. `has_moved`: they are not those of the creation.
-    pub(super) fn place(&mut self, places: Places, has_moved: bool) {
+    pub(super) fn place(&mut self, places: ReplicaAssignment, has_moved: bool) {
         for (replica, _) in places.ranked() {
             // It may speak before this replica hears that it was added.
             self.group.introduce(replica);
@@ -242,7 +242,7 @@ impl Replica {
                 Ok((term, _)) => {
                     self.configured = configured.or(self.configured);
                     for (proposal, token) in self.queue.take(count).zip(first_token..) {
-                        if proposal.owner != Owner::Nobody {
+                        if proposal.owner != ProposalOrigin::Nobody {
                             self.proposed.insert(WaiterToken(token), Proposed { term, owner: proposal.owner });
                         }
                         self.next_token = token;
@@ -283,14 +283,14 @@ impl Replica {
     }
 
     /// Everybody who waits, because the replica ends.
-    pub(super) fn take_all(&mut self) -> Vec<(Owner, bool)> {
+    pub(super) fn take_all(&mut self) -> Vec<(ProposalOrigin, bool)> {
         let proposed = std::mem::take(&mut self.proposed).into_values().map(|proposed| (proposed.owner, false));
         proposed.chain(self.queue.take_all().map(|proposal| (proposal.owner, true))).collect()
     }
 
     /// Everybody who waits for a command of another term, or of a leadership that is over; `true` with those whose
     /// command was never in a log.
-    pub(super) fn take_failed(&mut self) -> Vec<(Owner, bool)> {
+    pub(super) fn take_failed(&mut self) -> Vec<(ProposalOrigin, bool)> {
         let leads = self.group.is_leader();
         let term = self.group.term();
         let mut failed: Vec<_> = self.refused.drain(..).map(|owner| (owner, true)).collect();

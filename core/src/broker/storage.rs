@@ -6,7 +6,7 @@ use super::{
     Broker, Event, Machine, Refusal,
     logs::{Host, LogEvent, PartitionLogs, ReadStart, SearchStart, TimeQuery},
     proposals::Proposal,
-    replica::Owner,
+    replica::ProposalOrigin,
 };
 use crate::{
     ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, Waiter},
@@ -42,7 +42,7 @@ impl Broker {
                 LogEvent::Read(Waiter { request, part }, outcome) => {
                     self.events.push_back((request, Event::Read { part, outcome }))
                 }
-                LogEvent::Propose(group, command) => self.propose_to_partition(group, command, Owner::Nobody),
+                LogEvent::Propose(group, command) => self.propose_to_partition(group, command, ProposalOrigin::Nobody),
                 LogEvent::EntriesRead(group, first, payloads) => {
                     if let Some(replica) = self.replicas.get_mut(&group) {
                         replica.group.fetched_partly(first, payloads);
@@ -54,7 +54,7 @@ impl Broker {
                 LogEvent::TransferRead(pending, result) => self.transfer_read_ended(&pending, result),
                 LogEvent::EvictEntries(bytes) => self.evict_entries(bytes),
                 // State transfers that waited for memory ask for more.
-                LogEvent::MemoryFreed => self.goes_on = true,
+                LogEvent::MemoryFreed => self.needs_another_turn = true,
                 LogEvent::DiskFull(since) => self.full_since = since,
             }
         }
@@ -93,7 +93,7 @@ impl Broker {
         self.with_logs(|logs, host| logs.search(host, group, query, waiter))
     }
 
-    fn propose_to_partition(&mut self, id: GroupId, command: PartitionCommand, owner: Owner) {
+    fn propose_to_partition(&mut self, id: GroupId, command: PartitionCommand, owner: ProposalOrigin) {
         let replica = self.replicas.get_mut(&id).expect("it was just found to lead");
         replica.queue.push(Proposal { kind: command.kind(), data: command.into_data(), correction: None, owner });
         self.report_proposed(id);
@@ -118,7 +118,7 @@ impl Broker {
         };
         // Whether there are so many is judged when it is applied: this node may have been deposed, and not know it.
         let to = before.unwrap_or(partition.state.next_offset());
-        self.propose_to_partition(group, PartitionCommand::AdvanceLogStart { to }, Owner::Produce(waiter));
+        self.propose_to_partition(group, PartitionCommand::AdvanceLogStart { to }, ProposalOrigin::Produce(waiter));
         Ok(())
     }
 

@@ -19,19 +19,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slog::Logger;
 
-pub use self::metadata::PartitionName;
 use self::plan::{Alone, Copy, GroupPlan, Verdict, decide};
-pub use self::salvage::Cut;
-pub use self::take_back::{NoWayBack, take_back};
+pub use self::{
+    metadata::PartitionName,
+    salvage::Cut,
+    take_back::{NoWayBack, take_back},
+};
 pub use crate::broker::{NotRebuilt, Rebuilt};
 use crate::{
-    broker::{Rebuild, RebuildOrder, RebuildStep, Start},
+    broker::{QuorumLossRecovery, RecoveryOrder, RecoveryStep, Start},
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::{ClusterId, DirectoryId, GroupId, LogIndex, NodeId, Offset, OperationId, ReplicaId},
     io::{Directory as DirectoryName, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName},
     limits,
     log::{
-        identity::{Identity, Trust},
+        identity::{DirectoryState, Identity},
         record::EntryKind,
         wal::WalConfig,
     },
@@ -87,7 +89,7 @@ pub struct Held {
     /// The entry.
     pub index: LogIndex,
     /// So many of the group's voters are held or in none of the directories that it stands still.
-    pub stands_still: bool,
+    pub is_paused: bool,
 }
 
 /// What a plan means in records, as far as that can be told without applying anything: batches that are refused when they
@@ -122,7 +124,7 @@ impl Directory {
     /// Reads a directory. `number` is what `disks` shall be called with. A directory that cannot be read is a finding, not
     /// a failure.
     pub fn read(identity: Identity, number: usize, disks: &mut Disks<'_>, logger: &Logger) -> Self {
-        if let Trust::Forgotten | Trust::Barred = identity.trust {
+        if let DirectoryState::AcksLost | DirectoryState::NeedsOperator = identity.trust {
             // It looks sound, and would count as a voter that it is not.
             let reason = "its node knows that this disk lost what it had made durable".to_owned();
             return Self { identity, content: Err(Exit::Refused(reason)), cut: None };
@@ -290,10 +292,10 @@ fn held(given: &[Directory], groups: &[GroupPlan]) -> Vec<Held> {
         };
         let voters = plan.members.iter().filter(|member| member.votes);
         let run = voters.clone().filter(|member| member.copy.is_some() && held_at(member).is_none()).count();
-        let stands_still = run * 2 <= voters.count();
+        let is_paused = run * 2 <= voters.count();
         all.extend(plan.members.iter().filter_map(|member| {
             let (directory, index) = held_at(member)?;
-            Some(Held { group: plan.group, replica: member.replica, directory, index, stands_still })
+            Some(Held { group: plan.group, replica: member.replica, directory, index, is_paused })
         }));
     }
     all
@@ -385,8 +387,8 @@ pub fn carry_out(
     let mut done = BTreeMap::new();
     for (number, directory) in directories.iter().enumerate() {
         let here = plan.alone().filter(|(_, alone)| alone.directory == number);
-        let orders: Vec<RebuildOrder> = here
-            .map(|(group, alone)| RebuildOrder {
+        let orders: Vec<RecoveryOrder> = here
+            .map(|(group, alone)| RecoveryOrder {
                 group,
                 replica: alone.replica,
                 end: alone.end,
@@ -407,14 +409,14 @@ pub fn carry_out(
         let config = node_config(&directory.identity, number, disks);
         let mut driver = Driver { now: Now { monotonic: Monotonic(0), wall }, pending: Vec::new() };
         let start = driver.drive(Startup::new(config, logger.clone()), number, disks).map_err(failed)?;
-        done.extend(driver.drive(Rebuild::new(start, orders, &retried), number, disks).map_err(failed)?);
+        done.extend(driver.drive(QuorumLossRecovery::new(start, orders, &retried), number, disks).map_err(failed)?);
     }
     Ok(done)
 }
 
 fn wal_config(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> WalConfig {
     let file_bytes = wal_file_bytes(number, disks);
-    let (budget_bytes, first_file) = (budget_bytes(file_bytes), identity.life.first_file);
+    let (budget_bytes, first_file) = (budget_bytes(file_bytes), identity.incarnation.first_file);
     WalConfig { file_bytes, budget_bytes, key: identity.wal_key, first_file }
 }
 
@@ -484,7 +486,7 @@ impl Offline for Startup {
     }
 }
 
-impl Offline for Rebuild {
+impl Offline for QuorumLossRecovery {
     type Outcome = BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>;
 
     fn handle(&mut self, now: Now, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
@@ -494,9 +496,9 @@ impl Offline for Rebuild {
     fn poll(&mut self, now: Now, effects: &mut Effects, disks: &mut Disks<'_>) -> Result<Option<Self::Outcome>, Exit> {
         loop {
             match Self::poll(self, now, effects)? {
-                RebuildStep::Waiting => return Ok(None),
-                RebuildStep::Done(done) => return Ok(Some(done)),
-                RebuildStep::Elsewhere { directory, read } => {
+                RecoveryStep::Waiting => return Ok(None),
+                RecoveryStep::Done(done) => return Ok(Some(done)),
+                RecoveryStep::Elsewhere { directory, read } => {
                     let action = read.action().expect("nothing is looked for elsewhere that is empty");
                     let bytes = disks(directory, action).map(|output| match output {
                         DiskOutput::Read(bytes) => bytes,

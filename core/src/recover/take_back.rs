@@ -44,7 +44,7 @@ pub fn take_back(directory: &Directory, number: usize, disks: &mut Disks<'_>) ->
         let DiskOutput::List(files) = run(DiskAction::List { directory: place })? else {
             panic!("a listing is answered by a list")
         };
-        for (file, _) in files.into_iter().filter(|(file, _)| directory.identity.life.has(*file)) {
+        for (file, _) in files.into_iter().filter(|(file, _)| directory.identity.incarnation.has(*file)) {
             run(DiskAction::Remove { file })?;
         }
         run(DiskAction::SyncDirectory { directory: place })?;
@@ -62,5 +62,5 @@ fn has_log(directory: &Directory, number: usize, disks: &mut Disks<'_>) -> Resul
     let DiskOutput::List(files) = disks(number, DiskAction::List { directory: DirectoryName::Wal })? else {
         panic!("a listing is answered by a list")
     };
-    Ok(files.iter().any(|(file, _)| directory.identity.life.has(*file)))
+    Ok(files.iter().any(|(file, _)| directory.identity.incarnation.has(*file)))
 }

@@ -32,8 +32,8 @@ use crate::{
     ids::{ConnectionId, RequestId},
     io::{ClientSend, Effects},
     limits::{
-        ANSWER_BYTES_MAX, ANSWER_RESERVE_BYTES, CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX,
-        CLIENT_UNSENT_BYTES_MAX,
+        CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX,
+        RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES,
     },
     time::{Monotonic, Now},
 };
@@ -184,7 +184,7 @@ impl Sessions {
     /// Whether some request may wait until a socket has taken answers: no connection alone, nor all together, hold as
     /// much as they may before that.
     pub fn may_wait_for_sockets(&self) -> bool {
-        self.held_bytes >= CLIENT_UNSENT_BYTES_MAX.min(ANSWER_BYTES_MAX)
+        self.held_bytes >= CLIENT_UNSENT_BYTES_MAX.min(RESPONSE_BYTES_MAX)
     }
 
     pub fn frame(&mut self, now: Now, id: ConnectionId, frame: Bytes) {
@@ -234,12 +234,12 @@ impl Sessions {
 
     /// Whether others wait for the memory that answers hold.
     fn is_crowded(&self) -> bool {
-        self.held_bytes >= ANSWER_BYTES_MAX
+        self.held_bytes >= RESPONSE_BYTES_MAX
     }
 
     /// Whether there is room for one more answer.
     fn has_answer_room(&self) -> bool {
-        self.held_bytes < ANSWER_BYTES_MAX + ANSWER_RESERVE_BYTES
+        self.held_bytes < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES
     }
 
     /// The next request that may start, if any; one that brings records only if there is room for them. To be called
@@ -309,7 +309,7 @@ impl Sessions {
             if let Some(reason) = out.close {
                 effects.client_closes.push(id);
                 closed.push((id, reason));
-            } else if connection.can_start() && (connection.held_bytes() == 0 || self.held_bytes < ANSWER_BYTES_MAX) {
+            } else if connection.can_start() && (connection.held_bytes() == 0 || self.held_bytes < RESPONSE_BYTES_MAX) {
                 // Answers that left made room.
                 self.ready.insert(id);
             }

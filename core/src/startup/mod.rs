@@ -8,23 +8,23 @@
 //! cut that was durable. What then becomes of the directory is a matter of [`distrust`].
 
 mod checkpoints;
-mod distrust;
+mod damaged_directory;
 mod found;
 mod logs;
-mod replaying;
+mod replay;
 mod survey;
 
 use slog::{Logger, error, info, warn};
 
-pub(crate) use self::distrust::{cluster_goes_on, goes_on_without};
 use self::{
     checkpoints::{Candidate, Candidates},
-    distrust::Survivors,
+    damaged_directory::Survivors,
     found::Found,
     logs::OpeningLogs,
-    replaying::{Replayed, Replaying},
+    replay::{Replayed, Replaying},
 };
 pub(crate) use self::{
+    damaged_directory::{cluster_goes_on, goes_on_without},
     found::{first_start, segment_bytes, settings},
     survey::{Survey, SurveyedGroup},
 };
@@ -35,7 +35,7 @@ use crate::{
     io::{DiskError, DiskOutput, Effects, Exit, Notice, OperationIds},
     log::{
         checkpoint::CheckpointDone,
-        identity::{IdentityKeeper, Trust},
+        identity::{DirectoryState, IdentityKeeper},
         record::{RecoveredRecord, WalRecord},
         recovery::{Opening, Progress, Recovered, Recovery},
         segment::PartitionLog,
@@ -147,7 +147,7 @@ impl Startup {
 
     /// See [`distrust`]. The error, if that is the end of this start.
     fn cannot_go_on(&mut self, exit: Exit) -> Result<(), Exit> {
-        if self.is_over || !distrust::is_loss(&exit) || !cluster_goes_on(&self.config) {
+        if self.is_over || !damaged_directory::is_loss(&exit) || !cluster_goes_on(&self.config) {
             return Err(exit);
         }
         if !self.has_looked_again && !self.has_written {
@@ -168,8 +168,11 @@ impl Startup {
         }
         if self.has_written {
             let next = match identity.trust {
-                Trust::Sound => Trust::Suspect,
-                Trust::Suspect | Trust::Unexplained | Trust::Forgotten | Trust::Barred => Trust::Unexplained,
+                DirectoryState::Sound => DirectoryState::Suspect,
+                DirectoryState::Suspect
+                | DirectoryState::Unexplained
+                | DirectoryState::AcksLost
+                | DirectoryState::NeedsOperator => DirectoryState::Unexplained,
             };
             warn!(self.logger, "the start ends, and the next one knows why"; "reason" => %exit, "next" => ?next);
             self.keeper.set_trust(next);
@@ -220,11 +223,11 @@ impl Startup {
             self.keeper.poll(effects, &mut self.ids);
             self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
                 Stage::Leaving(mut survivors) => {
-                    let Some(life) = survivors.poll(effects, &mut self.ids) else {
+                    let Some(incarnation) = survivors.poll(effects, &mut self.ids) else {
                         self.stage = Stage::Leaving(survivors);
                         return Ok(None);
                     };
-                    self.keeper.begin_life(life);
+                    self.keeper.begin_life(incarnation);
                     effects.notices.push(Notice::LifeBegan);
                     Stage::Identity
                 }
@@ -241,14 +244,14 @@ impl Startup {
                         return Ok(None);
                     };
                     match identity.trust {
-                        Trust::Sound | Trust::Suspect => {}
-                        Trust::Unexplained if !cluster_goes_on(&self.config) => {}
-                        Trust::Unexplained | Trust::Forgotten if cluster_goes_on(&self.config) => {
+                        DirectoryState::Sound | DirectoryState::Suspect => {}
+                        DirectoryState::Unexplained if !cluster_goes_on(&self.config) => {}
+                        DirectoryState::Unexplained | DirectoryState::AcksLost if cluster_goes_on(&self.config) => {
                             self.stage = Stage::Leaving(Survivors::new());
                             continue;
                         }
-                        Trust::Unexplained | Trust::Forgotten | Trust::Barred => {
-                            return Err(Exit::Refused(distrust::BARRED.to_owned()));
+                        DirectoryState::Unexplained | DirectoryState::AcksLost | DirectoryState::NeedsOperator => {
+                            return Err(Exit::Refused(damaged_directory::BARRED.to_owned()));
                         }
                     }
                     info!(self.logger, "starting"; "node" => identity.node.0, "directory" => %identity.directory,
@@ -310,7 +313,7 @@ impl Startup {
                     info!(self.logger, "the write-ahead log is recovered"; "groups" => found.groups.len(), "last_write" => recovered.last.0);
                     let mut opening = Box::<OpeningLogs>::default();
                     let mut logs = Box::<Replaying>::default();
-                    if self.keeper.identity().is_some_and(|identity| identity.life.has_earlier) {
+                    if self.keeper.identity().is_some_and(|identity| identity.incarnation.has_earlier) {
                         // Old files lie where these will have theirs: they go before anything is made of them.
                         for group in found.take_untouched() {
                             let settings = group.settings(&self.config).expect("it is a partition");
@@ -370,7 +373,7 @@ impl Startup {
     ) -> Start {
         let unused = IdentityKeeper::start(self.config.node, &mut Stream::new(0, self.config.node, "unused", 0));
         let Replayed { wal, replicas, destroyed, segment_operations } = replayed;
-        self.keeper.set_trust(Trust::Sound);
+        self.keeper.set_trust(DirectoryState::Sound);
         info!(self.logger, "recovered"; "groups" => replicas.len());
         Start {
             config: self.config.clone(),
@@ -393,7 +396,7 @@ impl Startup {
             file_bytes: self.config.wal_file_bytes,
             budget_bytes: self.config.wal_budget_bytes,
             key: identity.wal_key,
-            first_file: identity.life.first_file,
+            first_file: identity.incarnation.first_file,
         };
         let found = match &mut candidate.checkpoint {
             Some(checkpoint) => Found::from_checkpoint(checkpoint, |file| candidates.has(file))?,

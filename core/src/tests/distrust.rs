@@ -9,7 +9,7 @@ use super::{client::*, world::World};
 use crate::{
     ids::{FileSequence, GroupId, NodeId},
     io::{Exit, FileName},
-    log::identity::{Identity, Life, Trust},
+    log::identity::{DirectoryState, Identity, Incarnation},
     recover::{Directory, NoWayBack, take_back},
 };
 
@@ -34,7 +34,7 @@ impl World {
         self.run_until_refilled(GroupId::METADATA, 3);
         self.run_until_refilled(GROUP, 3);
         self.run_until("nothing of the earlier life is left", |world| {
-            !world.identity(node).life.has_earlier && !world.has_file(node, FIRST_FILE)
+            !world.identity(node).incarnation.has_earlier && !world.has_file(node, FIRST_FILE)
         });
     }
 }
@@ -214,7 +214,7 @@ fn damage_that_is_found_late_takes_three_starts() {
     let (mut world, victim) = world_with_a_record();
     let before = world.identity(victim);
     world.kill(victim);
-    for trust in [Trust::Suspect, Trust::Unexplained] {
+    for trust in [DirectoryState::Suspect, DirectoryState::Unexplained] {
         let sound = world.nodes[&victim].disk.clone();
         // The log is read to find its end, then for what there is, and once more to apply it: then files were written.
         let is_found_late = |reads: usize| {
@@ -231,7 +231,7 @@ fn damage_that_is_found_late_takes_three_starts() {
     assert_eq!(world.identity(victim).directory, before.directory);
     world.start(victim);
     world.run_until_filled(victim);
-    assert_eq!(world.identity(victim).trust, Trust::Sound);
+    assert_eq!(world.identity(victim).trust, DirectoryState::Sound);
     assert_eq!(world.read_all(), ["a"]);
 }
 
@@ -256,6 +256,6 @@ fn a_disk_of_yesterday_is_given_up_when_others_know_better() {
     assert!(sentence.contains("the next start goes on as with an empty disk"), "{sentence}");
     world.start(victim);
     world.run_until_filled(victim);
-    assert_ne!(world.identity(victim).life, Life::default());
+    assert_ne!(world.identity(victim).incarnation, Incarnation::default());
     assert_eq!(world.read_all(), ["a", "b", "c", "d"]);
 }

@@ -13,8 +13,8 @@ use crate::{
     ids::{GroupId, NodeId},
     io::{FileName, SegmentFile},
     limits::{
-        ANSWER_BYTES_MAX, ANSWER_RESERVE_BYTES, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, ENTRY_CACHE_BYTES,
-        FETCH_BYTES_MAX, SEGMENT_SYNCS_PER_SECOND, SHARD_PROPOSED_BYTES_MAX, SHARD_TAIL_BYTES_MAX,
+        CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, ENTRY_CACHE_BYTES, FETCH_BYTES_MAX, RESPONSE_BYTES_MAX,
+        RESPONSE_RESERVE_BYTES, SEGMENT_SYNCS_PER_SECOND, SHARD_PROPOSED_BYTES_MAX, SHARD_TAIL_BYTES_MAX,
     },
 };
 
@@ -187,8 +187,8 @@ fn clients_that_do_not_read_hold_a_bounded_amount_and_not_for_long() {
     assert!(held.iter().filter(|held| **held > BATCH).count() > 15, "a few do not take it all: {held:?}");
     assert!(held.iter().all(|held| *held < FETCH_BYTES_MAX + BATCH));
     let sum: usize = held.iter().sum();
-    assert!(sum < ANSWER_BYTES_MAX + ANSWER_RESERVE_BYTES + BATCH, "{sum} bytes");
-    assert!(sum > ANSWER_BYTES_MAX * 3 / 4, "{sum} bytes, so nothing else was in the way");
+    assert!(sum < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES + BATCH, "{sum} bytes");
+    assert!(sum > RESPONSE_BYTES_MAX * 3 / 4, "{sum} bytes, so nothing else was in the way");
 
     let connection = world.connect(node);
     assert_eq!(values_of(&world.fetch(connection, 1)), ["small"], "small answers have a reserve");

@@ -357,7 +357,7 @@ fn replicas_that_are_held_try_again_and_skip_nothing() {
 
     NODES.into_iter().for_each(|node| world.kill(node));
     let (_, before) = plan(&mut world, &NODES);
-    let mut held: Vec<_> = before.held.iter().map(|held| (held.group, held.directory, held.stands_still)).collect();
+    let mut held: Vec<_> = before.held.iter().map(|held| (held.group, held.directory, held.is_paused)).collect();
     held.sort_unstable();
     assert_eq!(held, [(GROUP, 0, true), (GROUP, 1, true), (GROUP, 2, true)]);
     assert!(before.is_needed() && before.alone().next().is_none());

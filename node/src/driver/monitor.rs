@@ -27,7 +27,7 @@ const CONNECTIONS_MAX: usize = 32;
 /// A connection ends after this, whatever it is doing.
 const CONNECTION_MAX: Duration = Duration::from_secs(60);
 /// A core that does not answer within this time hangs.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// What was measured is told for so long.
 const FRESH: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ impl Monitor {
         let mut http = http1::Builder::new();
         let connection = http
             .timer(TokioTimer::new())
-            .header_read_timeout(ANSWER_MAX)
+            .header_read_timeout(RESPONSE_MAX)
             .serve_connection(TokioIo::new(stream), answer);
         if let Ok(Err(error)) = timeout(CONNECTION_MAX, connection).await {
             debug!(self.logger, "a connection for metrics failed"; "error" => %error);
@@ -133,7 +133,7 @@ impl Monitor {
     async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
         let (answer, answered) = oneshot::channel();
         self.events.send(question(answer)).ok()?;
-        timeout(ANSWER_MAX, answered).await.ok()?.ok()
+        timeout(RESPONSE_MAX, answered).await.ok()?.ok()
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
 /// The shortest session of a member in any plan.
 const SESSION_MIN: Span = Span::seconds(6);
 /// No client waits longer for an answer: what it is told then was so this long ago at most.
-const ANSWER_MAX: Span = Span::seconds(40);
+const RESPONSE_MAX: Span = Span::seconds(40);
 
 pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
     let mut owners: BTreeMap<(&str, i32, Partition), &Ownership> = BTreeMap::new();
@@ -40,7 +40,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 /// Whether the group of `before` may have ended before that of `after` began.
 fn may_be_forgotten_between(history: &History, before: &Ownership, after: &Ownership) -> bool {
     // What is committed in a group keeps it, and so does what was when this generation began.
-    let lasted = history.lasts_since(&before.group).is_some_and(|since| since + ANSWER_MAX <= before.at);
+    let lasted = history.lasts_since(&before.group).is_some_and(|since| since + RESPONSE_MAX <= before.at);
     let has_left = history.departure(&before.member).is_some_and(|left| left <= after.at);
     !lasted && !history.is_committer(&before.member) && (has_left || after.at.since(before.at) >= SESSION_MIN)
 }

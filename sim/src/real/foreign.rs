@@ -25,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Every broker in use answers it, and it creates no topics.
 const METADATA_VERSION: i16 = 4;
 /// An answer about brokers alone is short.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Foreign {
     pub(super) names: Names,
@@ -83,7 +83,7 @@ fn ask(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr)>> {
     stream.write_all(&frame.concat())?;
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
-    let length = usize::try_from(i32::from_be_bytes(length)).ok().filter(|length| *length <= ANSWER_BYTES_MAX);
+    let length = usize::try_from(i32::from_be_bytes(length)).ok().filter(|length| *length <= RESPONSE_BYTES_MAX);
     let mut answer = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
     stream.read_exact(&mut answer)?;
     let mut reader = Reader::new(Bytes::from(answer));

@@ -1,7 +1,7 @@
 //! Numbers that a node can be watched by.
 //!
 //! Owns what kinds of numbers there are and how requests are measured; each part counts its own things, and
-//! `broker/measure.rs` gathers them. Does not own a format: drivers write whatever their reader wants, and know no name.
+//! `broker/metrics.rs` gathers them. Does not own a format: drivers write whatever their reader wants, and know no name.
 //! Invariant: nothing decides by them. A counter only grows while its process lives.
 //!
 //! Names and units are as Prometheus wants them: seconds and bytes, `_total` behind counters.

@@ -9,7 +9,7 @@ use kauri_base::{
     io::{Exit, FileName},
 };
 
-use super::{Before, Identity, Life, Trust};
+use super::{DirectoryState, Identity, Incarnation, PreviousIncarnation};
 use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
@@ -25,7 +25,7 @@ const HAS_WAL: u8 = 1;
 const HAS_CLUSTER: u8 = 2;
 const HAS_EARLIER: u8 = 4;
 const IS_NEEDED: u8 = 8;
-/// The bits from here on are a number for [`Trust`].
+/// The bits from here on are a number for [`DirectoryState`].
 const TRUST_SHIFT: u32 = 4;
 
 impl Identity {
@@ -49,8 +49,8 @@ impl Identity {
         out.put_slice(&self.cluster.unwrap_or_default().0.0);
         out.put_u32_le(u32::try_from(self.formation.len()).expect("checked when it was set"));
         out.put_slice(&self.formation);
-        out.put_u64_le(self.life.first_file.0);
-        out.put_u64_le(self.life.first_checkpoint.0);
+        out.put_u64_le(self.incarnation.first_file.0);
+        out.put_u64_le(self.incarnation.first_checkpoint.0);
         if let Some(before) = &self.before {
             out.put_slice(&before.directory.0.0);
             out.put_u64_le(before.wal_key.0);
@@ -67,15 +67,15 @@ impl Identity {
     fn flags(&self) -> u8 {
         let bit = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
         let trust = match self.trust {
-            Trust::Sound => 0,
-            Trust::Suspect => 1,
-            Trust::Unexplained => 2,
-            Trust::Forgotten => 3,
-            Trust::Barred => 4,
+            DirectoryState::Sound => 0,
+            DirectoryState::Suspect => 1,
+            DirectoryState::Unexplained => 2,
+            DirectoryState::AcksLost => 3,
+            DirectoryState::NeedsOperator => 4,
         };
         bit(self.has_wal, HAS_WAL)
             | bit(self.cluster.is_some(), HAS_CLUSTER)
-            | bit(self.life.has_earlier, HAS_EARLIER)
+            | bit(self.incarnation.has_earlier, HAS_EARLIER)
             | bit(self.is_needed, IS_NEEDED)
             | trust << TRUST_SHIFT
     }
@@ -141,17 +141,17 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
     if first_file.0 == 0 || first_checkpoint.0 == 0 {
         return Err(damaged(bytes.len(), "files are counted from 1"));
     }
-    let life = Life { first_file, first_checkpoint, has_earlier: flags & HAS_EARLIER != 0 };
+    let incarnation = Incarnation { first_file, first_checkpoint, has_earlier: flags & HAS_EARLIER != 0 };
     let before = take_before(&mut body);
     if body.iter().any(|byte| *byte != 0) {
         return Err(damaged(bytes.len(), "the file does not end where it should"));
     }
     let trust = match flags >> TRUST_SHIFT {
-        0 => Trust::Sound,
-        1 => Trust::Suspect,
-        2 => Trust::Unexplained,
-        3 => Trust::Forgotten,
-        4 => Trust::Barred,
+        0 => DirectoryState::Sound,
+        1 => DirectoryState::Suspect,
+        2 => DirectoryState::Unexplained,
+        3 => DirectoryState::AcksLost,
+        4 => DirectoryState::NeedsOperator,
         _ => return Err(damaged(bytes.len(), "what it says of itself makes no sense")),
     };
     Ok(Identity {
@@ -162,7 +162,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         has_wal: flags & HAS_WAL != 0,
         cluster: (flags & HAS_CLUSTER != 0).then_some(cluster),
         formation,
-        life,
+        incarnation,
         trust,
         is_needed: flags & IS_NEEDED != 0,
         before,
@@ -170,12 +170,12 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
 }
 
 /// None if there are zeros, or no room for one.
-fn take_before(body: &mut Bytes) -> Option<Before> {
+fn take_before(body: &mut Bytes) -> Option<PreviousIncarnation> {
     let directory = DirectoryId(Uuid(take16(body)?));
     let wal_key = WalKey(body.try_get_u64_le().ok()?);
     let first_file = FileSequence(body.try_get_u64_le().ok()?);
     let first_checkpoint = CheckpointNumber(body.try_get_u64_le().ok()?);
-    (first_file.0 > 0).then_some(Before { directory, wal_key, first_file, first_checkpoint })
+    (first_file.0 > 0).then_some(PreviousIncarnation { directory, wal_key, first_file, first_checkpoint })
 }
 
 fn crc_holds(copy: &[u8]) -> bool {

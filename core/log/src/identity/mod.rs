@@ -6,7 +6,7 @@
 //! of another node, or data without a file is refused and never overwritten. The file beside it, `identity.new`, is made
 //! ahead of the change that needs it, in the room that the last one left, so that a node starts on a full disk, too.
 //!
-//! A directory whose node cannot know any more what it had promised begins another [`Life`]: a new id and a log of its own,
+//! A directory whose node cannot know any more what it had promised begins another [`Incarnation`]: a new id and a log of its own,
 //! beside what the life before left. Does not decide when that is, nor when a cluster forms.
 
 mod format;
@@ -38,17 +38,17 @@ pub struct Identity {
     pub cluster: Option<ClusterId>,
     /// What the cluster was formed with; opaque here. Empty until then.
     pub formation: Bytes,
-    pub life: Life,
-    pub trust: Trust,
+    pub incarnation: Incarnation,
+    pub trust: DirectoryState,
     /// Some replica here has no majority of others: the directory is not given up by itself.
     pub is_needed: bool,
     /// The life before, as long as there is a way back to it.
-    pub before: Option<Before>,
+    pub before: Option<PreviousIncarnation>,
 }
 
 /// Who a directory was, for a way back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Before {
+pub struct PreviousIncarnation {
     pub directory: DirectoryId,
     pub wal_key: WalKey,
     pub first_file: FileSequence,
@@ -57,7 +57,7 @@ pub struct Before {
 
 /// What belongs to the present id of a directory. What lies before these was left by an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct Incarnation {
     pub first_file: FileSequence,
     pub first_checkpoint: CheckpointNumber,
     /// Files of an earlier life are still here. They go when other nodes have filled this one again.
@@ -66,7 +66,7 @@ pub struct Life {
 
 /// Whether the node can rely on what it finds in the directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Trust {
+pub enum DirectoryState {
     #[default]
     Sound,
     /// The last start found damage that it could not explain. Perhaps it was misread: the next one looks again.
@@ -75,26 +75,34 @@ pub enum Trust {
     Unexplained,
     /// Others know of promises that are missing here, although nothing looks damaged. The next start begins another life,
     /// and nothing leads back.
-    Forgotten,
-    /// As [`Trust::Forgotten`], of a directory that is needed: no start goes on until somebody decides.
-    Barred,
+    AcksLost,
+    /// As [`DirectoryState::AcksLost`], of a directory that is needed: no start goes on until somebody decides.
+    NeedsOperator,
 }
 
 impl Identity {
-    fn as_before(&self) -> Before {
-        let Life { first_file, first_checkpoint, .. } = self.life;
-        Before { directory: self.directory, wal_key: self.wal_key, first_file, first_checkpoint }
+    fn as_before(&self) -> PreviousIncarnation {
+        let Incarnation { first_file, first_checkpoint, .. } = self.incarnation;
+        PreviousIncarnation { directory: self.directory, wal_key: self.wal_key, first_file, first_checkpoint }
     }
 
     /// The directory as it was in the life before. It is to be read again as it is, by a build that may explain it.
     pub fn taken_back(&self) -> Option<Self> {
-        let Before { directory, wal_key, first_file, first_checkpoint } = self.before?;
-        let life = Life { first_file, first_checkpoint, has_earlier: false };
-        Some(Self { directory, wal_key, has_wal: true, life, trust: Trust::Sound, before: None, ..self.clone() })
+        let PreviousIncarnation { directory, wal_key, first_file, first_checkpoint } = self.before?;
+        let incarnation = Incarnation { first_file, first_checkpoint, has_earlier: false };
+        Some(Self {
+            directory,
+            wal_key,
+            has_wal: true,
+            incarnation,
+            trust: DirectoryState::Sound,
+            before: None,
+            ..self.clone()
+        })
     }
 }
 
-impl Life {
+impl Incarnation {
     /// Whether a file belongs to this life. Segments do not tell: their bytes are the same in all of them.
     pub fn has(&self, file: FileName) -> bool {
         match file {
@@ -107,7 +115,7 @@ impl Life {
     }
 }
 
-impl Default for Life {
+impl Default for Incarnation {
     fn default() -> Self {
         Self { first_file: FileSequence(1), first_checkpoint: CheckpointNumber(1), has_earlier: false }
     }
@@ -169,22 +177,22 @@ impl IdentityKeeper {
     }
 
     /// After the start was counted: the directory goes on as a new one in the cluster it belongs to.
-    pub fn begin_life(&mut self, life: Life) {
+    pub fn begin_life(&mut self, incarnation: Incarnation) {
         let known = self.wanted.clone().expect("the start is counted first");
         let before = match known.trust {
-            Trust::Sound | Trust::Suspect | Trust::Unexplained => {
+            DirectoryState::Sound | DirectoryState::Suspect | DirectoryState::Unexplained => {
                 // Of several that nobody took in the first was the last that had everything.
                 Some(known.before.unwrap_or(known.as_before()))
             }
-            Trust::Forgotten | Trust::Barred => None,
+            DirectoryState::AcksLost | DirectoryState::NeedsOperator => None,
         };
         let Fresh { directory, wal_key } = self.fresh;
         self.wanted = Some(Identity {
             directory,
             wal_key,
             has_wal: false,
-            life,
-            trust: Trust::Sound,
+            incarnation,
+            trust: DirectoryState::Sound,
             is_needed: false,
             before,
             ..known
@@ -202,14 +210,14 @@ impl IdentityKeeper {
     }
 
     /// After the start was counted. Durable once [`IdentityKeeper::is_durable`] says so.
-    pub fn set_trust(&mut self, trust: Trust) {
+    pub fn set_trust(&mut self, trust: DirectoryState) {
         self.wanted.as_mut().expect("the start is counted first").trust = trust;
     }
 
     /// Nothing of earlier lives is left.
     pub fn forget_earlier(&mut self) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
-        (wanted.life.has_earlier, wanted.before) = (false, None);
+        (wanted.incarnation.has_earlier, wanted.before) = (false, None);
     }
 
     fn new_identity(&self) -> Identity {
@@ -221,8 +229,8 @@ impl IdentityKeeper {
             has_wal: false,
             cluster: None,
             formation: Bytes::new(),
-            life: Life::default(),
-            trust: Trust::Sound,
+            incarnation: Incarnation::default(),
+            trust: DirectoryState::Sound,
             is_needed: false,
             before: None,
         }

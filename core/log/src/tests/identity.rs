@@ -9,7 +9,7 @@ use kauri_base::{
 
 use super::disk::{Disk, MODES, Mode};
 use crate::{
-    identity::{Before, Identity, IdentityKeeper, Life, Trust},
+    identity::{DirectoryState, Identity, IdentityKeeper, Incarnation, PreviousIncarnation},
     wal::WalKey,
 };
 
@@ -194,8 +194,8 @@ fn the_format_is_what_it_was() {
         has_wal: true,
         cluster: Some(ClusterId(Uuid(*b"cluster id, 16 B"))),
         formation: Bytes::from_static(b"formation"),
-        life: Life::default(),
-        trust: Trust::Sound,
+        incarnation: Incarnation::default(),
+        trust: DirectoryState::Sound,
         is_needed: false,
         before: None,
     };
@@ -203,14 +203,16 @@ fn the_format_is_what_it_was() {
     older.resize(4096, 0);
     assert!(matches!(Identity::decode(&older.repeat(2).into()), Err(Exit::Refused(_))), "it is not taken for damage");
 
-    let life = Life { first_file: FileSequence(7), first_checkpoint: CheckpointNumber(9), has_earlier: true };
-    let before = Before {
+    let incarnation =
+        Incarnation { first_file: FileSequence(7), first_checkpoint: CheckpointNumber(9), has_earlier: true };
+    let before = PreviousIncarnation {
         directory: DirectoryId(Uuid(*b"the one before..")),
         wal_key: WalKey(4),
         first_file: FileSequence(2),
         first_checkpoint: CheckpointNumber(3),
     };
-    let identity = Identity { life, trust: Trust::Forgotten, is_needed: true, before: Some(before), ..identity };
+    let identity =
+        Identity { incarnation, trust: DirectoryState::AcksLost, is_needed: true, before: Some(before), ..identity };
     let mut copy = golden(include_str!("identity-v3.hex"));
     copy.resize(4096, 0);
     let file = [&copy[..], &copy].concat();

@@ -7,7 +7,7 @@ use kauri_base::{
     ids::BootNumber,
 };
 use kauri_log::{
-    identity::{Life, Trust},
+    identity::{DirectoryState, Incarnation},
     wal::WalKey,
 };
 use proptest::prelude::*;
@@ -47,8 +47,8 @@ fn identity(node: i32, directory: u8) -> Identity {
         has_wal: false,
         cluster: None,
         formation: Bytes::new(),
-        life: Life::default(),
-        trust: Trust::Sound,
+        incarnation: Incarnation::default(),
+        trust: DirectoryState::Sound,
         is_needed: false,
         before: None,
     }

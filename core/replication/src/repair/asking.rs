@@ -10,11 +10,11 @@ use std::{
 
 use kauri_base::{
     ids::{GroupId, ReplicaId},
-    limits::{REPAIR_ANSWER_TIMEOUT, REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN},
+    limits::{REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN, REPAIR_RESPONSE_TIMEOUT},
     time::Monotonic,
 };
 
-use super::message::{Answer, Question, Refusal, Reply};
+use super::message::{PeerRequest, PeerResponse, Refusal, Reply};
 use crate::group::{FaultyEntry, Payload};
 
 /// The search of one replica; see the module head.
@@ -51,7 +51,7 @@ enum Heard {
 pub enum Next {
     /// There is a question open, or a pause.
     Wait,
-    Ask(Question),
+    Ask(PeerRequest),
     /// A round ended without the payload, and some member's state holds what the entry did.
     Compacted,
     /// Every member was heard, and none has the payload or a state that holds what it did.
@@ -100,8 +100,8 @@ impl Asking {
         };
         *number += 1;
         self.last = to;
-        self.open = Some(Open { number: *number, to, until: now + REPAIR_ANSWER_TIMEOUT });
-        Next::Ask(Question { group, from: replica, to, number: *number, entry })
+        self.open = Some(Open { number: *number, to, until: now + REPAIR_RESPONSE_TIMEOUT });
+        Next::Ask(PeerRequest { group, from: replica, to, number: *number, entry })
     }
 
     fn end_round(&mut self, now: Monotonic) -> Next {
@@ -126,7 +126,7 @@ impl Asking {
 
     /// Takes an answer: the payload, if there is one, and what it is said to be that of. Nothing if it is not the answer
     /// to the open question.
-    pub fn answer(&mut self, answer: Answer) -> Option<(FaultyEntry, Payload)> {
+    pub fn answer(&mut self, answer: PeerResponse) -> Option<(FaultyEntry, Payload)> {
         let entry = self.entry?;
         let open = self.open.take_if(|open| (open.to, open.number) == (answer.from, answer.number))?;
         let heard = match answer.reply {
@@ -189,7 +189,7 @@ mod tests {
 
         fn hear(&mut self, from: u64, reply: Reply) -> Option<(FaultyEntry, Payload)> {
             let number = self.number;
-            self.asking.answer(Answer { group: OWN.0, from: ReplicaId(from), to: OWN.1, number, reply })
+            self.asking.answer(PeerResponse { group: OWN.0, from: ReplicaId(from), to: OWN.1, number, reply })
         }
     }
 
@@ -197,7 +197,7 @@ mod tests {
     fn members_are_asked_in_turn_and_silence_is_no_answer() {
         let mut story = Story::new();
         assert_eq!((story.asked(), story.poll()), (2, Next::Wait));
-        story.now = story.now + REPAIR_ANSWER_TIMEOUT;
+        story.now = story.now + REPAIR_RESPONSE_TIMEOUT;
         assert_eq!(story.asked(), 3);
         assert_eq!(story.hear(2, Reply::Refused(Refusal::Absent)), None, "it was not asked");
         assert_eq!(story.hear(3, Reply::Refused(Refusal::Lost)), None);

@@ -16,7 +16,7 @@ const VERSION: u8 = 1;
 
 /// Asks a member for the payload of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct PeerRequest {
     pub group: GroupId,
     /// Who asks.
     pub from: ReplicaId,
@@ -29,7 +29,7 @@ pub struct Question {
 
 /// An answer; it repeats what the question said.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct PeerResponse {
     pub group: GroupId,
     /// Who answers.
     pub from: ReplicaId,
@@ -83,7 +83,7 @@ fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, n
     out.put_u64(number);
 }
 
-impl Question {
+impl PeerRequest {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         put_head(&mut out, self.group, self.from, self.to, self.number);
@@ -107,7 +107,7 @@ impl Question {
     }
 }
 
-impl Answer {
+impl PeerResponse {
     /// The parts to be sent one after the other; a payload is behind the first of them and not copied.
     pub fn encode(self) -> Vec<Bytes> {
         let mut out = Vec::new();
@@ -157,13 +157,13 @@ mod tests {
 
     use super::*;
 
-    fn question() -> Question {
+    fn question() -> PeerRequest {
         let entry = FaultyEntry { index: LogIndex(5), term: Term(6), crc: 7 };
-        Question { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, entry }
+        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, entry }
     }
 
-    fn answer(reply: Reply) -> Answer {
-        Answer { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
+    fn answer(reply: Reply) -> PeerResponse {
+        PeerResponse { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
     }
 
     fn payload() -> Reply {
@@ -177,17 +177,17 @@ mod tests {
         let head = [&[1][..], &eight(1), &eight(2), &eight(3), &eight(4)].concat();
         let golden = [&head[..], &eight(5), &eight(6), &[0, 0, 0, 7]].concat();
         assert_eq!(question().encode(), golden);
-        assert_eq!(Question::decode(&golden), Ok(question()));
+        assert_eq!(PeerRequest::decode(&golden), Ok(question()));
 
         let head = [&[1][..], &eight(1), &eight(3), &eight(2), &eight(4)].concat();
         let golden = Bytes::from([&head[..], &[1, 0, 0, 0, 3], b"ctxdata"].concat());
         assert_eq!(answer(payload()).encode().concat(), golden);
-        assert_eq!(Answer::decode(&golden), Ok(answer(payload())));
+        assert_eq!(PeerResponse::decode(&golden), Ok(answer(payload())));
         for (refusal, number) in [(Refusal::Compacted, 1), (Refusal::Lost, 2), (Refusal::Absent, 3), (Refusal::Busy, 4)]
         {
             let golden = Bytes::from([&head[..], &[2, number]].concat());
             assert_eq!(answer(Reply::Refused(refusal)).encode().concat(), golden);
-            assert_eq!(Answer::decode(&golden), Ok(answer(Reply::Refused(refusal))));
+            assert_eq!(PeerResponse::decode(&golden), Ok(answer(Reply::Refused(refusal))));
         }
     }
 
@@ -195,13 +195,13 @@ mod tests {
     fn what_is_no_message_is_refused() {
         let bytes = question().encode();
         for end in 0..bytes.len() {
-            assert!(Question::decode(&bytes[..end]).is_err());
+            assert!(PeerRequest::decode(&bytes[..end]).is_err());
         }
-        assert!(Question::decode(&[&bytes[..], &[0]].concat()).is_err());
-        let nowhere = Question { entry: FaultyEntry { index: LogIndex(0), ..question().entry }, ..question() };
-        assert!(Question::decode(&nowhere.encode()).is_err());
+        assert!(PeerRequest::decode(&[&bytes[..], &[0]].concat()).is_err());
+        let nowhere = PeerRequest { entry: FaultyEntry { index: LogIndex(0), ..question().entry }, ..question() };
+        assert!(PeerRequest::decode(&nowhere.encode()).is_err());
         let long = Payload { context: Bytes::new(), data: Bytes::from(vec![0; RAFT_ENTRY_BYTES_MAX + 1]) };
-        assert!(Answer::decode(&answer(Reply::Payload(long)).encode().concat().into()).is_err());
+        assert!(PeerResponse::decode(&answer(Reply::Payload(long)).encode().concat().into()).is_err());
     }
 
     proptest! {
@@ -211,8 +211,8 @@ mod tests {
             let place = at % bytes.len();
             bytes[place] = value;
             bytes.truncate(cut);
-            let _ = Answer::decode(&bytes.clone().into());
-            let _ = Question::decode(&bytes);
+            let _ = PeerResponse::decode(&bytes.clone().into());
+            let _ = PeerRequest::decode(&bytes);
         }
     }
 }

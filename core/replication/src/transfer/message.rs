@@ -39,7 +39,7 @@ pub struct SnapshotNumber(pub u64);
 
 /// A question of a replica to the one that it takes for its leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct PeerRequest {
     pub group: GroupId,
     /// Who asks.
     pub from: ReplicaId,
@@ -67,7 +67,7 @@ pub enum Ask {
 
 /// An answer; it repeats what the question said.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct PeerResponse {
     pub group: GroupId,
     /// Who answers.
     pub from: ReplicaId,
@@ -191,7 +191,7 @@ fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, n
     out.put_u64(number);
 }
 
-impl Question {
+impl PeerRequest {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         put_head(&mut out, self.group, self.from, self.to, self.number);
@@ -236,7 +236,7 @@ impl Question {
     }
 }
 
-impl Answer {
+impl PeerResponse {
     /// The parts to be sent one after the other; a payload is behind the first of them and not copied.
     pub fn encode(self) -> Vec<Bytes> {
         let mut out = Vec::new();

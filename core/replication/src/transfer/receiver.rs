@@ -11,14 +11,14 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LogIndex, Offset, ReplicaId},
     limits::{
-        BATCH_BYTES_MAX, TRANSFER_ANSWER_BYTES_MAX, TRANSFER_ANSWER_BYTES_MIN, TRANSFER_ANSWER_TIMEOUT,
-        TRANSFER_DELTA_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_REPORT, TRANSFER_STUCK,
+        BATCH_BYTES_MAX, TRANSFER_DELTA_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_REPORT, TRANSFER_RESPONSE_BYTES_MAX,
+        TRANSFER_RESPONSE_BYTES_MIN, TRANSFER_RESPONSE_TIMEOUT, TRANSFER_STUCK,
     },
     time::{Monotonic, earliest},
 };
 
 use super::{
-    message::{Answer, Ask, LogEnd, Question, Refusal, Reply, SnapshotHead},
+    message::{Ask, LogEnd, PeerRequest, PeerResponse, Refusal, Reply, SnapshotHead},
     throttle::Throttle,
 };
 use crate::group::SnapshotPosition;
@@ -132,7 +132,7 @@ impl Receiver {
             stage: Stage::Behind,
             open: None,
             throttle: Throttle::new(),
-            answer_bytes_max: TRANSFER_ANSWER_BYTES_MAX,
+            answer_bytes_max: TRANSFER_RESPONSE_BYTES_MAX,
             pause_until: now,
             progressed: now,
             reached: Offset(0),
@@ -148,7 +148,7 @@ impl Receiver {
     }
 
     /// The next question, if it is time for one. `number` is counted over all transfers of this process.
-    pub fn poll(&mut self, now: Monotonic, local: &Local, number: &mut u64) -> Option<Question> {
+    pub fn poll(&mut self, now: Monotonic, local: &Local, number: &mut u64) -> Option<PeerRequest> {
         self.wake = None;
         if let Some(log) = local.log
             && log.next_offset > self.reached
@@ -165,7 +165,7 @@ impl Receiver {
         }
         self.follow(now, local);
         if let Some(open) = &self.open {
-            self.wake = Some(open.at + TRANSFER_ANSWER_TIMEOUT);
+            self.wake = Some(open.at + TRANSFER_RESPONSE_TIMEOUT);
             return None;
         }
         let source = local.source?;
@@ -180,17 +180,17 @@ impl Receiver {
         }
         *number += 1;
         self.open = Some(Open { number: *number, to: source, at: now });
-        self.wake = Some(now + TRANSFER_ANSWER_TIMEOUT);
-        Some(Question { group: self.group, from: self.replica, to: source, number: *number, ask })
+        self.wake = Some(now + TRANSFER_RESPONSE_TIMEOUT);
+        Some(PeerRequest { group: self.group, from: self.replica, to: source, number: *number, ask })
     }
 
     /// Gives up what a former leader was asked, and what took too long.
     fn follow(&mut self, now: Monotonic, local: &Local) {
-        let is_late = |open: &mut Open| now.since(open.at) >= TRANSFER_ANSWER_TIMEOUT;
+        let is_late = |open: &mut Open| now.since(open.at) >= TRANSFER_RESPONSE_TIMEOUT;
         if let Some(late) = self.open.take_if(is_late)
             && local.source == Some(late.to)
         {
-            self.answer_bytes_max = (self.answer_bytes_max / 2).max(TRANSFER_ANSWER_BYTES_MIN);
+            self.answer_bytes_max = (self.answer_bytes_max / 2).max(TRANSFER_RESPONSE_BYTES_MIN);
         }
         self.open.take_if(|open| local.source.is_some_and(|source| source != open.to));
         let Some(source) = local.source else { return };
@@ -228,7 +228,7 @@ impl Receiver {
     }
 
     /// Takes an answer; nothing if it is not the answer to the open question.
-    pub fn answer(&mut self, now: Monotonic, local: &Local, answer: Answer) -> Option<Taken> {
+    pub fn answer(&mut self, now: Monotonic, local: &Local, answer: PeerResponse) -> Option<Taken> {
         let open = self.open.as_ref()?;
         if (answer.group, answer.from, answer.to, answer.number) != (self.group, open.to, self.replica, open.number) {
             return None;
@@ -236,7 +236,7 @@ impl Receiver {
         let asked = self.ask(local);
         let source = open.to;
         self.open = None;
-        self.answer_bytes_max = (self.answer_bytes_max + TRANSFER_ANSWER_BYTES_MIN).min(TRANSFER_ANSWER_BYTES_MAX);
+        self.answer_bytes_max = (self.answer_bytes_max + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
         match (answer.reply, asked) {
             (Reply::Batches { from, end, batches }, Some(Ask::Batches { from: asked, bytes_max, .. }))
                 if from == asked =>
@@ -432,9 +432,9 @@ impl Receiver {
     }
 
     /// The message that ends a transfer that is not gone on with.
-    pub fn give_up(&self, to: ReplicaId, number: &mut u64) -> Question {
+    pub fn give_up(&self, to: ReplicaId, number: &mut u64) -> PeerRequest {
         *number += 1;
-        Question { group: self.group, from: self.replica, to, number: *number, ask: Ask::GaveUp }
+        PeerRequest { group: self.group, from: self.replica, to, number: *number, ask: Ask::GaveUp }
     }
 
     /// When to poll if nothing else happens. Set by [`Receiver::poll`].
@@ -454,7 +454,7 @@ impl Delta {
 
     fn has_batches(&self, log: Option<LogEnd>) -> bool {
         if planted!(TransferLosesLastChunk) {
-            return log.is_none_or(|log| log.bytes + TRANSFER_ANSWER_BYTES_MAX as u64 >= self.head.end.bytes);
+            return log.is_none_or(|log| log.bytes + TRANSFER_RESPONSE_BYTES_MAX as u64 >= self.head.end.bytes);
         }
         log.is_none_or(|log| log.next_offset >= self.head.end.next_offset)
     }

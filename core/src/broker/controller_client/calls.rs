@@ -34,7 +34,7 @@ const CALL_MAX: Duration = Duration::from_secs(20);
 /// A node that says it does not lead is not asked again before: it may not serve yet, and says so at once.
 const RETRY: Duration = Duration::from_millis(20);
 /// A call to a leader that does not answer is given up after this; what became of it is then unknown.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_MAX: Duration = Duration::from_secs(10);
 
 /// Why a command was refused, for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,7 +187,7 @@ impl Calls {
                 self.unsent.insert(id);
                 continue;
             }
-            call.sent = Some((leader, now + ANSWER_MAX));
+            call.sent = Some((leader, now + RESPONSE_MAX));
             steps.push(if leader == own {
                 Step::Propose { call: id }
             } else {

@@ -17,19 +17,19 @@ use crate::{
     ids::{GroupId, NodeId, Offset, ReplicaId},
     io::{DiskError, DiskOutput},
     limits::{
-        COMPACTION_RATE, SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_ANSWER_BYTES_MAX,
-        TRANSFER_ANSWER_TIMEOUT, TRANSFER_PAUSE, TRANSFER_READS_MAX, TRANSFERS_MAX,
+        COMPACTION_RATE, SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_PAUSE, TRANSFER_READS_MAX,
+        TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_TIMEOUT, TRANSFERS_MAX,
     },
     log::segment::{Offer, PartPlan},
     replication::{
-        compacted::{Answer, Ask, Question, Reply},
+        compacted::{Ask, PeerRequest, PeerResponse, Reply},
         peer::ControlKind,
     },
     time::{Monotonic, Now, earliest},
 };
 
-pub(super) const QUESTION: ControlKind = ControlKind(36);
-pub(super) const ANSWER: ControlKind = ControlKind(37);
+pub(super) const REQUEST: ControlKind = ControlKind(36);
+pub(super) const RESPONSE: ControlKind = ControlKind(37);
 
 /// Then another member is asked.
 const UNANSWERED_MAX: u32 = 10;
@@ -42,7 +42,7 @@ pub(super) struct CompactedCopies {
     copies: BTreeMap<GroupId, Copy>,
     last_number: u64,
     /// Answers to be sent.
-    answers: Vec<(NodeId, Answer)>,
+    answers: Vec<(NodeId, PeerResponse)>,
     /// Reads from the disk for answers.
     reads: usize,
     /// Copies that ended since the start.
@@ -120,7 +120,7 @@ impl PartitionLogs {
     pub(super) fn advance_compacted_copies(&mut self, host: &mut Host<'_>, now: Now) {
         for (node, answer) in std::mem::take(&mut self.compacted_copies.answers) {
             // If it gets lost, it is asked for again.
-            let _ = host.peers.send_control_parts(now, node, ANSWER, answer.encode());
+            let _ = host.peers.send_control_parts(now, node, RESPONSE, answer.encode());
         }
         for group in std::mem::take(&mut self.compacted_copies.wanted) {
             self.compacted_copies.copies.insert(group, Copy::new(now.monotonic));
@@ -156,7 +156,7 @@ impl PartitionLogs {
                 // Otherwise it waits for the disk.
                 copy.waits = log.copied().is_none();
                 let Some(place) = log.copied() else { return };
-                let bytes_max = TRANSFER_ANSWER_BYTES_MAX as u32;
+                let bytes_max = TRANSFER_RESPONSE_BYTES_MAX as u32;
                 Some((source, Ask::Bytes { file: offer.number, place, bytes_max }))
             }
             // The file came to nothing: there may have been no room for it.
@@ -168,7 +168,7 @@ impl PartitionLogs {
             None if log.is_compacting() => {
                 copy.waits = true;
                 log.abandon_compaction();
-                return self.live_logs.wake(group);
+                return self.flush_scheduler.wake(group);
             }
             None => None,
         };
@@ -210,11 +210,11 @@ impl PartitionLogs {
         let replica = &host.replicas[&group];
         self.compacted_copies.last_number += 1;
         let number = self.compacted_copies.last_number;
-        let question = Question { group, from: replica.group.replica(), to, number, ask };
+        let question = PeerRequest { group, from: replica.group.replica(), to, number, ask };
         let node = replica.node_of(to);
         let copy = self.compacted_copies.copies.get_mut(&group).expect("the caller looked it up");
-        if node.is_some_and(|node| host.peers.send_control(now, node, QUESTION, question.encode()).is_ok()) {
-            copy.asked = Some(Asked { replica: to, number, until: now.monotonic + TRANSFER_ANSWER_TIMEOUT });
+        if node.is_some_and(|node| host.peers.send_control(now, node, REQUEST, question.encode()).is_ok()) {
+            copy.asked = Some(Asked { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });
             return true;
         }
         copy.tried.insert(to);
@@ -222,7 +222,7 @@ impl PartitionLogs {
     }
 
     pub(super) fn heard_compacted_answer(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {
-        let answer = match Answer::decode(bytes) {
+        let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
                 warn!(host.logger, "an answer about what is compacted cannot be read"; "from" => from.0,
@@ -274,7 +274,7 @@ impl PartitionLogs {
                 copy.source = None;
             }
         }
-        self.live_logs.wake(group);
+        self.flush_scheduler.wake(group);
     }
 
     /// The replica has everything now, or does not need it any more.
@@ -285,7 +285,7 @@ impl PartitionLogs {
         let Some(log) = partition.map(|partition| &mut partition.log) else { return };
         if log.is_compacting() {
             log.abandon_compaction();
-            return self.live_logs.wake(group);
+            return self.flush_scheduler.wake(group);
         }
         sometimes!(CompactedCopied);
         info!(host.logger, "what others compacted was copied"; "group" => group.0, "from" => source.0,
@@ -294,7 +294,7 @@ impl PartitionLogs {
     }
 
     pub(super) fn heard_compacted_question(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {
-        let question = match Question::decode(bytes) {
+        let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
                 warn!(host.logger, "a question for what is compacted cannot be read"; "from" => from.0,
@@ -318,7 +318,7 @@ impl PartitionLogs {
             },
             Ask::Bytes { .. } if self.compacted_copies.reads >= TRANSFER_READS_MAX => Reply::Busy,
             Ask::Bytes { file, place, bytes_max } => {
-                let bytes_max = TRANSFER_ANSWER_BYTES_MAX.min(bytes_max as usize);
+                let bytes_max = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
                 match partition.log.plan_offered(now.monotonic, file, place, bytes_max) {
                     Some(plan) => {
                         self.compacted_copies.reads += 1;
@@ -336,7 +336,7 @@ impl PartitionLogs {
         &mut self,
         host: &mut Host<'_>,
         node: NodeId,
-        question: &Question,
+        question: &PeerRequest,
         plan: PartPlan,
         result: Result<DiskOutput, DiskError>,
     ) {
@@ -346,12 +346,12 @@ impl PartitionLogs {
             return self.removals.read_ended(question.group, |removal| removal.part_ended(plan));
         };
         let bytes = partition.log.complete_offered(plan, result);
-        self.live_logs.wake(question.group);
+        self.flush_scheduler.wake(question.group);
         self.answer_compacted_question(node, question, bytes.map_or(Reply::Unavailable, Reply::Bytes));
     }
 
-    fn answer_compacted_question(&mut self, node: NodeId, question: &Question, reply: Reply) {
-        let Question { group, from, to, number, .. } = *question;
-        self.compacted_copies.answers.push((node, Answer { group, from: to, to: from, number, reply }));
+    fn answer_compacted_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        let PeerRequest { group, from, to, number, .. } = *question;
+        self.compacted_copies.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
     }
 }

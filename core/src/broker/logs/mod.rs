@@ -8,14 +8,14 @@
 
 mod compacted_copies;
 mod compaction;
+mod flush_scheduler;
 mod frames;
-mod live_logs;
 mod reads;
 mod removals;
 mod retention;
 mod scrub;
 mod segment_repair;
-mod storage;
+mod write_behind;
 
 use std::collections::BTreeMap;
 
@@ -26,8 +26,8 @@ pub(super) use self::removals::Removals;
 use self::{
     compacted_copies::CompactedCopies,
     compaction::Compactions,
+    flush_scheduler::FlushScheduler,
     frames::Frames,
-    live_logs::LiveLogs,
     reads::{Purpose, Reads},
     retention::{RetentionClock, Trims},
     scrub::Scrub,
@@ -38,14 +38,13 @@ pub use self::{
     scrub::ScrubCounts,
     segment_repair::RepairCounts,
 };
-use super::{Replica, checkpoint::Checkpoints, repair::AskedFor, transfer::PendingAnswer};
+use super::{Replica, checkpoint::Checkpoints, repair::AskedFor, transfer::PendingResponse};
 use crate::{
     config::NodeConfig,
     ids::{GroupId, LogIndex, NodeId, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Exit, OperationIds},
     log::{
         read::EntryRead,
-        record::EntryFile,
         segment::{Kept, PartitionLog, ReadError, SyncPace},
         wal::Wal,
     },
@@ -61,7 +60,7 @@ use crate::{
 
 /// See the module head.
 pub(super) struct PartitionLogs {
-    live_logs: LiveLogs,
+    flush_scheduler: FlushScheduler,
     segment_operations: BTreeMap<OperationId, GroupId>,
     sync_pace: SyncPace,
     frames: Frames,
@@ -107,7 +106,7 @@ pub(super) enum LogEvent {
     EntriesRead(GroupId, LogIndex, Vec<Option<Payload>>),
     EntryDamaged(EntryRead),
     EntryReadForPeer(EntryRead, Box<AskedFor>, Option<Payload>),
-    TransferRead(Box<PendingAnswer>, Result<Kept, Option<ReadError>>),
+    TransferRead(Box<PendingResponse>, Result<Kept, Option<ReadError>>),
     /// It is time to check the cache of Raft entries, and to free at least so many bytes of it.
     EvictEntries(usize),
     /// Applied batches are within their memory budget again.
@@ -136,7 +135,7 @@ impl PartitionLogs {
         let is_damaged = |replica: &Replica| replica.partition().is_some_and(|partition| partition.log.is_damaged());
         let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica)).map(|(group, _)| *group).collect();
         Self {
-            live_logs: LiveLogs::new(now, replicas.keys().copied()),
+            flush_scheduler: FlushScheduler::new(now, replicas.keys().copied()),
             segment_operations,
             sync_pace: SyncPace::default(),
             frames: Frames::default(),
@@ -174,14 +173,14 @@ impl PartitionLogs {
 
     /// The control messages that [`PartitionLogs::receive`] takes.
     pub(super) const MESSAGES: [ControlKind; 4] =
-        [segment_repair::QUESTION, segment_repair::ANSWER, compacted_copies::QUESTION, compacted_copies::ANSWER];
+        [segment_repair::REQUEST, segment_repair::RESPONSE, compacted_copies::REQUEST, compacted_copies::RESPONSE];
 
     pub(super) fn receive(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, kind: ControlKind, bytes: &Bytes) {
         match kind {
-            segment_repair::QUESTION => self.heard_segment_question(host, from, bytes),
-            segment_repair::ANSWER => self.heard_segment_answer(host, now, from, bytes),
-            compacted_copies::QUESTION => self.heard_compacted_question(host, now, from, bytes),
-            compacted_copies::ANSWER => self.heard_compacted_answer(host, now, from, bytes),
+            segment_repair::REQUEST => self.heard_segment_question(host, from, bytes),
+            segment_repair::RESPONSE => self.heard_segment_answer(host, now, from, bytes),
+            compacted_copies::REQUEST => self.heard_compacted_question(host, now, from, bytes),
+            compacted_copies::RESPONSE => self.heard_compacted_answer(host, now, from, bytes),
             _ => unreachable!("the caller checked the kind"),
         }
     }
@@ -223,12 +222,12 @@ impl PartitionLogs {
 
     /// The log got batches.
     pub(super) fn appended(&mut self, now: Monotonic, group: GroupId) {
-        self.live_logs.appended(group, now);
+        self.flush_scheduler.appended(group, now);
     }
 
     /// The log has work to do that is not a new batch.
     pub(super) fn wake(&mut self, group: GroupId) {
-        self.live_logs.wake(group);
+        self.flush_scheduler.wake(group);
     }
 
     /// The log now starts where those of other replicas do. They may have compacted what lies before.
@@ -239,7 +238,7 @@ impl PartitionLogs {
 
     /// Writes the log ahead of others. To be called in every turn while something waits for it.
     pub(super) fn flush(&mut self, group: GroupId) {
-        self.live_logs.want(group);
+        self.flush_scheduler.want(group);
     }
 
     /// Releases the segments before the log start offset.
@@ -249,7 +248,7 @@ impl PartitionLogs {
 
     /// The replica is gone.
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.live_logs.touch(group);
+        self.flush_scheduler.touch(group);
         self.segment_repairs.forget(group);
         self.compactions.forget(group);
         self.compacted_copies.forget(group);
@@ -278,8 +277,8 @@ impl PartitionLogs {
         &self.reads
     }
 
-    pub(super) fn tails(&self) -> &LiveLogs {
-        &self.live_logs
+    pub(super) fn tails(&self) -> &FlushScheduler {
+        &self.flush_scheduler
     }
 
     pub(super) fn is_memory_full(&self) -> bool {

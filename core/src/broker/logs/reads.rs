@@ -13,7 +13,7 @@ use kauri_protocol::{
 
 use super::{Host, LogEvent, PartitionLogs};
 use crate::{
-    broker::{Event, repair::AskedFor, runs::Run, transfer::PendingAnswer},
+    broker::{coalesced_reads::Run, repair::AskedFor, transfer::PendingResponse},
     ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit},
     limits::SEARCH_RECORDS_BYTES_MAX,
@@ -25,7 +25,7 @@ use crate::{
     replication::{
         compacted,
         group::{Fetch, Payload},
-        segment_repair::Question,
+        segment_repair::PeerRequest,
     },
     time::{Now, Wall},
 };
@@ -107,7 +107,7 @@ pub(super) enum Purpose {
     Transfer {
         group: GroupId,
         plan: ReadPlan,
-        pending: Box<PendingAnswer>,
+        pending: Box<PendingResponse>,
     },
     /// For a replica of another node that lost it.
     Repair {
@@ -138,7 +138,7 @@ pub(super) enum Purpose {
     Part {
         plan: PartPlan,
         node: NodeId,
-        question: compacted::Question,
+        question: compacted::PeerRequest,
     },
     /// Of the walk that looks for damage.
     Scrub {
@@ -149,7 +149,7 @@ pub(super) enum Purpose {
     Serve {
         plan: ServePlan,
         node: NodeId,
-        question: Question,
+        question: PeerRequest,
     },
 }
 
@@ -559,7 +559,7 @@ impl PartitionLogs {
         host: &mut Host<'_>,
         group: GroupId,
         plan: ReadPlan,
-        pending: Box<PendingAnswer>,
+        pending: Box<PendingResponse>,
     ) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Transfer { group, plan, pending });
@@ -580,7 +580,7 @@ impl PartitionLogs {
         &mut self,
         host: &mut Host<'_>,
         node: NodeId,
-        question: compacted::Question,
+        question: compacted::PeerRequest,
         plan: PartPlan,
     ) {
         let id = host.ids.next_id();
@@ -612,7 +612,7 @@ impl PartitionLogs {
     }
 
     /// A read for another replica's repair.
-    pub(super) fn start_serve(&mut self, host: &mut Host<'_>, node: NodeId, question: Question, plan: ServePlan) {
+    pub(super) fn start_serve(&mut self, host: &mut Host<'_>, node: NodeId, question: PeerRequest, plan: ServePlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Serve { plan, node, question });
     }

@@ -6,12 +6,10 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use kauri_protocol::error::ErrorCode;
-
 use super::{Host, LogEvent, PartitionLogs};
 use crate::{
-    broker::{Machine, Refusal, proposals::Proposal, replica::Owner},
-    ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, ReplicaId, Waiter, WriteNumber},
+    broker::Machine,
+    ids::{GroupId, Offset, ReplicaId, WriteNumber},
     log::{
         record::WalRecord,
         segment::{PartitionLog, Retention},
@@ -59,7 +57,7 @@ impl Trims {
 
 impl PartitionLogs {
     /// Proposes what is due for the partitions that this node leads.
-    pub(in crate::broker) fn tend_retention(&mut self, host: &mut Host<'_>, now: Now) {
+    pub(in crate::broker) fn check_retention(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic < self.retention.at {
             return;
         }
@@ -71,7 +69,7 @@ impl PartitionLogs {
             let Machine::Partition(partition) = &replica.machine else { continue };
             if partition.log.holds_old_segments() {
                 // Somebody read them when they were to go.
-                self.live_logs.touch(*id);
+                self.flush_scheduler.touch(*id);
             }
             let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
             let start = partition.log.start_to_keep(retention(&topic.configs, agreed));
@@ -108,7 +106,7 @@ impl PartitionLogs {
             let replica = host.replicas.get_mut(&group).filter(|replica| replica.group.replica() == of);
             if let Some(partition) = replica.and_then(|replica| replica.partition_mut()) {
                 partition.log.begin_recorded(begin);
-                self.live_logs.wake(group);
+                self.flush_scheduler.wake(group);
             }
         }
     }

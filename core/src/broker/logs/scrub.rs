@@ -21,13 +21,13 @@ use crate::{
     io::{DiskAction, DiskError, DiskOperation, DiskOutput},
     limits::{
         SCRUB_BUSY_PAUSE, SCRUB_FIRST_AFTER, SCRUB_READ_BYTES, SCRUB_WAL_QUEUED_BYTES_MAX,
-        SEGMENT_REPAIR_ANSWER_TIMEOUT,
+        SEGMENT_REPAIR_RESPONSE_TIMEOUT,
     },
     log::{
         checkpoint::WrittenFile,
         segment::{ScrubCursor, ScrubPlan, Scrubbed, SegmentDigest},
     },
-    replication::segment_repair::{Ask, Question, Reply},
+    replication::segment_repair::{Ask, PeerRequest, Reply},
     rng::Stream,
     time::{Monotonic, Now},
 };
@@ -245,16 +245,16 @@ impl PartitionLogs {
         let mut asked = Vec::new();
         for to in replica.group.membership().members().into_iter().filter(|member| *member != own) {
             let SegmentDigest { position, bytes, .. } = digest;
-            let question = Question { group, from: own, to, number, position, bytes, ask: Ask::Digest };
+            let question = PeerRequest { group, from: own, to, number, position, bytes, ask: Ask::Digest };
             let node = replica.node_of(to);
             if node.is_some_and(|node| {
-                host.peers.send_control(now, node, segment_repair::QUESTION, question.encode()).is_ok()
+                host.peers.send_control(now, node, segment_repair::REQUEST, question.encode()).is_ok()
             }) {
                 asked.push(to);
             }
         }
         if !asked.is_empty() {
-            let (answers, until) = (BTreeMap::new(), now.monotonic + SEGMENT_REPAIR_ANSWER_TIMEOUT);
+            let (answers, until) = (BTreeMap::new(), now.monotonic + SEGMENT_REPAIR_RESPONSE_TIMEOUT);
             self.scrub.comparison = Some(Comparison { group, digest, number, asked, answers, until });
         }
     }

@@ -8,7 +8,10 @@
 //! and bytes that were not verified are sent only to whoever asks for such. Identities, votes and positions are not
 //! touched by any of this.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use slog::{debug, error, info, warn};
@@ -18,19 +21,19 @@ use crate::{
     broker::Replica,
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{
-        SEGMENT_REPAIR_ANSWER_BYTES_MAX, SEGMENT_REPAIR_ANSWER_TIMEOUT, SEGMENT_REPAIR_PAUSE_MAX,
-        SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_RATE, SEGMENT_REPAIR_READS_MAX, SEGMENT_SALVAGE_TIMEOUT,
+        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_RATE, SEGMENT_REPAIR_READS_MAX,
+        SEGMENT_REPAIR_RESPONSE_BYTES_MAX, SEGMENT_REPAIR_RESPONSE_TIMEOUT, SEGMENT_SALVAGE_TIMEOUT,
     },
     log::segment::{Care, ChunkRead, Look, Mended, ReadError, Serving, Want},
     replication::{
         peer::ControlKind,
-        segment_repair::{Answer, Ask, Question, Reply},
+        segment_repair::{Ask, PeerRequest, PeerResponse, Reply},
     },
     time::{Monotonic, Now},
 };
 
-pub(super) const QUESTION: ControlKind = ControlKind(40);
-pub(super) const ANSWER: ControlKind = ControlKind(41);
+pub(super) const REQUEST: ControlKind = ControlKind(40);
+pub(super) const RESPONSE: ControlKind = ControlKind(41);
 
 /// What was found and repaired since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +58,7 @@ pub(super) struct SegmentRepairs {
     pause: Duration,
     last_number: u64,
     /// Answers to be sent.
-    answers: Vec<(NodeId, Answer)>,
+    answers: Vec<(NodeId, PeerResponse)>,
     /// Reads from the disk for answers.
     reads: usize,
     pub(super) counts: RepairCounts,
@@ -260,7 +263,7 @@ impl PartitionLogs {
             }
             Look::Nothing => {
                 // What is known and was lost of side files is written with the next look at the logs.
-                self.live_logs.wake(group);
+                self.flush_scheduler.wake(group);
                 self.segment_repairs.begin_at = now + SEGMENT_REPAIR_PAUSE_MIN;
                 self.segment_repairs.cursor = Some((GroupId(group.0 + 1), 0));
             }
@@ -307,7 +310,7 @@ impl PartitionLogs {
                 info!(host.logger, "what a damaged checksum file said is known again"; "group" => group.0,
                     "entries" => entries);
                 self.segment_repairs.counts.rebuilt += entries as u64;
-                self.live_logs.wake(group);
+                self.flush_scheduler.wake(group);
             }
         }
     }
@@ -327,7 +330,7 @@ impl PartitionLogs {
         for to in candidates {
             let number = self.segment_repairs.last_number + 1;
             self.segment_repairs.last_number = number;
-            let question = Question {
+            let question = PeerRequest {
                 group,
                 from: own,
                 to,
@@ -337,9 +340,10 @@ impl PartitionLogs {
                 ask: if fetching.as_it_is { Ask::BytesAsTheyAre } else { Ask::Bytes },
             };
             let node = replica.node_of(to);
-            let sent = node.is_some_and(|node| host.peers.send_control(now, node, QUESTION, question.encode()).is_ok());
+            let sent = node.is_some_and(|node| host.peers.send_control(now, node, REQUEST, question.encode()).is_ok());
             if sent {
-                let patience = if fetching.as_it_is { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_ANSWER_TIMEOUT };
+                let patience =
+                    if fetching.as_it_is { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_RESPONSE_TIMEOUT };
                 let until = now.monotonic + patience;
                 fetching.asked = Some(Asked { replica: to, number: question.number, until });
                 return;
@@ -404,7 +408,7 @@ impl PartitionLogs {
         let Stage::Fetching(fetching) = &job.stage else { unreachable!("the bytes were just fetched") };
         job.stage = Stage::Mending(fetching.want.chunks.len() as u64);
         self.segment_repairs.pause = Duration::ZERO;
-        self.live_logs.wake(group);
+        self.flush_scheduler.wake(group);
     }
 
     /// Reads what can be read here of what nobody has.
@@ -429,7 +433,7 @@ impl PartitionLogs {
     }
 
     pub(super) fn heard_segment_answer(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {
-        let answer = match Answer::decode(bytes) {
+        let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
                 warn!(host.logger, "an answer of a repair cannot be read"; "from" => from.0, "reason" => %error);
@@ -514,7 +518,7 @@ impl PartitionLogs {
     }
 
     pub(super) fn heard_segment_question(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) {
-        let question = match Question::decode(bytes) {
+        let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
                 warn!(host.logger, "a question of a repair cannot be read"; "from" => from.0, "reason" => %error);
@@ -542,7 +546,8 @@ impl PartitionLogs {
             }
             Ask::Bytes | Ask::BytesAsTheyAre => {
                 let care = if question.ask == Ask::Bytes { Care::Verified } else { Care::AsItIs };
-                let length = usize::try_from(question.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_ANSWER_BYTES_MAX);
+                let length =
+                    usize::try_from(question.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
                 partition.log.serve(question.position, length, care)
             }
             Ask::Digest => {
@@ -567,7 +572,7 @@ impl PartitionLogs {
     }
 
     /// A read for another replica's repair is over.
-    pub(super) fn served(&mut self, host: &mut Host<'_>, node: NodeId, question: Question, serving: Serving) {
+    pub(super) fn served(&mut self, host: &mut Host<'_>, node: NodeId, question: PeerRequest, serving: Serving) {
         let reply = match serving {
             Serving::NeedsDisk(plan) => return self.start_serve(host, node, question, plan),
             Serving::Ready(slices) => Reply::Bytes(slices),
@@ -588,15 +593,15 @@ impl PartitionLogs {
         self.segment_repairs.reads -= 1;
     }
 
-    fn answer_segment_question(&mut self, node: NodeId, question: &Question, reply: Reply) {
-        let Question { group, from, to, number, .. } = *question;
-        self.segment_repairs.answers.push((node, Answer { group, from: to, to: from, number, reply }));
+    fn answer_segment_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        let PeerRequest { group, from, to, number, .. } = *question;
+        self.segment_repairs.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
     }
 
     fn send_repair_answers(&mut self, host: &mut Host<'_>, now: Now) {
         for (node, answer) in std::mem::take(&mut self.segment_repairs.answers) {
             // If it gets lost, another replica is asked.
-            let _ = host.peers.send_control_parts(now, node, ANSWER, answer.encode());
+            let _ = host.peers.send_control_parts(now, node, RESPONSE, answer.encode());
         }
     }
 }

@@ -10,7 +10,7 @@ mod switch;
 
 use std::collections::BTreeMap;
 
-pub(super) use self::send::PendingAnswer;
+pub(super) use self::send::PendingResponse;
 use self::switch::Switching;
 use super::Broker;
 use crate::{
@@ -18,13 +18,13 @@ use crate::{
     limits::TRANSFERS_MAX,
     replication::{
         peer::ControlKind,
-        transfer::{message::Answer, receiver::Receiver, sender::Sender},
+        transfer::{message::PeerResponse, receiver::Receiver, sender::Sender},
     },
     time::{Monotonic, Now, earliest},
 };
 
-pub(super) const QUESTION: ControlKind = ControlKind(32);
-pub(super) const ANSWER: ControlKind = ControlKind(33);
+pub(super) const REQUEST: ControlKind = ControlKind(32);
+pub(super) const RESPONSE: ControlKind = ControlKind(33);
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
@@ -37,7 +37,7 @@ pub(super) struct Transfers {
     /// From this node.
     senders: BTreeMap<GroupId, Sender>,
     /// Answers to be sent.
-    answers: Vec<(NodeId, Answer)>,
+    answers: Vec<(NodeId, PeerResponse)>,
     /// Reads from the disk for answers.
     reads: usize,
     last_question: u64,

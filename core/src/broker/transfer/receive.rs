@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use slog::{error, info, warn};
 
-use super::{QUESTION, Transfers};
+use super::{REQUEST, Transfers};
 use crate::{
     broker::{Broker, Replica},
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
@@ -12,7 +12,7 @@ use crate::{
     replication::{
         group::SnapshotOffer,
         transfer::{
-            message::{Announcement, Answer, LogEnd, Question},
+            message::{Announcement, LogEnd, PeerRequest, PeerResponse},
             receiver::{Local, Receiver, Standing, Taken},
         },
     },
@@ -131,13 +131,13 @@ impl Broker {
         others.get(turn.checked_rem(others.len())?).copied()
     }
 
-    fn send_question(&mut self, now: Now, question: &Question) -> bool {
+    fn send_question(&mut self, now: Now, question: &PeerRequest) -> bool {
         let node = self.replicas.get(&question.group).and_then(|replica| replica.node_of(question.to));
-        node.is_some_and(|node| self.peers.send_control(now, node, QUESTION, question.encode()).is_ok())
+        node.is_some_and(|node| self.peers.send_control(now, node, REQUEST, question.encode()).is_ok())
     }
 
     pub(in crate::broker) fn heard_transfer_answer(&mut self, now: Now, from: NodeId, bytes: &Bytes) {
-        let answer = match Answer::decode(bytes) {
+        let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
                 warn!(self.logger, "an answer of a state transfer cannot be read"; "from" => from.0, "reason" => %error);

@@ -3,16 +3,18 @@
 use bytes::Bytes;
 use slog::{debug, error, info, warn};
 
-use super::ANSWER;
+use super::RESPONSE;
 use crate::{
     broker::{Broker, Replica},
     ids::{GroupId, NodeId, Offset, ReplicaId},
-    limits::{TRANSFER_ANSWER_BYTES_MAX, TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX},
+    limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
     log::segment::{Kept, Read, ReadError, ReadResult},
     replication::{
         group::{SnapshotOutcome, SnapshotPosition},
         transfer::{
-            message::{Announcement, Answer, Ask, LogEnd, Question, Refusal, Reply, SnapshotHead, SnapshotNumber},
+            message::{
+                Announcement, Ask, LogEnd, PeerRequest, PeerResponse, Refusal, Reply, SnapshotHead, SnapshotNumber,
+            },
             sender::Ended,
         },
     },
@@ -21,9 +23,9 @@ use crate::{
 
 /// An answer that waits for the disk.
 #[derive(Debug)]
-pub(in crate::broker) struct PendingAnswer {
+pub(in crate::broker) struct PendingResponse {
     node: NodeId,
-    question: Question,
+    question: PeerRequest,
     from: Offset,
     end: LogEnd,
 }
@@ -68,7 +70,7 @@ impl Broker {
     }
 
     pub(in crate::broker) fn heard_transfer_question(&mut self, now: Now, from: NodeId, bytes: &Bytes) {
-        let question = match Question::decode(bytes) {
+        let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
                 warn!(self.logger, "a question of a state transfer cannot be read"; "from" => from.0,
@@ -97,13 +99,13 @@ impl Broker {
         }
     }
 
-    fn answer_question(&mut self, node: NodeId, question: &Question, reply: Reply) {
-        let Question { group, from, to, number, .. } = *question;
-        self.transfers.answers.push((node, Answer { group, from: to, to: from, number, reply }));
+    fn answer_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        let PeerRequest { group, from, to, number, .. } = *question;
+        self.transfers.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
     }
 
     /// The answer, unless it waits for the disk.
-    fn reply(&mut self, now: Monotonic, node: NodeId, question: &Question) -> Option<Reply> {
+    fn reply(&mut self, now: Monotonic, node: NodeId, question: &PeerRequest) -> Option<Reply> {
         let (id, asking) = (question.group, question.from);
         let sender = self.transfers.senders.entry(id).or_default();
         match question.ask {
@@ -117,7 +119,7 @@ impl Broker {
             }
             Ask::Image { snapshot, offset, bytes_max } => {
                 sender.asked(now, asking);
-                let bytes_max = TRANSFER_ANSWER_BYTES_MAX.min(bytes_max as usize);
+                let bytes_max = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
                 Some(match sender.image(asking, snapshot, offset, bytes_max) {
                     Some(bytes) => Reply::Image { snapshot, offset, bytes },
                     None => Reply::Refused(Refusal::Gone),
@@ -147,7 +149,7 @@ impl Broker {
     fn batches_for(
         &mut self,
         node: NodeId,
-        question: &Question,
+        question: &PeerRequest,
         from: Offset,
         upper: Offset,
         bytes_max: u32,
@@ -160,7 +162,7 @@ impl Broker {
         if from >= upper {
             return Some(Reply::Batches { from, end, batches: Vec::new() });
         }
-        let max_bytes = TRANSFER_ANSWER_BYTES_MAX.min(bytes_max as usize);
+        let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
         let (begins, position) = partition.log.begins();
         if from < begins && partition.log.lacks_before().is_some() {
             // Whoever asks may have what is lacking here.
@@ -177,7 +179,7 @@ impl Broker {
             }
             ReadResult::NeedsDisk(plan) => {
                 self.transfers.reads += 1;
-                let pending = PendingAnswer { node, question: question.clone(), from, end };
+                let pending = PendingResponse { node, question: question.clone(), from, end };
                 self.with_logs(|logs, host| logs.start_transfer_read(host, question.group, plan, Box::new(pending)));
                 None
             }
@@ -190,11 +192,11 @@ impl Broker {
     /// A read for a transfer is over, with batches or without any.
     pub(in crate::broker) fn transfer_read_ended(
         &mut self,
-        pending: &PendingAnswer,
+        pending: &PendingResponse,
         result: Result<Kept, Option<ReadError>>,
     ) {
         self.transfers.reads -= 1;
-        let PendingAnswer { node, question, from, end } = pending;
+        let PendingResponse { node, question, from, end } = pending;
         let reply = match result {
             Ok(Kept::Batches(batches)) => Reply::Batches { from: *from, end: *end, batches },
             Ok(Kept::Begins(next_offset, bytes)) => Reply::Begins(LogEnd { next_offset, bytes }),
@@ -241,11 +243,11 @@ impl Broker {
 
     pub(super) fn send_answers(&mut self, now: Now) {
         for (node, answer) in std::mem::take(&mut self.transfers.answers) {
-            let refused = Answer { reply: Reply::Refused(Refusal::Busy), ..answer };
-            let parts = Answer { reply: answer.reply, ..refused.clone() }.encode();
-            if self.peers.send_control_parts(now, node, ANSWER, parts).is_err() {
+            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
+            let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
+            if self.peers.send_control_parts(now, node, RESPONSE, parts).is_err() {
                 // What is small may get through; if not, it is asked again after a while.
-                let _ = self.peers.send_control_parts(now, node, ANSWER, refused.encode());
+                let _ = self.peers.send_control_parts(now, node, RESPONSE, refused.encode());
             }
         }
     }

@@ -211,7 +211,7 @@ impl Broker {
         }
         self.watch.wake(id);
         if leader.is_none() {
-            self.miss_leader(now, id, false);
+            self.on_leader_lost(now, id, false);
         }
         self.mark(id);
     }

@@ -47,7 +47,7 @@ impl NodeDirectory {
         let path = self.path().join(directory.path());
         let mut files: Vec<FileName> =
             names(&path)?.iter().filter_map(|name| FileName::parse(directory, name)).collect();
-        files.retain(|file| self.identity.life.has(*file));
+        files.retain(|file| self.identity.incarnation.has(*file));
         files.sort();
         Ok(files)
     }

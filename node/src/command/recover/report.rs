@@ -101,7 +101,7 @@ fn write_held(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
             replica(plan, held.group, held.replica),
             paths[held.directory].display(),
             held.index,
-            if held.stands_still { ", and THE GROUP STANDS STILL" } else { "" },
+            if held.is_paused { ", and THE GROUP STANDS STILL" } else { "" },
         )?;
     }
     Ok(())
@@ -329,7 +329,7 @@ pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) ->
             "replica": held.replica.0,
             "path": path(held.directory),
             "entry": held.index.0,
-            "stands_still": held.stands_still,
+            "stands_still": held.is_paused,
         })).collect::<Vec<Value>>(),
         "needed": plan.is_needed(),
     });

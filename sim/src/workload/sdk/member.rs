@@ -23,7 +23,7 @@ use crate::{
 
 const GROUP: &str = "readers";
 /// Requests without an answer are given up before.
-const ANSWER_MAX: Span = Span::seconds(40);
+const RESPONSE_MAX: Span = Span::seconds(40);
 /// Longer than any commit needs when nothing is wrong.
 const COMMIT_MAX: Duration = Duration::from_secs(5);
 
@@ -150,7 +150,7 @@ impl Processor {
     /// What the group has committed was processed by somebody, and is never lost.
     fn begin(&mut self, at: Instant, places: &BTreeSet<(Str, i32)>, history: &mut History) {
         // No answer comes later.
-        let asked = Instant(at.0.saturating_sub(ANSWER_MAX.0));
+        let asked = Instant(at.0.saturating_sub(RESPONSE_MAX.0));
         let generation = self.consumer.membership().map(|(_, generation)| generation);
         for (topic, index) in places {
             let partition = self.partitions.find(topic, *index).expect("the group reads these topics");

@@ -40,7 +40,7 @@ const NEW_PARTITIONS_MAX: i32 = 4;
 const CREATED_AGAIN: [&str; 2] = ["again-0", "again-1"];
 const PAUSE: Span = Span::milliseconds(300);
 /// A paused node has all connections and answers none.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+const RESPONSE_PATIENCE: Duration = Duration::from_secs(3);
 /// No fault takes a majority away for longer.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -223,7 +223,7 @@ impl Changes {
         while began.elapsed() < PATIENCE {
             self.next = (self.next + 1) % self.nodes.len();
             let answer = Connection::open(&self.nodes[self.next].to_string()).ok().and_then(|mut connection| {
-                connection.stream.set_read_timeout(Some(ANSWER_PATIENCE)).ok()?;
+                connection.stream.set_read_timeout(Some(RESPONSE_PATIENCE)).ok()?;
                 ask(&mut connection)
             });
             match answer {

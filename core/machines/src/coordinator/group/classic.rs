@@ -13,10 +13,10 @@ use kauri_base::{
 };
 
 use super::{
-    answer::{Answers, Assigned, GroupAnswer, Joined, JoinedMember, Refusal, Waiter},
     member::{Member, Place, Profile},
     names::{InstanceId, MemberId, decode_option, encode_option},
     offsets::{Committed, Offsets},
+    reply::{Assigned, GroupReply, Joined, JoinedMember, Refusal, Replies, Waiter},
     subscription,
 };
 
@@ -240,7 +240,7 @@ impl ClassicGroup {
     }
 
     /// Has everybody join again. Who waits for an assignment is told so; the others learn it from their next heartbeat.
-    pub(super) fn prepare_rebalance(&mut self, out: &mut Answers) {
+    pub(super) fn prepare_rebalance(&mut self, out: &mut Replies) {
         self.phase = Phase::PreparingRebalance;
         for member in self.members.values_mut() {
             match member.place {
@@ -259,7 +259,7 @@ impl ClassicGroup {
     /// # Panics
     ///
     /// If there is no such member.
-    pub(super) fn remove(&mut self, id: &MemberId, out: &mut Answers) {
+    pub(super) fn remove(&mut self, id: &MemberId, out: &mut Replies) {
         let member = self.members.remove(id).expect("the command looked the member up");
         if let Place::Joined(waiter) | Place::Asked(waiter) = member.place {
             waiter.answer(Err(Refusal::UnknownMember), out);
@@ -284,7 +284,7 @@ impl ClassicGroup {
 
     /// Ends the joining: those who have joined are the next generation, with the static members who are away. Others are
     /// out. If only static members are left, and all of them away, somebody has to come back first.
-    pub(super) fn complete_join(&mut self, out: &mut Answers) {
+    pub(super) fn complete_join(&mut self, out: &mut Replies) {
         let has_joined = |member: &Member| matches!(member.place, Place::Joined(_));
         self.members.retain(|_, member| has_joined(member) || member.profile.instance.is_some());
         self.leader = self.leader.take().filter(|leader| self.members.contains_key(leader));
@@ -307,7 +307,7 @@ impl ClassicGroup {
             member.assignment = Default::default();
             if let Place::Joined(waiter) = member.place {
                 member.place = Place::Told;
-                waiter.answer(Ok(GroupAnswer::Joined(self.joined(&id))), out);
+                waiter.answer(Ok(GroupReply::Joined(self.joined(&id))), out);
             }
         }
     }
@@ -343,9 +343,9 @@ impl ClassicGroup {
     }
 
     /// Answers a member's question in a stable group.
-    pub(super) fn tell_assignment(&mut self, id: &MemberId, waiter: Waiter, out: &mut Answers) {
+    pub(super) fn tell_assignment(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
         let assigned = self.assigned(&self.members[id]);
-        waiter.answer(Ok(GroupAnswer::Assigned(assigned)), out);
+        waiter.answer(Ok(GroupReply::Assigned(assigned)), out);
         self.members.get_mut(id).expect("it was just read").place = Place::Assigned;
     }
 

@@ -6,8 +6,8 @@ use kauri_base::{
 };
 
 use super::{
-    answer::{GroupAnswer, Refusal},
     commands::GroupCommand,
+    reply::{GroupReply, Refusal},
     state::{GroupsState, WatchGroup},
     timers::Timers,
 };
@@ -18,7 +18,7 @@ impl Coordinator for GroupsState {
     const TOPIC: &'static str = super::GROUPS_TOPIC;
 
     type Command = GroupCommand;
-    type Reply = GroupAnswer;
+    type Reply = GroupReply;
     type Refusal = Refusal;
     type Leader = GroupsLeader;
 }

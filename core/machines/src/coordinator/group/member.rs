@@ -7,8 +7,8 @@ use kauri_base::{
 };
 
 use super::{
-    answer::Waiter,
     names::{InstanceId, decode_option, encode_option},
+    reply::Waiter,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,13 +10,13 @@
 //!
 //! What says "group" here is a group of Kafka's clients; a Raft group has a [`GroupId`](kauri_base::ids::GroupId).
 
-pub mod answer;
 pub mod classic;
 pub mod commands;
 pub mod leader;
 pub mod member;
 pub mod names;
 pub mod offsets;
+pub mod reply;
 pub mod state;
 mod subscription;
 #[cfg(test)]

@@ -13,11 +13,11 @@ use kauri_base::{
 use kauri_replication::command::{Entry, StateMachine};
 
 use super::{
-    answer::{Answers, GroupResponse, Waiter},
     classic::ClassicGroup,
-    commands::{Action, Circumstances, ExpireOffsets, GroupCommand, Seen, Unchanged},
+    commands::{Action, ApplyContext, ExpireOffsets, GroupCommand, Seen, Unchanged},
     names::GroupName,
     offsets::Committed,
+    reply::{GroupResponse, Replies, Waiter},
 };
 use crate::coordinator::batch;
 
@@ -122,12 +122,12 @@ impl StateMachine for GroupsState {
         self.groups.keys().cloned().map(WatchGroup).collect()
     }
 
-    fn apply(&mut self, entry: &Entry, out: &mut Answers) {
+    fn apply(&mut self, entry: &Entry, out: &mut Replies) {
         self.level = self.level.max(entry.header.level);
         self.time = self.time.max(entry.header.stamp);
         for (token, command) in batch::commands::<GroupCommand>(entry) {
             let waiter = Waiter { origin: entry.header.origin, term: entry.term, token };
-            command.apply(self, Circumstances { index: entry.index, now: self.time, waiter }, out);
+            command.apply(self, ApplyContext { index: entry.index, now: self.time, waiter }, out);
         }
     }
 

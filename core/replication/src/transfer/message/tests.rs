@@ -7,12 +7,12 @@ use super::*;
 const PLACE: SnapshotPosition = SnapshotPosition { index: LogIndex(0x0102), term: Term(3) };
 const END: LogEnd = LogEnd { next_offset: Offset(0x0304), bytes: 0x0506 };
 
-fn question(ask: Ask) -> Question {
-    Question { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, ask }
+fn question(ask: Ask) -> PeerRequest {
+    PeerRequest { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, ask }
 }
 
-fn answer(reply: Reply) -> Answer {
-    Answer { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, reply }
+fn answer(reply: Reply) -> PeerResponse {
+    PeerResponse { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, reply }
 }
 
 fn head() -> SnapshotHead {
@@ -28,7 +28,7 @@ fn head() -> SnapshotHead {
     }
 }
 
-fn questions() -> Vec<Question> {
+fn questions() -> Vec<PeerRequest> {
     let asks = [
         Ask::Batches { from: Offset(0x0304), upper: Offset(0x0708), bytes_max: 0x0010_0000 },
         Ask::Snapshot,
@@ -39,7 +39,7 @@ fn questions() -> Vec<Question> {
     asks.into_iter().map(question).collect()
 }
 
-fn answers() -> Vec<Answer> {
+fn answers() -> Vec<PeerResponse> {
     let replies = [
         Reply::Batches { from: Offset(2), end: END, batches: vec![Bytes::from_static(b"batches")] },
         Reply::Snapshot(Box::new(head())),
@@ -53,7 +53,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn bytes_of(answer: Answer) -> Bytes {
+fn bytes_of(answer: PeerResponse) -> Bytes {
     Bytes::from(answer.encode().concat())
 }
 
@@ -100,10 +100,10 @@ fn the_encoding_of_version_1_is_this_for_ever() {
 #[test]
 fn what_was_encoded_is_read_again() {
     for question in questions() {
-        assert_eq!(Question::decode(&question.encode()), Ok(question));
+        assert_eq!(PeerRequest::decode(&question.encode()), Ok(question));
     }
     for answer in answers() {
-        assert_eq!(Answer::decode(&bytes_of(answer.clone())), Ok(answer));
+        assert_eq!(PeerResponse::decode(&bytes_of(answer.clone())), Ok(answer));
     }
     let announcement = Announcement { log_start: Offset(5), end: END };
     assert_eq!(Announcement::decode(&announcement.encode()), Ok(announcement));
@@ -115,7 +115,9 @@ fn the_payload_of_an_answer_is_not_copied() {
     let parts = answer(Reply::Batches { from: Offset(2), end: END, batches: vec![payload.clone()] }).encode();
     assert_eq!(parts.last().map(|part| part.as_ptr()), Some(payload.as_ptr()));
     let whole = Bytes::from(parts.concat());
-    let Ok(Answer { reply: Reply::Batches { batches, .. }, .. }) = Answer::decode(&whole) else { panic!("batches") };
+    let Ok(PeerResponse { reply: Reply::Batches { batches, .. }, .. }) = PeerResponse::decode(&whole) else {
+        panic!("batches")
+    };
     assert_eq!(batches[0].as_ptr(), whole[whole.len() - 100..].as_ptr());
 }
 
@@ -124,7 +126,7 @@ fn what_nobody_could_mean_is_refused() {
     let with = |change: fn(&mut SnapshotHead)| {
         let mut head = head();
         change(&mut head);
-        Answer::decode(&bytes_of(answer(Reply::Snapshot(Box::new(head)))))
+        PeerResponse::decode(&bytes_of(answer(Reply::Snapshot(Box::new(head)))))
     };
     assert!(with(|_| ()).is_ok());
     assert!(with(|head| head.position.index = LogIndex(0)).is_err());
@@ -133,12 +135,12 @@ fn what_nobody_could_mean_is_refused() {
     assert!(with(|head| head.log_start = Offset(0x0305)).is_err(), "a log starts before it ends");
     assert!(with(|head| head.image_bytes = u64::MAX).is_err(), "nobody has the memory");
     let installed = Ask::Installed { position: SnapshotPosition { index: LogIndex(1 << 60), term: Term(1) } };
-    assert!(Question::decode(&question(installed).encode()).is_err());
+    assert!(PeerRequest::decode(&question(installed).encode()).is_err());
     let before_all = Ask::Batches { from: Offset(-1), upper: Offset(1), bytes_max: 1 };
-    assert!(Question::decode(&question(before_all).encode()).is_err());
+    assert!(PeerRequest::decode(&question(before_all).encode()).is_err());
     let mut later = question(Ask::Snapshot).encode().to_vec();
     later[0] = 2;
-    assert!(Question::decode(&later).is_err(), "another version");
+    assert!(PeerRequest::decode(&later).is_err(), "another version");
 }
 
 proptest! {
@@ -151,11 +153,11 @@ proptest! {
         if let Some(at) = bytes.get_mut(33) {
             *at = kind;
         }
-        if let Ok(question) = Question::decode(&bytes) {
+        if let Ok(question) = PeerRequest::decode(&bytes) {
             prop_assert_eq!(question.encode(), bytes.clone());
         }
         let bytes = Bytes::from(bytes);
-        if let Ok(answer) = Answer::decode(&bytes) && !matches!(answer.reply, Reply::Snapshot(_)) {
+        if let Ok(answer) = PeerResponse::decode(&bytes) && !matches!(answer.reply, Reply::Snapshot(_)) {
             prop_assert_eq!(bytes_of(answer), bytes.clone());
         }
         let _ = Announcement::decode(&bytes);
@@ -167,11 +169,11 @@ proptest! {
         if let Some(question) = questions().get(which) {
             let bytes = question.encode();
             let cut = (bytes.len() as f64 * keep) as usize;
-            prop_assert!(Question::decode(&bytes[..cut]).is_err());
+            prop_assert!(PeerRequest::decode(&bytes[..cut]).is_err());
         }
         if let Some(bytes) = answers.get(which).filter(|bytes| bytes[33] != 1 && bytes[33] != 3) {
             let cut = (bytes.len() as f64 * keep) as usize;
-            prop_assert!(Answer::decode(&bytes.slice(..cut)).is_err());
+            prop_assert!(PeerResponse::decode(&bytes.slice(..cut)).is_err());
         }
     }
 }

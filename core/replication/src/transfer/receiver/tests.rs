@@ -32,7 +32,7 @@ struct Pair {
     sender: Sender,
     snapshots: u64,
     /// Questions that were asked, in order.
-    asked: Vec<Question>,
+    asked: Vec<PeerRequest>,
 }
 
 impl Pair {
@@ -58,7 +58,7 @@ impl Pair {
         pair
     }
 
-    fn ask(&mut self) -> Option<Question> {
+    fn ask(&mut self) -> Option<PeerRequest> {
         let question = self.receiver.poll(self.now, &self.local, &mut self.numbers)?;
         self.asked.push(question.clone());
         Some(question)
@@ -103,9 +103,9 @@ impl Pair {
         }
     }
 
-    fn deliver(&mut self, question: &Question, reply: Reply) -> Option<Taken> {
-        let Question { group, from, to, number, .. } = *question;
-        let answer = Answer { group, from: to, to: from, number, reply };
+    fn deliver(&mut self, question: &PeerRequest, reply: Reply) -> Option<Taken> {
+        let PeerRequest { group, from, to, number, .. } = *question;
+        let answer = PeerResponse { group, from: to, to: from, number, reply };
         let taken = self.receiver.answer(self.now, &self.local, answer)?;
         if let Taken::Append { from, batches } = &taken {
             let log = self.local.log.as_mut().unwrap();
@@ -202,7 +202,7 @@ fn a_lost_answer_is_asked_for_again_and_a_late_one_is_not_taken() {
     let mut pair = Pair::new(20, b"");
     let lost = pair.ask().unwrap();
     assert_eq!(pair.ask(), None, "one question at a time");
-    pair.now = pair.now + TRANSFER_ANSWER_TIMEOUT;
+    pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
     let again = pair.ask().unwrap();
     let (Ask::Batches { from, .. }, Ask::Batches { from: first, .. }) = (&again.ask, &lost.ask) else {
         panic!("{again:?} after {lost:?}")
@@ -218,21 +218,25 @@ fn a_lost_answer_is_asked_for_again_and_a_late_one_is_not_taken() {
 #[test]
 fn answers_that_come_late_are_asked_for_in_smaller_parts() {
     let mut pair = Pair::new(2000, b"");
-    let size = |question: &Question| match question.ask {
+    let size = |question: &PeerRequest| match question.ask {
         Ask::Batches { bytes_max, .. } | Ask::Image { bytes_max, .. } => bytes_max as usize,
         Ask::Snapshot | Ask::Installed { .. } | Ask::GaveUp => panic!("{question:?} has no size"),
     };
     let mut sizes = Vec::new();
     for _ in 0..8 {
         sizes.push(size(&pair.ask().unwrap()));
-        pair.now = pair.now + TRANSFER_ANSWER_TIMEOUT;
+        pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
     }
     assert_eq!(sizes[..3], [1 << 20, 1 << 19, 1 << 18]);
-    assert_eq!(sizes[7], TRANSFER_ANSWER_BYTES_MIN);
+    assert_eq!(sizes[7], TRANSFER_RESPONSE_BYTES_MIN);
     for _ in 0..500 {
         pair.step();
     }
-    assert_eq!(size(pair.asked.last().unwrap()), TRANSFER_ANSWER_BYTES_MAX, "when they come in time, bit by bit again");
+    assert_eq!(
+        size(pair.asked.last().unwrap()),
+        TRANSFER_RESPONSE_BYTES_MAX,
+        "when they come in time, bit by bit again"
+    );
 }
 
 #[test]
@@ -249,7 +253,7 @@ fn a_new_leader_goes_on_where_the_old_one_ended() {
         }
     };
     pair.local.source = None;
-    pair.now = pair.now + TRANSFER_ANSWER_TIMEOUT;
+    pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
     assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "there is nobody to ask");
     pair.local.source = Some(ReplicaId(2));
     let next = pair.ask().unwrap();
@@ -413,7 +417,7 @@ fn a_transfer_that_does_not_get_on_ends_and_a_report_is_not_repeated_for_ever() 
 
 #[derive(Clone, Debug)]
 enum Event {
-    Answer,
+    PeerResponse,
     Lose,
     Twice,
     Refuse(Refusal),
@@ -425,7 +429,7 @@ enum Event {
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        8 => Just(Event::Answer),
+        8 => Just(Event::PeerResponse),
         2 => Just(Event::Lose),
         1 => Just(Event::Twice),
         1 => prop_oneof![Just(Refusal::Busy), Just(Refusal::NotLeader), Just(Refusal::Gone)].prop_map(Event::Refuse),
@@ -450,11 +454,11 @@ proptest! {
                 continue;
             };
             match event {
-                Event::Answer => {
+                Event::PeerResponse => {
                     let reply = pair.reply(question.ask);
                     pair.deliver(&question, reply);
                 }
-                Event::Lose | Event::Wait => pair.now = pair.now + TRANSFER_ANSWER_TIMEOUT,
+                Event::Lose | Event::Wait => pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT,
                 Event::Twice => {
                     let reply = pair.reply(question.ask);
                     pair.deliver(&question, reply.clone());

@@ -5,12 +5,12 @@ use kauri_base::{
     ids::PartitionIndex,
 };
 
-use super::{Circumstances, Verdict};
+use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
-    answer::{GroupAnswer, Refusal},
     classic::{ClassicGroup, Phase},
     names::{InstanceId, MemberId, decode_option, encode_option},
     offsets::{Committed, Position, Positions},
+    reply::{GroupReply, Refusal},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl CommitOffsets {
         })
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, at: Circumstances) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext) -> Verdict {
         self.check(group)?;
         if let Some(member) = self.member.as_ref().and_then(|member| group.members.get_mut(member)) {
             member.active = at.index;
@@ -62,7 +62,7 @@ impl CommitOffsets {
                 group.offsets.commit(topic.clone(), partition, committed);
             }
         }
-        Ok(Some(GroupAnswer::Done))
+        Ok(Some(GroupReply::Done))
     }
 
     fn check(&self, group: &ClassicGroup) -> Result<(), Refusal> {

@@ -4,8 +4,8 @@ use kauri_base::codec::{CodecError, Decoder, Encode};
 
 use super::Verdict;
 use crate::coordinator::group::{
-    answer::{Answers, GroupAnswer},
     classic::{ClassicGroup, Phase},
+    reply::{GroupReply, Replies},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,10 +23,10 @@ impl CompleteJoin {
         Ok(Self { generation: from.i32()? })
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Answers) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         if group.phase == Phase::PreparingRebalance && group.generation == self.generation {
             group.complete_join(out);
         }
-        Ok(Some(GroupAnswer::Done))
+        Ok(Some(GroupReply::Done))
     }
 }

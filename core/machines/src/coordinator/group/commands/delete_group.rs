@@ -2,8 +2,8 @@
 
 use super::Verdict;
 use crate::coordinator::group::{
-    answer::{GroupAnswer, Refusal},
     names::GroupName,
+    reply::{GroupReply, Refusal},
     state::GroupsState,
 };
 
@@ -16,5 +16,5 @@ pub(super) fn apply(state: &mut GroupsState, name: &GroupName) -> Verdict {
         return Err(Refusal::NotEmpty);
     }
     state.remove(name);
-    Ok(Some(GroupAnswer::Done))
+    Ok(Some(GroupReply::Done))
 }

@@ -7,8 +7,8 @@ use kauri_base::{
 
 use super::Verdict;
 use crate::coordinator::group::{
-    answer::{GroupAnswer, Refusal},
     classic::ClassicGroup,
+    reply::{GroupReply, Refusal},
     subscription::CONSUMER,
 };
 
@@ -49,6 +49,6 @@ impl DeleteOffsets {
                 each.push(if is_read { Err(Refusal::Subscribed) } else { Ok(()) });
             }
         }
-        Ok(Some(GroupAnswer::Each(each)))
+        Ok(Some(GroupReply::Each(each)))
     }
 }

@@ -7,9 +7,9 @@ use kauri_base::{
 
 use super::Verdict;
 use crate::coordinator::group::{
-    answer::{Answers, GroupAnswer},
     classic::ClassicGroup,
     names::MemberId,
+    reply::{GroupReply, Replies},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,11 +29,11 @@ impl ExpireMember {
         Ok(Self { member: MemberId::decode(from)?, active: LogIndex(from.u64()?) })
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Answers) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         if group.members.get(&self.member).is_some_and(|member| member.active <= self.active) {
             sometimes!(MemberExpired);
             group.remove(&self.member, out);
         }
-        Ok(Some(GroupAnswer::Done))
+        Ok(Some(GroupReply::Done))
     }
 }

@@ -7,9 +7,9 @@ use kauri_base::{
 
 use super::Verdict;
 use crate::coordinator::group::{
-    answer::GroupAnswer,
     classic::{ClassicGroup, Phase},
     names::GroupName,
+    reply::GroupReply,
     state::GroupsState,
 };
 
@@ -73,6 +73,6 @@ impl ExpireOffsets {
                 }
             }
         }
-        Ok(Some(GroupAnswer::Done))
+        Ok(Some(GroupReply::Done))
     }
 }

@@ -4,10 +4,10 @@ use kauri_base::codec::{CodecError, Decoder, Encode};
 
 use super::Verdict;
 use crate::coordinator::group::{
-    answer::{Answers, GroupAnswer},
     classic::{ClassicGroup, Phase},
     member::Place,
     names::MemberId,
+    reply::{GroupReply, Replies},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl ExpireSync {
         Ok(Self { generation: from.i32()? })
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Answers) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         let is_formed = matches!(group.phase, Phase::CompletingRebalance | Phase::Stable);
         if is_formed && group.generation == self.generation {
             let silent = group.members.iter().filter(|(_, member)| member.place == Place::Told);
@@ -33,6 +33,6 @@ impl ExpireSync {
                 group.remove(&member, out);
             }
         }
-        Ok(Some(GroupAnswer::Done))
+        Ok(Some(GroupReply::Done))
     }
 }

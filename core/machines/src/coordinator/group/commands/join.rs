@@ -2,12 +2,12 @@
 
 use kauri_base::codec::{CodecError, Decoder, Encode};
 
-use super::{Circumstances, Verdict};
+use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
-    answer::{Answers, GroupAnswer, Refusal},
     classic::{ClassicGroup, Phase},
     member::{Member, Place, Profile},
     names::MemberId,
+    reply::{GroupReply, Refusal, Replies},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Join {
         })
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         if !group.has_room_for(&self.member, self.members_max) {
             if group.members.contains_key(&self.member) {
                 group.remove(&self.member, out);
@@ -65,7 +65,7 @@ impl Join {
         self.join_again(group, at, out)
     }
 
-    fn enter(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) {
+    fn enter(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) {
         if group.phase == Phase::Empty {
             group.protocol_type = self.protocol_type;
         }
@@ -79,7 +79,7 @@ impl Join {
 
     /// A static member is back under a new id, and the old one is fenced. If nothing changes for the others, they do not
     /// even notice.
-    fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+    fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let old = group.members.remove(before).expect("the static member was just found");
         if let Place::Joined(waiter) | Place::Asked(waiter) = old.place {
             waiter.answer(Err(Refusal::FencedInstance), out);
@@ -94,7 +94,7 @@ impl Join {
         if group.phase == Phase::Stable && group.choose_protocol() == group.protocol {
             let mut joined = group.joined(&id);
             joined.replaced = Some(before.clone());
-            return Ok(Some(GroupAnswer::Joined(joined)));
+            return Ok(Some(GroupReply::Joined(joined)));
         }
         if group.phase != Phase::PreparingRebalance {
             // The leader may be assigning work to the old id at this moment.
@@ -104,7 +104,7 @@ impl Join {
         Ok(None)
     }
 
-    fn join_again(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+    fn join_again(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let leads = group.leader.as_ref() == Some(&self.member);
         let member = group.members.get_mut(&self.member).expect("it was checked to be a member");
         member.active = at.index;
@@ -122,7 +122,7 @@ impl Join {
             }
             // In a stable group nobody waits for it to ask.
             member.place = if group.phase == Phase::Stable { Place::Assigned } else { Place::Told };
-            return Ok(Some(GroupAnswer::Joined(group.joined(&self.member))));
+            return Ok(Some(GroupReply::Joined(group.joined(&self.member))));
         }
         if let Place::Joined(waiter) = member.place {
             // The client gave that request up.

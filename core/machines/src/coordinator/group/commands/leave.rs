@@ -4,9 +4,9 @@ use kauri_base::codec::{CodecError, Decoder, Encode};
 
 use super::Verdict;
 use crate::coordinator::group::{
-    answer::{Answers, GroupAnswer, Refusal},
     classic::ClassicGroup,
     names::{InstanceId, MemberId, decode_option, encode_option},
+    reply::{GroupReply, Refusal, Replies},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Leave {
         Ok(Self { members })
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Answers) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         let leave = |leaving: Leaving| {
             let member = match leaving.member {
                 Some(member) => {
@@ -53,6 +53,6 @@ impl Leave {
             group.remove(&member, out);
             Ok(())
         };
-        Ok(Some(GroupAnswer::Each(self.members.into_iter().map(leave).collect())))
+        Ok(Some(GroupReply::Each(self.members.into_iter().map(leave).collect())))
     }
 }

@@ -31,9 +31,9 @@ pub use leave::{Leave, Leaving};
 pub use sync::Sync;
 
 use super::{
-    answer::{Answers, GroupAnswer, Refusal, Waiter},
     classic::ClassicGroup,
     names::GroupName,
+    reply::{GroupReply, Refusal, Replies, Waiter},
     state::{GroupsState, WatchGroup},
 };
 use crate::coordinator::batch::Command;
@@ -60,7 +60,7 @@ pub enum Action {
 
 /// What a command knows beside its own fields.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Circumstances {
+pub(super) struct ApplyContext {
     pub(super) index: LogIndex,
     pub(super) now: Wall,
     /// Who is to be answered.
@@ -68,7 +68,7 @@ pub(super) struct Circumstances {
 }
 
 /// What is said at once; `None` if a later command answers.
-type Verdict = Result<Option<GroupAnswer>, Refusal>;
+type Verdict = Result<Option<GroupReply>, Refusal>;
 
 mod kind {
     pub(super) const JOIN: u8 = 1;
@@ -147,7 +147,7 @@ impl Command for GroupCommand {
 }
 
 impl GroupCommand {
-    pub(super) fn apply(self, state: &mut GroupsState, at: Circumstances, out: &mut Answers) {
+    pub(super) fn apply(self, state: &mut GroupsState, at: ApplyContext, out: &mut Replies) {
         let group = self.group;
         if !matches!(self.action, Action::CommitOffsets(_)) {
             out.intents.push(WatchGroup(group.clone()));
@@ -168,7 +168,7 @@ impl GroupCommand {
             Action::ExpireSync(action) => on_group(state, &group, |group| action.apply(group, out)),
             Action::Leave(action) => match state.group_mut(&group) {
                 Some(group) => action.apply(group, out),
-                None => Ok(Some(GroupAnswer::Each(vec![Err(Refusal::UnknownMember); action.members.len()]))),
+                None => Ok(Some(GroupReply::Each(vec![Err(Refusal::UnknownMember); action.members.len()]))),
             },
             Action::ExpireMember(action) => on_group(state, &group, |group| action.apply(group, out)),
             Action::DeleteOffsets(action) => match state.group_mut(&group) {

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use kauri_base::codec::{CodecError, Decoder, Encode};
 
-use super::{Circumstances, Verdict};
+use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
-    answer::{Answers, Refusal},
     classic::{ClassicGroup, Phase},
     member::Place,
     names::{InstanceId, MemberId, decode_option, encode_option},
+    reply::{Refusal, Replies},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Sync {
         })
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, at: Circumstances, out: &mut Answers) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         group.check_generation(self.generation, &self.member, self.instance.as_ref())?;
         let differs = |said: &Option<Box<str>>, is: Option<&str>| said.as_deref().is_some_and(|said| Some(said) != is);
         if differs(&self.protocol_type, Some(&group.protocol_type))
@@ -77,7 +77,7 @@ impl Sync {
         Ok(None)
     }
 
-    fn assign(self, group: &mut ClassicGroup, out: &mut Answers) {
+    fn assign(self, group: &mut ClassicGroup, out: &mut Replies) {
         for (id, assignment) in self.assignments {
             if let Some(member) = group.members.get_mut(&id) {
                 member.assignment = assignment;

@@ -13,12 +13,12 @@ use kauri_replication::command::{CommandHeader, Entry, StateMachine, WaiterToken
 use proptest::prelude::*;
 
 use super::{
-    answer::{Assigned, GroupAnswer, GroupResponse, Joined, Refusal},
     classic::{ClassicGroup, Phase},
     commands::*,
     member::{Place, Profile, Protocol},
     names::{GroupName, InstanceId, MemberId},
     offsets::Position,
+    reply::{Assigned, GroupReply, GroupResponse, Joined, Refusal},
     state::GroupsState,
 };
 use crate::coordinator::batch::{Batch, ENTRY_KIND, decode};
@@ -75,14 +75,14 @@ impl Coordinator {
 
     fn joined(&mut self, token: u64) -> Joined {
         match self.answers.remove(&token) {
-            Some(Ok(GroupAnswer::Joined(joined))) => joined,
+            Some(Ok(GroupReply::Joined(joined))) => joined,
             other => panic!("{other:?} tells of no generation"),
         }
     }
 
     fn assigned(&mut self, token: u64) -> Bytes {
         match self.answers.remove(&token) {
-            Some(Ok(GroupAnswer::Assigned(Assigned { assignment, .. }))) => assignment,
+            Some(Ok(GroupReply::Assigned(Assigned { assignment, .. }))) => assignment,
             other => panic!("{other:?} assigns nothing"),
         }
     }
@@ -294,14 +294,14 @@ fn a_static_member_that_is_away_keeps_its_place_in_the_next_generation() {
 #[test]
 fn only_members_of_the_present_generation_commit() {
     let mut group = Coordinator::stable(&["a", "b"]);
-    assert_eq!(group.answer(commit(Some("a"), 1, 10)), Ok(GroupAnswer::Done));
+    assert_eq!(group.answer(commit(Some("a"), 1, 10)), Ok(GroupReply::Done));
     assert_eq!(group.answer(commit(Some("a"), 0, 11)), Err(Refusal::IllegalGeneration));
     assert_eq!(group.answer(commit(Some("x"), 1, 12)), Err(Refusal::UnknownMember));
     assert_eq!(group.answer(commit(None, -1, 13)), Err(Refusal::UnknownMember), "offsets belong to the members");
     assert_eq!(committed(&group), Some(10));
 
     group.ask(join("a", false));
-    assert_eq!(group.answer(commit(Some("b"), 1, 14)), Ok(GroupAnswer::Done), "work that is done before the next one");
+    assert_eq!(group.answer(commit(Some("b"), 1, 14)), Ok(GroupReply::Done), "work that is done before the next one");
     group.ask(join("b", false));
     group.complete();
     assert_eq!(group.answer(commit(Some("b"), 1, 15)), Err(Refusal::IllegalGeneration));
@@ -314,9 +314,9 @@ fn clients_without_a_group_keep_their_offsets_here() {
     let mut group = Coordinator::default();
     assert_eq!(group.answer(commit(Some("a"), 3, 1)), Err(Refusal::UnknownMember));
     assert!(group.state.get(&Coordinator::name()).is_none(), "a refused request leaves nothing behind");
-    assert_eq!(group.answer(commit(None, -1, 5)), Ok(GroupAnswer::Done));
+    assert_eq!(group.answer(commit(None, -1, 5)), Ok(GroupReply::Done));
     assert_eq!(committed(&group), Some(5));
-    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Ok(GroupAnswer::Done));
+    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Ok(GroupReply::Done));
     assert_eq!(committed(&group), None);
     assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Err(Refusal::GroupNotFound));
 }
@@ -326,11 +326,11 @@ fn the_last_member_leaves_an_empty_group_at_once() {
     let mut group = Coordinator::stable(&["a", "b"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
     assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Err(Refusal::NotEmpty));
-    assert_eq!(group.answer(leave("x")), Ok(GroupAnswer::Each(vec![Err(Refusal::UnknownMember)])));
-    assert_eq!(group.answer(leave("a")), Ok(GroupAnswer::Each(vec![Ok(())])));
-    assert_eq!(group.answer(leave("b")), Ok(GroupAnswer::Each(vec![Ok(())])));
+    assert_eq!(group.answer(leave("x")), Ok(GroupReply::Each(vec![Err(Refusal::UnknownMember)])));
+    assert_eq!(group.answer(leave("a")), Ok(GroupReply::Each(vec![Ok(())])));
+    assert_eq!(group.answer(leave("b")), Ok(GroupReply::Each(vec![Ok(())])));
     assert_eq!((group.group().phase(), group.group().generation()), (Phase::Empty, 2));
-    assert_eq!(group.answer(commit(None, -1, 3)), Ok(GroupAnswer::Done), "somebody resets the offsets");
+    assert_eq!(group.answer(commit(None, -1, 3)), Ok(GroupReply::Done), "somebody resets the offsets");
     assert_eq!(committed(&group), Some(3));
 }
 
@@ -385,10 +385,10 @@ fn offsets_of_a_topic_that_is_read_are_not_deleted() {
     group.answer(commit(Some("a"), 1, 10)).unwrap();
     let delete =
         |topic: &str| Action::DeleteOffsets(DeleteOffsets { topics: vec![(topic.into(), vec![PartitionIndex(0)])] });
-    assert_eq!(group.answer(delete("orders")), Ok(GroupAnswer::Each(vec![Err(Refusal::Subscribed)])));
-    assert_eq!(group.answer(delete("returns")), Ok(GroupAnswer::Each(vec![Ok(())])));
+    assert_eq!(group.answer(delete("orders")), Ok(GroupReply::Each(vec![Err(Refusal::Subscribed)])));
+    assert_eq!(group.answer(delete("returns")), Ok(GroupReply::Each(vec![Ok(())])));
     group.answer(leave("a")).unwrap();
-    assert_eq!(group.answer(delete("orders")), Ok(GroupAnswer::Each(vec![Ok(())])));
+    assert_eq!(group.answer(delete("orders")), Ok(GroupReply::Each(vec![Ok(())])));
     assert_eq!(committed(&group), None);
 }
 

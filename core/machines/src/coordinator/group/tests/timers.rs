@@ -5,9 +5,9 @@ use kauri_replication::command::StateMachine;
 
 use super::{Coordinator, commit, id, join, join_as, leave, sync};
 use crate::coordinator::group::{
-    answer::Refusal,
     classic::Phase,
     commands::{Action, GroupCommand},
+    reply::Refusal,
     state::GroupsState,
     timers::Timers,
 };

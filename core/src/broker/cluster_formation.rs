@@ -2,7 +2,7 @@
 
 use slog::{info, warn};
 
-use super::{Broker, peering::FORMATION};
+use super::{Broker, peer_messages::FORMATION};
 use crate::{
     ids::{GroupId, NodeId},
     io::{Effects, Exit},

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use slog::{error, info};
 
-use super::{Broker, Machine, Replica, State, places::Places};
+use super::{Broker, Machine, Replica, State, replica_assignment::ReplicaAssignment};
 use crate::{
     ids::{GroupId, ImageVersion, ReplicaId},
     io::Exit,
@@ -65,7 +65,7 @@ impl Broker {
         for topic in delta.changed.iter().chain(&delta.created) {
             for partition in &topic.partitions {
                 if let Some(replica) = self.replicas.get_mut(&partition.group) {
-                    replica.place(Places::of_partition(partition), partition.has_moved());
+                    replica.place(ReplicaAssignment::of_partition(partition), partition.has_moved());
                     if let Some(partition) = replica.partition_mut() {
                         partition
                             .log
@@ -103,8 +103,8 @@ impl Broker {
             state.with_log(creation.has_log().then(|| PartitionLog::new(settings(&creation, replica, &self.config))));
         self.replicas.insert(id, Replica::new(self.config.node, group, creation, machine));
         self.look_for_leftovers(id);
-        self.miss_leader(now, id, false);
-        self.take_early(id);
+        self.on_leader_lost(now, id, false);
+        self.deliver_vote_request(id);
         self.mark(id);
     }
 
@@ -117,7 +117,7 @@ impl Broker {
         self.checkpoints.changed = true;
         self.checkpoints.replica_removed(id, own);
         for (owner, never_proposed) in replica.take_all() {
-            self.fail_owner(owner, never_proposed);
+            self.fail_proposal(owner, never_proposed);
         }
         for (_, waiter) in std::mem::take(&mut replica.confirming) {
             let result = Err(kauri_protocol::error::ErrorCode::UnknownTopicOrPartition);

@@ -27,7 +27,7 @@ const LOOK_SOON_PER_LOG: Duration = Duration::from_micros(5);
 const LOOK_INTERVAL_PER_GROUP: Duration = Duration::from_micros(5);
 
 #[derive(Debug)]
-pub(in crate::broker) struct LiveLogs {
+pub(in crate::broker) struct FlushScheduler {
     logs: BTreeMap<GroupId, Live>,
     /// Changed since they were settled.
     touched: BTreeSet<GroupId>,
@@ -72,7 +72,7 @@ struct Live {
     is_writing: bool,
 }
 
-impl LiveLogs {
+impl FlushScheduler {
     /// After a start nobody knows which logs hold something.
     pub(super) fn new(now: Monotonic, groups: impl Iterator<Item = GroupId>) -> Self {
         let mut live = Self {
@@ -285,14 +285,14 @@ mod tests {
     #[test]
     fn looks_at_many_partitions_are_rare_and_at_few_ones_frequent() {
         let now = Monotonic(0) + Duration::from_secs(1);
-        let mut many = LiveLogs::new(now, (0..10_000).map(GroupId));
+        let mut many = FlushScheduler::new(now, (0..10_000).map(GroupId));
         assert_eq!(many.look_at, now, "after a start at once");
         many.looked(now, 10_000, Writes::default());
         assert!(many.look_at.since(now) >= Duration::from_millis(250));
         many.wake(GroupId(1));
         assert!(many.look_at.since(now) >= Duration::from_millis(50), "ten thousand completions are not ten looks");
 
-        let mut few = LiveLogs::new(now, (0..3).map(GroupId));
+        let mut few = FlushScheduler::new(now, (0..3).map(GroupId));
         few.looked(now, 3, Writes::default());
         assert!(few.look_at.since(now) >= LOOK_INTERVAL);
         few.wake(GroupId(1));
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn what_a_start_found_may_be_more_than_usual_but_not_for_ever() {
         let now = Monotonic(0);
-        let mut live = LiveLogs::new(now, std::iter::empty());
+        let mut live = FlushScheduler::new(now, std::iter::empty());
         live.memory = STARTUP_TAIL_BYTES_MAX;
         live.looked(now, 0, Writes::default());
         assert!(!live.is_full(), "there is room for what comes");
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn a_log_that_is_gone_is_forgotten() {
         let now = Monotonic(0);
-        let mut live = LiveLogs::new(now, [GroupId(1), GroupId(2)].into_iter());
+        let mut live = FlushScheduler::new(now, [GroupId(1), GroupId(2)].into_iter());
         assert_eq!(live.take_touched().len(), 2);
         live.touch(GroupId(1));
         for group in live.take_touched() {

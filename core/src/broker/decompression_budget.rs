@@ -11,13 +11,13 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Unpacking {
+pub(super) struct DecompressionBudget {
     /// Whose batches are being checked, and what they may still come to.
     request: Option<(RequestId, usize)>,
     turn_bytes: usize,
 }
 
-impl Unpacking {
+impl DecompressionBudget {
     /// What the next batch of a request may come to.
     pub(super) fn allowance(&mut self, context: &RequestContext) -> usize {
         let left = match self.request {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Broker, places::Places};
+use super::{Broker, replica_assignment::ReplicaAssignment};
 use crate::{ids::GroupId, limits::CREATIONS_MAX, time::Now};
 
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Broker {
             if self.replicas.contains_key(&group) || self.destroyed.contains(&(group, own)) {
                 continue;
             }
-            let (places, has_moved) = (Places::of_partition(partition), partition.has_moved());
+            let (places, has_moved) = (ReplicaAssignment::of_partition(partition), partition.has_moved());
             self.creations.room -= 1;
             self.create_group(now, creation, own);
             if let Some(replica) = self.replicas.get_mut(&group) {

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use slog::{info, warn};
 
-use super::{Broker, places::Places};
+use super::{Broker, replica_assignment::ReplicaAssignment};
 use crate::{
     codec::{CodecError, Decoder, Encode},
     ids::{DirectoryId, GroupId, ImageVersion, NodeId, ReplicaId},
@@ -95,7 +95,7 @@ impl Broker {
         }
         self.metadata_members = (version, members);
         if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
-            replica.place(Places::of_members(&self.metadata_members.1), replica.has_moved);
+            replica.place(ReplicaAssignment::of_members(&self.metadata_members.1), replica.has_moved);
         }
     }
 
@@ -121,7 +121,7 @@ impl Broker {
     }
 
     /// The metadata group has this node with its directory, as of metadata of this version.
-    pub(super) fn taken_in(&mut self, now: Now, version: ImageVersion, own: ReplicaId, members: Vec<GroupMember>) {
+    pub(super) fn on_registered(&mut self, now: Now, version: ImageVersion, own: ReplicaId, members: Vec<GroupMember>) {
         let directory = self.identity.directory;
         // Whoever had this node id before may have asked as well, and its replica is not ours.
         let is_own = |member: &GroupMember| (member.replica, member.directory) == (own, directory);
@@ -139,7 +139,7 @@ impl Broker {
         self.keeper.forget_before();
         self.learn_metadata_members(version, members);
         if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
-            replica.place(Places::of_members(&self.metadata_members.1), true);
+            replica.place(ReplicaAssignment::of_members(&self.metadata_members.1), true);
         }
     }
 

@@ -12,9 +12,9 @@ use crate::{
 
 /// In rank order: the preferred leader first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Places(Vec<(ReplicaId, NodeId)>);
+pub(super) struct ReplicaAssignment(Vec<(ReplicaId, NodeId)>);
 
-impl Places {
+impl ReplicaAssignment {
     /// Until the metadata are known.
     pub(super) fn of_creation(creation: &GroupCreation) -> Self {
         Self::of_members(&creation.members)

@@ -14,10 +14,10 @@ use super::{
 };
 
 /// The answer to a command.
-pub type GroupResponse = Result<GroupAnswer, Refusal>;
+pub type GroupResponse = Result<GroupReply, Refusal>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GroupAnswer {
+pub enum GroupReply {
     /// It is done, and there is nothing to say about it.
     Done,
     Joined(Joined),
@@ -113,10 +113,10 @@ pub struct Waiter {
 }
 
 /// Where answers go.
-pub(super) type Answers = ApplyOutput<GroupResponse, WatchGroup>;
+pub(super) type Replies = ApplyOutput<GroupResponse, WatchGroup>;
 
 impl Waiter {
-    pub(super) fn answer(self, response: GroupResponse, out: &mut Answers) {
+    pub(super) fn answer(self, response: GroupResponse, out: &mut Replies) {
         if self.token != WaiterToken::NONE {
             out.responses.push(Response { origin: self.origin, term: self.term, token: self.token, response });
         }

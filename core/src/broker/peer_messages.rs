@@ -5,9 +5,9 @@ use slog::{info, warn};
 use super::{
     Broker,
     controller_client::{calls, read_index},
-    elections, full_disks, joining,
+    directory_replacement, full_disks,
     logs::PartitionLogs,
-    repair, transfer,
+    preferred_leader, repair, transfer,
 };
 use crate::{
     ids::NodeId,
@@ -68,10 +68,10 @@ impl Broker {
                             Err(_) => warn!(self.logger, "gossip about leaders cannot be read"; "from" => from.0),
                         }
                     }
-                    transfer::QUESTION => self.heard_transfer_question(now, from, &bytes),
-                    transfer::ANSWER => self.heard_transfer_answer(now, from, &bytes),
-                    repair::QUESTION => self.heard_repair_question(from, &bytes),
-                    repair::ANSWER => self.heard_repair_answer(from, &bytes),
+                    transfer::REQUEST => self.heard_transfer_question(now, from, &bytes),
+                    transfer::RESPONSE => self.heard_transfer_answer(now, from, &bytes),
+                    repair::REQUEST => self.heard_repair_question(from, &bytes),
+                    repair::RESPONSE => self.heard_repair_answer(from, &bytes),
                     kind if PartitionLogs::MESSAGES.contains(&kind) => {
                         self.with_logs(|logs, host| logs.receive(host, now, from, kind, &bytes))
                     }
@@ -79,9 +79,9 @@ impl Broker {
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),
                     read_index::REQUEST => self.on_read_index_request(from, &bytes),
                     read_index::RESPONSE => self.on_read_index_response(now, from, &bytes),
-                    joining::MEMBERS => self.heard_metadata_members(from, &bytes),
-                    joining::REPLACED => self.told_replaced(from, &bytes),
-                    elections::ELECT_PREFERRED => self.heard_election(from, &bytes),
+                    directory_replacement::MEMBERS => self.heard_metadata_members(from, &bytes),
+                    directory_replacement::REPLACED => self.told_replaced(from, &bytes),
+                    preferred_leader::ELECT_PREFERRED => self.heard_election(from, &bytes),
                     full_disks::FULL_DISK => self.heard_full_disk(from, &bytes),
                     unknown => {
                         warn!(self.logger, "a message of an unknown kind"; "from" => from.0, "kind" => unknown.0);

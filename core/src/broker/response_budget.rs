@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     ids::RequestId,
-    limits::{ANSWER_BYTES_MAX, ANSWER_RESERVE_BYTES, ANSWER_SMALL_BYTES},
+    limits::{RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES, RESPONSE_SMALL_BYTES},
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct ResponseBudget {
     /// Complete answers that sockets have not taken.
     unsent_bytes: usize,
     /// Parts of answers that wait for other parts.
@@ -36,7 +36,7 @@ pub(crate) struct Room {
     pub(crate) at_least_one: bool,
 }
 
-impl Answers {
+impl ResponseBudget {
     pub(super) fn set_unsent(&mut self, bytes: usize) {
         self.unsent_bytes = bytes;
     }
@@ -44,12 +44,12 @@ impl Answers {
     /// `read_bytes` are on their way from the disk.
     pub(super) fn room(&self, read_bytes: usize) -> Room {
         let used = self.unsent_bytes + self.parts_bytes + read_bytes;
-        match ANSWER_BYTES_MAX.saturating_sub(used) {
-            0 if used < ANSWER_BYTES_MAX + ANSWER_RESERVE_BYTES => {
-                Room { bytes: ANSWER_SMALL_BYTES, held_bytes: ANSWER_SMALL_BYTES, at_least_one: false }
+        match RESPONSE_BYTES_MAX.saturating_sub(used) {
+            0 if used < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES => {
+                Room { bytes: RESPONSE_SMALL_BYTES, held_bytes: RESPONSE_SMALL_BYTES, at_least_one: false }
             }
             0 => Room { bytes: 0, held_bytes: 0, at_least_one: false },
-            free => Room { bytes: (free / 4).max(ANSWER_SMALL_BYTES), held_bytes: free, at_least_one: true },
+            free => Room { bytes: (free / 4).max(RESPONSE_SMALL_BYTES), held_bytes: free, at_least_one: true },
         }
     }
 
@@ -91,15 +91,15 @@ mod tests {
     #[test]
     fn what_waits_for_other_parts_counts_until_its_request_is_over() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
-        let mut answers = Answers::default();
+        let mut answers = ResponseBudget::default();
         let free = answers.room(0);
-        assert_eq!(free, Room { bytes: ANSWER_BYTES_MAX / 4, held_bytes: ANSWER_BYTES_MAX, at_least_one: true });
+        assert_eq!(free, Room { bytes: RESPONSE_BYTES_MAX / 4, held_bytes: RESPONSE_BYTES_MAX, at_least_one: true });
         answers.keep(request(1), 1000);
         answers.keep(request(1), 200);
-        answers.keep(request(2), ANSWER_BYTES_MAX / 2);
-        answers.set_unsent(ANSWER_BYTES_MAX / 2);
-        assert_eq!((answers.room(0).bytes, answers.room(0).at_least_one), (ANSWER_SMALL_BYTES, false));
-        assert_eq!(answers.room(ANSWER_RESERVE_BYTES).bytes, 0);
+        answers.keep(request(2), RESPONSE_BYTES_MAX / 2);
+        answers.set_unsent(RESPONSE_BYTES_MAX / 2);
+        assert_eq!((answers.room(0).bytes, answers.room(0).at_least_one), (RESPONSE_SMALL_BYTES, false));
+        assert_eq!(answers.room(RESPONSE_RESERVE_BYTES).bytes, 0);
         answers.remove(request(1));
         answers.remove(request(2));
         answers.set_unsent(0);
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn who_is_answered_is_not_woken() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
-        let mut answers = Answers::default();
+        let mut answers = ResponseBudget::default();
         answers.starve(request(1));
         answers.starve(request(2));
         answers.remove(request(1));

@@ -14,7 +14,7 @@ use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, FileSequence, OperationId, ReplicaId},
     io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
-    log::identity::Life,
+    log::identity::Incarnation,
     replication::group::Membership,
 };
 
@@ -70,12 +70,12 @@ impl Survivors {
     }
 
     /// The next life, once it is known what is there.
-    pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) -> Option<Life> {
+    pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) -> Option<Incarnation> {
         if self.operation.is_some() {
             return None;
         }
         let Some(directory) = self.left.front().copied() else {
-            return Some(Life {
+            return Some(Incarnation {
                 first_file: FileSequence(self.newest_file.0 + 1),
                 first_checkpoint: CheckpointNumber(self.newest_checkpoint.0 + 1),
                 has_earlier: true,

@@ -32,7 +32,7 @@ const UNSYNCED_MAX: u64 = 4 * SEGMENT_WRITE_BYTES_MAX as u64;
 
 /// What shall become of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RebuildOrder {
+pub(crate) struct RecoveryOrder {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
     /// The last entry that is kept, and its term.
@@ -70,17 +70,17 @@ pub enum NotRebuilt {
     )]
     Unfinished { stored: Offset, applied: Offset },
     #[error("the command at {index} cannot be applied: {what}; recover with a build that can")]
-    Poisonous { index: LogIndex, what: String },
+    PoisonEntry { index: LogIndex, what: String },
     #[error("{0}")]
     Apply(Exit),
 }
 
-/// What [`Rebuild::poll`] waits for.
+/// What [`QuorumLossRecovery::poll`] waits for.
 #[derive(Debug)]
-pub(crate) enum RebuildStep {
+pub(crate) enum RecoveryStep {
     /// The operations that it issued, or time.
     Waiting,
-    /// [`Rebuild::supply`] with what this read finds in another directory.
+    /// [`QuorumLossRecovery::supply`] with what this read finds in another directory.
     Elsewhere {
         directory: usize,
         read: EntryRead,
@@ -89,9 +89,9 @@ pub(crate) enum RebuildStep {
 }
 
 /// See the module head.
-pub(crate) struct Rebuild {
+pub(crate) struct QuorumLossRecovery {
     start: Start,
-    orders: VecDeque<RebuildOrder>,
+    orders: VecDeque<RecoveryOrder>,
     stage: Stage,
     done: BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>,
     /// `None`: nothing was appended.
@@ -100,15 +100,15 @@ pub(crate) struct Rebuild {
 
 enum Stage {
     Next,
-    Applying { order: RebuildOrder, applied: LogIndex },
-    Reading { order: RebuildOrder, read: EntryRead, operation: Option<OperationId> },
+    Applying { order: RecoveryOrder, applied: LogIndex },
+    Reading { order: RecoveryOrder, read: EntryRead, operation: Option<OperationId> },
     Over,
 }
 
-impl Rebuild {
+impl QuorumLossRecovery {
     /// `retried`: groups whose replicas here are held before an entry. A record in the name of no build makes the next start
     /// try again.
-    pub(crate) fn new(mut start: Start, orders: impl IntoIterator<Item = RebuildOrder>, retried: &[GroupId]) -> Self {
+    pub(crate) fn new(mut start: Start, orders: impl IntoIterator<Item = RecoveryOrder>, retried: &[GroupId]) -> Self {
         let mut last_write = None;
         for group in retried {
             let replica = start.replicas.get(group);
@@ -152,7 +152,7 @@ impl Rebuild {
         Ok(())
     }
 
-    /// What lies where [`RebuildStep::Elsewhere`] said.
+    /// What lies where [`RecoveryStep::Elsewhere`] said.
     pub(crate) fn supply(&mut self, now: Now, bytes: Result<Bytes, DiskError>) {
         let Stage::Reading { order, read, .. } = std::mem::replace(&mut self.stage, Stage::Next) else {
             panic!("nothing is read")
@@ -170,7 +170,7 @@ impl Rebuild {
     }
 
     /// Goes on as far as possible. To be called after any number of calls of the others.
-    pub(crate) fn poll(&mut self, now: Now, effects: &mut Effects) -> Result<RebuildStep, Exit> {
+    pub(crate) fn poll(&mut self, now: Now, effects: &mut Effects) -> Result<RecoveryStep, Exit> {
         loop {
             let waits = match std::mem::replace(&mut self.stage, Stage::Over) {
                 Stage::Next => {
@@ -184,7 +184,7 @@ impl Rebuild {
                 Stage::Reading { order, read, operation: None } => {
                     let (directory, _) = order.fills[&read.index];
                     self.stage = Stage::Reading { order, read, operation: None };
-                    return Ok(RebuildStep::Elsewhere { directory, read });
+                    return Ok(RecoveryStep::Elsewhere { directory, read });
                 }
                 Stage::Reading { order, read, operation } => {
                     self.stage = Stage::Reading { order, read, operation };
@@ -195,7 +195,7 @@ impl Rebuild {
                     wal.poll(now, effects, ids, &mut Vec::new());
                     // The write behind it proves the last one, so that no later damage is taken for a torn end.
                     if self.last_write.is_none_or(|last| wal.durable() > last) {
-                        return Ok(RebuildStep::Done(std::mem::take(&mut self.done)));
+                        return Ok(RecoveryStep::Done(std::mem::take(&mut self.done)));
                     }
                     if wal.is_full() {
                         return Err(full("the write-ahead log".to_owned()));
@@ -204,12 +204,12 @@ impl Rebuild {
                 }
             };
             if waits {
-                return Ok(RebuildStep::Waiting);
+                return Ok(RecoveryStep::Waiting);
             }
         }
     }
 
-    fn begin(&mut self, order: RebuildOrder) -> Stage {
+    fn begin(&mut self, order: RecoveryOrder) -> Stage {
         let (end, term) = order.end;
         let is_planned = self.start.replicas.get(&order.group).filter(|replica| {
             let (group, log) = (&replica.group, replica.group.log());
@@ -229,7 +229,7 @@ impl Rebuild {
     }
 
     /// Applies what needs no read, and begins the next read, or ends. Whether it has to wait for the disk.
-    fn advance(&mut self, order: RebuildOrder, mut applied: LogIndex, effects: &mut Effects) -> Result<bool, Exit> {
+    fn advance(&mut self, order: RecoveryOrder, mut applied: LogIndex, effects: &mut Effects) -> Result<bool, Exit> {
         let Start { replicas, ids, segment_operations, .. } = &mut self.start;
         let replica = replicas.get_mut(&order.group).expect("it was looked up when its turn began");
         let is_end = applied == order.end.0;
@@ -277,7 +277,7 @@ impl Rebuild {
     }
 
     /// Everything is applied and on the disk: the record of it.
-    fn append(&mut self, order: &RebuildOrder) -> Result<Rebuilt, NotRebuilt> {
+    fn append(&mut self, order: &RecoveryOrder) -> Result<Rebuilt, NotRebuilt> {
         let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
         let next_offset = match &mut replica.machine {
             Machine::Metadata(state) => {
@@ -337,7 +337,7 @@ fn apply(replica: &mut Replica, now: Now, read: &EntryRead, context: &[u8], data
     match replica.machine.apply(now, &Entry { index, term, header, data }, None) {
         Ok(_) => Ok(()),
         Err(ApplyFailure::Exit(exit)) => Err(NotRebuilt::Apply(exit)),
-        Err(ApplyFailure::Poisonous(poisonous)) => Err(NotRebuilt::Poisonous { index, what: poisonous.what }),
+        Err(ApplyFailure::PoisonEntry(poisonous)) => Err(NotRebuilt::PoisonEntry { index, what: poisonous.what }),
     }
 }
 

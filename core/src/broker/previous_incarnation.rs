@@ -16,7 +16,7 @@ use crate::{
     ids::{GroupId, OperationId},
     io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
     log::{
-        identity::{Life, Trust},
+        identity::{DirectoryState, Incarnation},
         segment::Removal,
     },
     startup::{cluster_goes_on, goes_on_without},
@@ -32,8 +32,11 @@ pub(super) struct Leftovers {
 
 impl Leftovers {
     /// After a start. `replicas` may have come to be in a life that was not the first.
-    pub(super) fn new<'a>(life: Life, replicas: impl Iterator<Item = (&'a GroupId, &'a Replica)>) -> Self {
-        let is_covered = |replica: &Replica| life.has_earlier && is_untouched(replica) && joined(replica);
+    pub(super) fn new<'a>(
+        incarnation: Incarnation,
+        replicas: impl Iterator<Item = (&'a GroupId, &'a Replica)>,
+    ) -> Self {
+        let is_covered = |replica: &Replica| incarnation.has_earlier && is_untouched(replica) && joined(replica);
         let covered = replicas.filter(|(_, replica)| is_covered(replica)).map(|(group, _)| (*group, false));
         Self { covered: covered.collect(), sweep: None }
     }
@@ -73,7 +76,7 @@ impl Broker {
             self.identity.is_needed = true;
             self.keeper.set_needed(true);
         }
-        if self.identity.life.has_earlier && replica.partition().is_some() && joined(replica) {
+        if self.identity.incarnation.has_earlier && replica.partition().is_some() && joined(replica) {
             self.leftovers.covered.insert(id, false);
         }
     }
@@ -99,7 +102,7 @@ impl Broker {
             sometimes!(LeftoversRemoved);
             info!(self.logger, "what an earlier life of this directory left is gone");
             leftovers.sweep = None;
-            self.identity.life.has_earlier = false;
+            self.identity.incarnation.has_earlier = false;
             self.keeper.forget_earlier();
             self.keeper.poll(effects, &mut self.ids);
         }
@@ -107,11 +110,11 @@ impl Broker {
 
     /// Now and then: is everything here again that the metadata want here?
     pub(super) fn tend_leftovers(&mut self) {
-        if !self.identity.life.has_earlier || self.leftovers.sweep.is_some() || !self.is_filled() {
+        if !self.identity.incarnation.has_earlier || self.leftovers.sweep.is_some() || !self.is_filled() {
             return;
         }
         info!(self.logger, "this node is filled again: what an earlier life of its directory left is removed");
-        self.leftovers.sweep = Some(Sweep::new(self.identity.life));
+        self.leftovers.sweep = Some(Sweep::new(self.identity.incarnation));
     }
 
     fn is_filled(&self) -> bool {
@@ -148,9 +151,12 @@ impl Broker {
         }
         self.know_if_needed();
         let (trust, next) = if cluster_goes_on(&self.config) && !self.identity.is_needed {
-            (Trust::Forgotten, "the next start goes on as with an empty disk, and the other nodes fill it")
+            (DirectoryState::AcksLost, "the next start goes on as with an empty disk, and the other nodes fill it")
         } else {
-            (Trust::Barred, "no majority of other replicas has all that lies here, so that this takes a decision")
+            (
+                DirectoryState::NeedsOperator,
+                "no majority of other replicas has all that lies here, so that this takes a decision",
+            )
         };
         self.keeper.set_trust(trust);
         warn!(self.logger, "this node must not go on as who it is"; "reason" => &reason);
@@ -171,17 +177,17 @@ impl Broker {
 /// Removes the files of earlier lives, one after the other.
 #[derive(Debug)]
 struct Sweep {
-    life: Life,
+    incarnation: Incarnation,
     actions: VecDeque<DiskAction>,
     /// The one under way.
     operation: Option<OperationId>,
 }
 
 impl Sweep {
-    fn new(life: Life) -> Self {
+    fn new(incarnation: Incarnation) -> Self {
         let directories = [Directory::Wal, Directory::Checkpoints, Directory::Images, Directory::Groups];
         let actions = directories.into_iter().map(|directory| DiskAction::List { directory }).collect();
-        Self { life, actions, operation: None }
+        Self { incarnation, actions, operation: None }
     }
 
     fn is_done(&self) -> bool {
@@ -244,7 +250,7 @@ impl Sweep {
             | FileName::Checkpoint(_)
             | FileName::Image { .. }
             | FileName::Identity
-            | FileName::IdentityNew => !self.life.has(file),
+            | FileName::IdentityNew => !self.incarnation.has(file),
         }
     }
 }

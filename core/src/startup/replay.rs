@@ -265,7 +265,7 @@ fn apply(
                 let met = match entry_of(index, term, &record.context, record.data.clone()) {
                     Ok(entry) => match machine.apply(now, &entry, poison) {
                         Ok(_) => None,
-                        Err(ApplyFailure::Poisonous(poisonous)) => Some(Met { poisonous, is_intact: false }),
+                        Err(ApplyFailure::PoisonEntry(poisonous)) => Some(Met { poisonous, is_intact: false }),
                         Err(ApplyFailure::Exit(exit)) => return Err(exit),
                     },
                     Err(poisonous) => Some(Met { poisonous, is_intact: true }),
