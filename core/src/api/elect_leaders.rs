@@ -126,8 +126,7 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
             electing.results.insert((topic, index), Err((ErrorCode::UnknownTopicOrPartition, "")));
             continue;
         };
-        let leader = broker.leader_of(group).map(|leader| leader.node);
-        let leader = leader.filter(|node| broker.is_live(*node) && broker.can_lead(*node));
+        let leader = broker.reachable_leader(group);
         let refused = match leader {
             Some(_) if request.election_type == UNCLEAN => {
                 Some((ErrorCode::ElectionNotNeeded, "the partition has a leader"))

@@ -129,8 +129,8 @@ fn group_coordinator(broker: &Broker, group: &Str) -> Result<Coordinator, Unfoun
     let not_yet = |why| (ErrorCode::CoordinatorNotAvailable, why);
     let partition = partition_for::<GroupsState>(broker.image(), group)
         .ok_or(not_yet("the topic that holds groups cannot be created yet: too few nodes are up"))?;
-    let leader = broker.leader_of(partition).filter(|known| broker.is_live(known.node) && broker.can_lead(known.node));
-    let endpoint = leader.and_then(|leader| broker.node_endpoint(leader.node));
+    let leader = broker.reachable_leader(partition);
+    let endpoint = leader.and_then(|leader| broker.node_endpoint(leader));
     let endpoint = endpoint.ok_or(not_yet("the group has no coordinator at the moment"))?;
     Ok(Coordinator { node_id: endpoint.node_id, host: endpoint.host, port: endpoint.port, ..Default::default() })
 }

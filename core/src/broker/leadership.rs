@@ -231,7 +231,7 @@ impl Broker {
             return;
         }
         self.announce_in_sync(now);
-        self.new_partitions.tidy(now, &self.leaders);
+        self.reveal_partitions(now);
         let before = now.monotonic - FULL_LEADER_MAX;
         if self.has_full_disk() && self.full_since <= before {
             // Others have room, and producers wait.
@@ -264,6 +264,7 @@ impl Broker {
     pub(super) fn announce_leader(&mut self, now: Now, id: GroupId) {
         let Some(replica) = self.replicas.get(&id) else { return };
         self.leaders.announce(id, replica.group.term(), in_sync(&self.peers, replica, now));
+        self.reveal_partition(now, id);
     }
 
     /// Hands leadership to the preferred replica once it is up and has everything.

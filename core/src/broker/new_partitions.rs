@@ -3,16 +3,18 @@
 //! Clients that cache what Metadata says, or do not retry, fail for seconds on a partition without a leader. Apache Kafka's
 //! controller appoints leaders in the step that creates the partitions; here they are elected, which takes some
 //! milliseconds. So CreateTopics answers, and Metadata shows the partitions, when a leader of each has announced itself: it
-//! does so when it serves (see [`super::raft`]).
+//! does so when it serves (see [`super::raft`]). This node must also be willing to name that leader, which it is not while
+//! the leader's node still counts as down.
 //!
 //! Invariant: a partition is hidden only from the image that first shows it until it had a leader, and never for longer than
 //! [`HIDDEN_MAX`]. Afterwards it stays visible, whatever becomes of its leaders. A node that starts hides nothing.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use super::Broker;
 use crate::{
     ids::GroupId,
-    metadata::{MetadataDelta, Topic, leaders::Leaders},
+    metadata::{MetadataDelta, Topic},
     time::{Monotonic, Now},
 };
 
@@ -45,25 +47,33 @@ impl NewPartitions {
         }
     }
 
-    /// Forgets what need not be hidden any more. To be called now and then.
-    pub(super) fn tidy(&mut self, now: Now, leaders: &Leaders) {
-        self.hidden.retain(|group, until| now.monotonic < *until && leaders.record(*group).is_none());
-    }
-
-    pub(super) fn is_shown(&self, group: GroupId, leaders: &Leaders) -> bool {
-        if planted!(LeaderAnnouncedEarly) {
-            return true;
-        }
-        !self.hidden.contains_key(&group) || leaders.record(group).is_some()
+    pub(super) fn is_shown(&self, group: GroupId) -> bool {
+        !self.hidden.contains_key(&group) || planted!(LeaderAnnouncedEarly)
     }
 
     /// How many partitions of a topic clients are told of: those before the first that is hidden. None: there is no such
     /// topic yet.
-    pub(super) fn shown_of(&self, topic: &Topic, leaders: &Leaders) -> usize {
+    pub(super) fn shown_of(&self, topic: &Topic) -> usize {
         let partitions = &topic.partitions;
         if self.hidden.is_empty() {
             return partitions.len();
         }
-        partitions.iter().position(|one| !self.is_shown(one.group, leaders)).unwrap_or(partitions.len())
+        partitions.iter().position(|one| !self.is_shown(one.group)).unwrap_or(partitions.len())
+    }
+}
+
+impl Broker {
+    /// Shows a hidden partition if clients can be sent to its leader now, or if it has been hidden for too long.
+    pub(super) fn reveal_partition(&mut self, now: Now, group: GroupId) {
+        let Some(until) = self.new_partitions.hidden.get(&group) else { return };
+        if now.monotonic >= *until || self.leaders.record(group).is_some() && self.reachable_leader(group).is_some() {
+            self.new_partitions.hidden.remove(&group);
+            self.watch.wake(group);
+        }
+    }
+
+    pub(super) fn reveal_partitions(&mut self, now: Now) {
+        let hidden: Vec<GroupId> = self.new_partitions.hidden.keys().copied().collect();
+        hidden.into_iter().for_each(|group| self.reveal_partition(now, group));
     }
 }

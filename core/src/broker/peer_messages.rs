@@ -64,7 +64,10 @@ impl Broker {
                     GOSSIP => {
                         match self.leaders.merge(from, &bytes, &self.image) {
                             // Whoever created a topic waits for its leaders.
-                            Ok(changed) => changed.into_iter().for_each(|group| self.watch.wake(group)),
+                            Ok(changed) => changed.into_iter().for_each(|group| {
+                                self.reveal_partition(now, group);
+                                self.watch.wake(group);
+                            }),
                             Err(_) => warn!(self.logger, "gossip about leaders cannot be read"; "from" => from.0),
                         }
                     }

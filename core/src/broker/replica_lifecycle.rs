@@ -54,6 +54,7 @@ impl Broker {
             self.watch.wake(*group);
         }
         self.leaders.forget(deleted);
+        self.reveal_partitions(now);
         // While files are left, a checkpoint has to name their group: the next start removes them. And a log that is read
         // from the middle of a write may still hold entries of it.
         self.destroyed.retain(|(group, _)| !self.image.is_deleted(*group) || self.logs.removals().contains(*group));

@@ -147,12 +147,17 @@ impl Broker {
 
     /// How many partitions of a topic clients are told of, from the first on; none: they are not told of the topic yet.
     pub(crate) fn shown_partitions(&self, topic: &Topic) -> usize {
-        self.new_partitions.shown_of(topic, &self.leaders)
+        self.new_partitions.shown_of(topic)
     }
 
     /// Whether clients are told of the partition: it has had a leader that takes records.
     pub(crate) fn is_shown(&self, group: GroupId) -> bool {
-        self.new_partitions.is_shown(group, &self.leaders)
+        self.new_partitions.is_shown(group)
+    }
+
+    /// The leader that clients are sent to.
+    pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
+        self.leader_of(group).map(|known| known.node).filter(|node| self.is_live(*node) && self.can_lead(*node))
     }
 
     /// The newest leader heard of, this node's own replica included.
