@@ -71,6 +71,9 @@ pub enum Verdict {
     Reject(ErrorCode),
 }
 
+const OUT_OF_ORDER: Verdict = Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber);
+const TOO_EARLY: Verdict = Verdict::Reject(ErrorCode::NotLeaderOrFollower);
+
 /// What is remembered of a producer, for people.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownProducer {
@@ -96,10 +99,11 @@ impl Producers {
     /// `last_sequence`, and remembers if it came too early.
     pub fn judge(&mut self, producer: Producer, last_sequence: i32, stamp: Wall) -> Verdict {
         let Some(known) = self.by_id.get(&ProducerId(producer.id)) else {
-            if producer.base_sequence == 0 || self.is_gap_believed(producer, stamp) {
-                return Verdict::Accept;
-            }
-            return Verdict::Reject(ErrorCode::NotLeaderOrFollower);
+            return if producer.base_sequence == 0 {
+                Verdict::Accept
+            } else {
+                self.judge_gap(producer, stamp, Verdict::Accept)
+            };
         };
         let epoch = ProducerEpoch(producer.epoch);
         if planted!(EpochIgnored) && epoch < known.epoch {
@@ -110,7 +114,11 @@ impl Producers {
             return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
         }
         if epoch > known.epoch {
-            return if producer.base_sequence == 0 { Verdict::Accept } else { self.judge_gap(producer, stamp) };
+            return if producer.base_sequence == 0 {
+                Verdict::Accept
+            } else {
+                self.judge_gap(producer, stamp, OUT_OF_ORDER)
+            };
         }
         let same =
             |batch: &&Batch| batch.first_sequence == producer.base_sequence && batch.last_sequence == last_sequence;
@@ -132,39 +140,36 @@ impl Producers {
             }
             Verdict::Accept
         } else if is_ahead(producer.base_sequence, expected) {
-            self.judge_gap(producer, stamp)
+            self.judge_gap(producer, stamp, OUT_OF_ORDER)
         } else {
-            Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber)
+            OUT_OF_ORDER
         }
     }
 
-    /// A batch of a producer that is known, and that has to write others before it.
-    fn judge_gap(&mut self, producer: Producer, stamp: Wall) -> Verdict {
-        let is_believed = self.is_gap_believed(producer, stamp);
-        Verdict::Reject(if is_believed { ErrorCode::OutOfOrderSequenceNumber } else { ErrorCode::NotLeaderOrFollower })
-    }
-
-    /// Whether the producer has shown that nothing comes before this batch.
-    fn is_gap_believed(&mut self, producer: Producer, stamp: Wall) -> bool {
+    /// Judges a batch behind a gap. It gets `at_last` when its producer has shown that nothing comes before it.
+    fn judge_gap(&mut self, producer: Producer, stamp: Wall, at_last: Verdict) -> Verdict {
         if planted!(RefusalForgotten) {
-            return true;
+            return at_last;
         }
         let (epoch, sequence) = (ProducerEpoch(producer.epoch), producer.base_sequence);
         let new = Gap { epoch, sequence, refusals: 0, behind: 0, last: stamp };
         let gap = self.gaps.entry(ProducerId(producer.id)).or_insert(new);
-        // With as many behind it as can be on their way, the batch was given up by its client.
-        let is_given_up = usize::from(gap.behind) >= PRODUCER_BATCHES;
-        if gap.epoch != epoch || is_ahead(gap.sequence, sequence) || (gap.sequence != sequence && is_given_up) {
+        if gap.epoch != epoch || is_ahead(gap.sequence, sequence) {
             *gap = new;
         }
         gap.last = stamp;
         if gap.sequence != sequence {
+            // More batches than can be in flight: the client has given up the first one, so the gap stays. Its later
+            // batches may each expire before they were repeated often enough. This error makes it begin a new epoch.
+            if usize::from(gap.behind) >= PRODUCER_BATCHES {
+                return OUT_OF_ORDER;
+            }
             gap.behind += 1;
-            return false;
+            return TOO_EARLY;
         }
         gap.behind = 0;
         if gap.refusals == SEQUENCE_GAP_REFUSALS {
-            return true;
+            return at_last;
         }
         gap.refusals += 1;
         sometimes!(SequenceGapRefused);
@@ -172,7 +177,7 @@ impl Producers {
             // Whoever is forgotten is refused a few times more.
             self.gaps.pop_first();
         }
-        false
+        TOO_EARLY
     }
 
     /// Remembers a batch that was accepted.
@@ -325,9 +330,6 @@ mod tests {
         Verdict::Duplicate { base_offset: Offset(offset), log_append_time: None }
     }
 
-    const OUT_OF_ORDER: Verdict = Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber);
-    const TOO_EARLY: Verdict = Verdict::Reject(ErrorCode::NotLeaderOrFollower);
-
     impl Producers {
         /// Judges a batch of one record that is sent at 1000.
         fn judge_one(&mut self, epoch: i16, sequence: i32) -> Verdict {
@@ -374,10 +376,12 @@ mod tests {
     }
 
     #[test]
-    fn who_gave_a_batch_up_is_not_refused_for_ever() {
-        let mut producers = Producers::default();
-        assert_eq!(producers.judge_one(0, 17), TOO_EARLY);
-        assert_eq!(producers.judge_at_last(0, 18), (PRODUCER_BATCHES + 3, Verdict::Accept));
+    fn a_producer_whose_batches_expire_one_after_the_other_is_told_of_the_gap() {
+        for mut producers in [Producers::default(), after(&[0])] {
+            let verdicts: Vec<Verdict> = (17..24).map(|sequence| producers.judge_one(3, sequence)).collect();
+            assert_eq!(verdicts, [&[TOO_EARLY; 1 + PRODUCER_BATCHES][..], &[OUT_OF_ORDER]].concat());
+            assert_eq!(producers.judge_one(4, 0), Verdict::Accept);
+        }
     }
 
     #[test]
