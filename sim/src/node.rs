@@ -234,7 +234,7 @@ impl<C> Process<C> {
 /// Nodes look for damage this often, so that a run sees it found and repaired.
 const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Of the topic that holds groups of consumers.
+/// Of the topic that holds consumer groups.
 const GROUPS_PARTITIONS: i32 = 2;
 
 /// Node ids as the cluster sees them: counted from 1, for a zero that was forgotten should show.

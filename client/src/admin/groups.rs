@@ -1,4 +1,4 @@
-//! Groups of consumers: which there are, who their members are, and what they have committed.
+//! Consumer groups: which there are, who their members are, and what they have committed.
 //!
 //! Each group is asked about at its coordinator, which is looked for first, and again when it moves.
 
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupListing {
     pub group: Str,
-    /// `consumer` for groups of consumers; empty if it only keeps offsets.
+    /// `consumer` for consumer groups; empty if it only keeps offsets.
     pub protocol_type: Str,
     /// Empty if the broker does not say.
     pub state: Str,

@@ -1,4 +1,4 @@
-//! Administration: topics, configurations, the cluster, offsets, groups of consumers.
+//! Administration: topics, configurations, the cluster, offsets, consumer groups.
 //!
 //! Owns the operations in progress. Invariant: every operation ends exactly once, at its deadline at the latest. An
 //! operation is tried again after an error that may pass; that is safe for all of them, but what an attempt without an

@@ -49,7 +49,7 @@ pub struct NodeConfig {
     pub default_partitions: i32,
     /// Kafka's default.replication.factor. At least 1 and at most the number of configured nodes.
     pub default_replication_factor: i16,
-    /// Kafka's offsets.topic.num.partitions, when the first group of consumers comes.
+    /// Kafka's offsets.topic.num.partitions, when the first consumer group comes.
     pub groups_partitions: i32,
     /// Kafka's group.initial.rebalance.delay.ms.
     pub group_initial_delay: Duration,

@@ -150,7 +150,7 @@ pub const GROUP_PROTOCOLS_MAX: usize = 32;
 pub const GROUP_IDS_GIVEN_MAX: usize = 10_000;
 /// What groups are described with in one answer.
 pub const GROUPS_DESCRIBED_BYTES_MAX: usize = 64 << 20;
-/// Commands about groups of consumers that are one entry: no more are added to one of this size.
+/// Commands about consumer groups that are one entry: no more are added to one of this size.
 pub const GROUP_BATCH_BYTES: usize = 1 << 20;
 /// What the groups of one partition take in an image before they get no new members and offsets: what known members say
 /// may grow a little more, and all of it has to fit into a transfer.

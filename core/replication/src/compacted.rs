@@ -95,7 +95,7 @@ impl PeerRequest {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        from.version("a question for what is compacted", VERSION)?;
+        from.version("a compacted file request", VERSION)?;
         let (group, asking, to, number) =
             (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
         let ask = match from.u8()? {
@@ -134,7 +134,7 @@ impl PeerResponse {
 
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        from.version("an answer about what is compacted", VERSION)?;
+        from.version("a compacted file response", VERSION)?;
         let (group, answering, to, number) =
             (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
         let reply = match from.u8()? {

@@ -68,7 +68,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRe
             Ok(configs) => result.configs = configs,
             Err((ErrorCode::UnknownTopicOrPartition, _)) if !is_confirmed => {
                 result.error_code = ErrorCode::RequestTimedOut;
-                result.error_message = Some(Str::from("the metadata group did not answer: the topic may exist"));
+                result.error_message = Some(Str::from("the controller did not respond: the topic may exist"));
             }
             Err((code, message)) => {
                 result.error_code = code;

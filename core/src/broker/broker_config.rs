@@ -83,7 +83,7 @@ pub static TABLE: &[BrokerKey] = &[
     set("num.partitions", Int, "default_partitions", |node| node.default_partitions.to_string(), "Partitions of a topic whose creator names no number."),
     fixed("offset.metadata.max.bytes", Int, |_| limits::OFFSET_METADATA_BYTES_MAX.to_string(), "What a client may remember with an offset."),
     set("offsets.retention.minutes", Int, "offsets_retention_minutes", |node| (node.offsets_retention.as_secs() / 60).to_string(), "How long offsets are kept that no member of their group needs."),
-    fixed("offsets.topic.num.partitions", Int, |node| node.groups_partitions.to_string(), "Partitions that groups of consumers are spread over."),
+    fixed("offsets.topic.num.partitions", Int, |node| node.groups_partitions.to_string(), "Partitions that consumer groups are spread over."),
     fixed("offsets.topic.replication.factor", Int, |node| node.default_replication_factor.to_string(), "Replicas of what groups committed."),
     set("producer.id.expiration.ms", Int, "producer_id_expiration_ms", |node| node.producer_id_expiration.as_millis().to_string(), "How long partitions remember idempotent producers that write nothing."),
     fixed("sasl.enabled.mechanisms", List, |_| String::new(), "Clients are not authenticated: keep listeners on networks that you trust."),

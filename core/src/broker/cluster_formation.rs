@@ -18,7 +18,7 @@ impl Broker {
 
     pub(super) fn heard_formation(&mut self, from: NodeId, bytes: &[u8]) {
         if let Err(error) = self.formation.message(from, bytes) {
-            warn!(self.logger, "a message about formation cannot be read"; "from" => from.0, "reason" => %error);
+            warn!(self.logger, "malformed cluster formation message"; "from" => from.0, "reason" => %error);
         }
     }
 

@@ -114,7 +114,7 @@ impl Broker {
             }
             Ok(_) => {}
             Err(error) => {
-                warn!(self.logger, "the members of the metadata group cannot be read"; "from" => from.0,
+                warn!(self.logger, "malformed metadata membership message"; "from" => from.0,
                     "reason" => %error);
             }
         }
@@ -133,7 +133,7 @@ impl Broker {
         }
         let Some(creation) = self.formation.record().map(|record| record.creation()) else { return };
         sometimes!(DirectoryReplaced);
-        info!(self.logger, "this directory takes the place of one that is gone; its replicas are filled by the others";
+        info!(self.logger, "this directory replaces a lost one: copying its replicas from other nodes";
             "metadata_replica" => own.0);
         self.create_group(now, creation, own);
         self.keeper.forget_before();
@@ -155,7 +155,7 @@ impl Broker {
             // Said to whoever had this node id before.
             Ok(_) => {}
             Err(error) => {
-                warn!(self.logger, "a message about a directory cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(self.logger, "malformed directory message"; "from" => from.0, "reason" => %error);
             }
         }
     }

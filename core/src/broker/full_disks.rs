@@ -79,7 +79,7 @@ impl Broker {
                 }
             }
             Err(error) => {
-                warn!(self.logger, "a message about a full disk cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(self.logger, "malformed disk status message"; "from" => from.0, "reason" => %error);
             }
         }
     }
@@ -131,7 +131,7 @@ impl Broker {
             if now.monotonic.since(stuck.since) >= STUCK_MAX
                 && let Some(successor) = successor(&self.peers, replica)
             {
-                info!(self.logger, "nobody has room for the last batches of a group: another replica shall lead it";
+                info!(self.logger, "followers have no room for the last batches: transferring leadership";
                     "group" => id.0, "successor" => successor.0);
                 replica.stuck = None;
                 replica.campaigns_from = now.monotonic + GIVES_WAY;

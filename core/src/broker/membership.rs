@@ -119,7 +119,7 @@ impl Broker {
             }
             match replica.group.propose_membership(&steps, image.version()) {
                 Ok((_, index)) => {
-                    info!(logger, "a change of members is proposed"; "group" => id.0, "index" => index.0,
+                    info!(logger, "proposed a membership change"; "group" => id.0, "index" => index.0,
                         "steps" => ?steps);
                     dirty.insert(*id);
                     proposed += 1;

@@ -68,7 +68,7 @@ impl Broker {
                                 self.reveal_partition(now, group);
                                 self.watch.wake(group);
                             }),
-                            Err(_) => warn!(self.logger, "gossip about leaders cannot be read"; "from" => from.0),
+                            Err(_) => warn!(self.logger, "malformed leader gossip"; "from" => from.0),
                         }
                     }
                     transfer::REQUEST => self.heard_transfer_question(now, from, &bytes),

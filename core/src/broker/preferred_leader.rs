@@ -32,7 +32,7 @@ impl Broker {
         match decode(bytes) {
             Ok(group) => self.hand_to_preferred(group),
             Err(error) => {
-                warn!(self.logger, "a wish for a leader cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(self.logger, "malformed preferred-leader request"; "from" => from.0, "reason" => %error);
             }
         }
     }
@@ -60,7 +60,7 @@ fn encode(group: GroupId) -> Bytes {
 
 fn decode(bytes: &[u8]) -> Result<GroupId, CodecError> {
     let mut from = Decoder::new(bytes);
-    from.version("a wish for a leader", VERSION)?;
+    from.version("a preferred-leader request", VERSION)?;
     let group = GroupId(from.u64()?);
     from.finish()?;
     Ok(group)

@@ -100,7 +100,7 @@ impl Broker {
         sweep.poll(|group| self.replicas.contains_key(&group), effects, &mut self.ids);
         if sweep.is_done() {
             sometimes!(LeftoversRemoved);
-            info!(self.logger, "what an earlier life of this directory left is gone");
+            info!(self.logger, "removed the files of the previous incarnation");
             leftovers.sweep = None;
             self.identity.incarnation.has_earlier = false;
             self.keeper.forget_earlier();
@@ -113,7 +113,7 @@ impl Broker {
         if !self.identity.incarnation.has_earlier || self.leftovers.sweep.is_some() || !self.is_filled() {
             return;
         }
-        info!(self.logger, "this node is filled again: what an earlier life of its directory left is removed");
+        info!(self.logger, "all replicas have caught up: removing the files of the previous incarnation");
         self.leftovers.sweep = Some(Sweep::new(self.identity.incarnation));
     }
 
@@ -159,7 +159,7 @@ impl Broker {
             )
         };
         self.keeper.set_trust(trust);
-        warn!(self.logger, "this node must not go on as who it is"; "reason" => &reason);
+        warn!(self.logger, "this node must not continue under its directory id"; "reason" => &reason);
         self.distrusted = Some(Exit::Refused(format!("{reason}; {next}")));
     }
 

@@ -229,7 +229,7 @@ impl Broker {
             match hold.found {
                 Some(Met { poisonous, is_intact }) => self.quarantine(now, id, &poisonous, is_intact),
                 None => {
-                    warn!(self.logger, "a replica is held before an entry that this build cannot apply";
+                    warn!(self.logger, "a replica is quarantined: this build cannot apply its next entry";
                         "group" => id.0, "index" => hold.index.0, "build" => &self.config.build);
                     let replica = self.replicas.get_mut(&id).expect("its key was just listed");
                     // The checkpoint was taken before it was held, and names places of entries that replay does not reach.
@@ -247,7 +247,7 @@ impl Broker {
         let PoisonEntry { index, term, what } = poisonous;
         let replica = self.replicas.get_mut(&id).expect("its entry was applied");
         sometimes!(ReplicaHeld);
-        error!(self.logger, "an entry cannot be applied: its replica is held before it until another build is started";
+        error!(self.logger, "an entry cannot be applied: its replica is quarantined until another build starts";
             "group" => id.0, "topic" => replica.creation.topic.map(|(topic, partition)| format!("{topic}-{partition}")),
             "index" => index.0, "term" => term.0, "what" => what, "build" => &self.config.build);
         let own = replica.group.replica();
@@ -402,7 +402,7 @@ impl Broker {
         // Nobody looked at it meanwhile.
         self.image_moved |= id == GroupId::METADATA;
         let hold = replica.hold.as_ref().expect("a replica is held until the process ends");
-        info!(self.logger, "a replica that is held has its state and all entries behind"; "group" => id.0,
+        info!(self.logger, "rebuilt the state of a quarantined replica"; "group" => id.0,
             "applied" => entries.applied.0, "held_at" => hold.index.0);
         for read in std::mem::take(&mut entries.damaged) {
             self.entry_damaged(&read);

@@ -355,7 +355,7 @@ impl Broker {
         }
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let Some(waiter) = replica.confirming.remove(&token) else { return };
-        // Groups of consumers have no offsets of their own: that they are as of now is all there is to say.
+        // Consumer groups have no offsets of their own: that they are as of now is all there is to say.
         let result = Ok(replica.partition().map_or_else(Offset::default, |partition| partition.state.next_offset()));
         self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result }));
     }

@@ -125,7 +125,7 @@ impl Broker {
         loop {
             let Some(replica) = self.replicas.get(&id).filter(|replica| replica.group.is_faulty()) else {
                 if self.repairs.asking.remove(&id).is_some() {
-                    info!(self.logger, "the log of a replica is whole again"; "group" => id.0);
+                    info!(self.logger, "all lost entries of a replica are repaired"; "group" => id.0);
                 }
                 self.repairs.lost.remove(&id);
                 return;
@@ -156,7 +156,7 @@ impl Broker {
                 }
                 Next::Nowhere => {
                     if self.repairs.lost.insert(id) {
-                        error!(self.logger, "an entry is lost: no other replica holds it, so this one stands still before it";
+                        error!(self.logger, "an entry is lost: no other replica has it, so this replica is paused";
                             "group" => id.0, "index" => entry.index.0, "term" => entry.term.0,
                             "alone" => replica.group.is_lost_alone());
                     }
@@ -170,7 +170,7 @@ impl Broker {
         let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
-                warn!(self.logger, "an answer with a payload cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(self.logger, "malformed entry repair response"; "from" => from.0, "reason" => %error);
                 return;
             }
         };
@@ -195,7 +195,7 @@ impl Broker {
                 self.repairs.repaired += 1;
             }
             None => {
-                warn!(self.logger, "a payload is not that of the entry that is missing"; "group" => id.0,
+                warn!(self.logger, "a fetched payload does not match the lost entry"; "group" => id.0,
                     "index" => entry.index.0, "from" => sender.0);
             }
         }
@@ -205,7 +205,7 @@ impl Broker {
         let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
-                warn!(self.logger, "a question for a payload cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(self.logger, "malformed entry repair request"; "from" => from.0, "reason" => %error);
                 return;
             }
         };
@@ -266,7 +266,7 @@ impl Broker {
         match damage {
             Damage::Needless => return,
             Damage::Compacted => {
-                warn!(self.logger, "an applied entry is damaged: the log begins behind it from now on"; "file" => file,
+                warn!(self.logger, "an applied entry is damaged: compacting the Raft log past it"; "file" => file,
                     "offset" => read.location.offset, "group" => read.group.0, "index" => read.index.0);
                 // The next start must not need it.
                 self.checkpoint_soon();

@@ -91,7 +91,7 @@ impl Broker {
         let replica = self.check_led(group, epoch)?;
         let leader_epoch = LeaderEpoch::from_term(replica.group.term());
         let Some(partition) = replica.partition() else {
-            // Groups of consumers: readers find no records there.
+            // Consumer groups: readers find no records there.
             let (high_watermark, log_start) = Default::default();
             return Ok(View { group, high_watermark, log_start, log_start_epoch: leader_epoch, leader_epoch });
         };
@@ -117,7 +117,7 @@ impl Broker {
         if asked < LeaderEpoch(0) || asked > LeaderEpoch::from_term(replica.group.term()) {
             return Ok(None);
         }
-        // Groups of consumers: readers find no records there.
+        // Consumer groups: readers find no records there.
         let Some(partition) = replica.partition() else { return Ok(Some((asked, Offset(0)))) };
         Ok(Some(partition.state.epochs().end_of(asked, partition.state.next_offset())))
     }

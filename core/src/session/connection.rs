@@ -45,7 +45,7 @@ pub enum CloseReason {
     SilentFailure,
     #[error("it does not take its answers")]
     Stalled,
-    #[error("this node does not know yet what there is: another one may serve the client")]
+    #[error("cluster metadata is not loaded yet: another one may serve the client")]
     NotServing,
 }
 

@@ -99,7 +99,7 @@ impl Candidates {
                     Read::Waiting => return None,
                     Read::Whole(newest) => self.step = self.look_for_older(newest, self.given_up + 1),
                     Read::Unusable(reason) => {
-                        warn!(self.logger, "a checkpoint is passed over: it is not whole"; "reason" => %reason);
+                        warn!(self.logger, "skipping a damaged checkpoint"; "reason" => %reason);
                         sometimes!(CheckpointPassedOver);
                         self.given_up += 1;
                         self.step = self.next_candidate();

@@ -151,7 +151,7 @@ impl Startup {
             return Err(exit);
         }
         if !self.has_looked_again && !self.has_written {
-            warn!(self.logger, "what was read cannot be explained, and is read again"; "reason" => %exit);
+            warn!(self.logger, "the data directory is inconsistent: reading it again"; "reason" => %exit);
             self.has_looked_again = true;
             self.damage = None;
             if self.keeper.identity().is_none() {
@@ -163,7 +163,7 @@ impl Startup {
         // Without an identity nobody knows what else the directory may be.
         let Some(identity) = self.keeper.identity() else { return Err(exit) };
         if identity.is_needed {
-            error!(self.logger, "this directory has what no majority of other replicas has");
+            error!(self.logger, "this directory holds data that no majority of other replicas has");
             return Err(exit);
         }
         if self.has_written {
@@ -174,13 +174,13 @@ impl Startup {
                 | DirectoryState::AcksLost
                 | DirectoryState::NeedsOperator => DirectoryState::Unexplained,
             };
-            warn!(self.logger, "the start ends, and the next one knows why"; "reason" => %exit, "next" => ?next);
+            warn!(self.logger, "start-up failed; the reason is recorded for the next start"; "reason" => %exit, "next" => ?next);
             self.keeper.set_trust(next);
             self.is_over = true;
             self.stage = Stage::Ending(exit);
         } else {
             sometimes!(PromisesForgotten);
-            error!(self.logger, "it is not known any more what this node had promised"; "reason" => %exit);
+            error!(self.logger, "persisted votes or acknowledgements are missing"; "reason" => %exit);
             self.stage = Stage::Leaving(Survivors::new());
         }
         Ok(())

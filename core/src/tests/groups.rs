@@ -1,4 +1,4 @@
-//! Groups of consumers, across failovers of their coordinator and restarts of all nodes.
+//! Consumer groups, across failovers of their coordinator and restarts of all nodes.
 
 use std::time::Duration;
 

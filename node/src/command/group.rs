@@ -1,4 +1,4 @@
-//! `kauri group`: shows groups of consumers and how far behind they are, sets their offsets, and deletes them.
+//! `kauri group`: shows consumer groups and how far behind they are, sets their offsets, and deletes them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use super::{
 /// A node that does not answer holds the others' groups up for so long.
 const NODE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Shows groups of consumers, sets their offsets, and deletes them
+/// Shows consumer groups, sets their offsets, and deletes them
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri group list\n  \

@@ -82,7 +82,7 @@ pub(super) fn run(extent: Extent) {
         assert!(largest <= BUDGET_BYTES, "the log of node {} is beyond its budget", node.id);
     }
     let log = fs::read_to_string(&cluster.node(AWAY).log).expect("a node that ran has a log");
-    let switched = log.matches("switched to a transferred state").count();
+    let switched = log.matches("installed a snapshot").count();
     println!("{switched} replicas of node {AWAY} took the state over");
     assert!(switched > 0, "the node caught up without a state transfer");
 

@@ -136,8 +136,8 @@ fn check_records(cluster: &Cluster, written: &[String]) {
 }
 
 const IS_DAMAGED: &str = "payloads of the write-ahead log are damaged";
-const IS_WHOLE: &str = "the log of a replica is whole again";
-const SWITCHED: &str = "a replica switched to a transferred state";
+const IS_WHOLE: &str = "all lost entries of a replica are repaired";
+const SWITCHED: &str = "installed a snapshot";
 
 /// How often a node's log says so.
 fn told(node: &Node, what: &str) -> usize {

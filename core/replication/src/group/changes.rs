@@ -197,7 +197,7 @@ impl Group {
     pub(super) fn apply_membership(&mut self, index: LogIndex, entry_type: EntryType, data: &[u8]) {
         let term = self.log().log_term(index);
         let Some(change) = membership_change(entry_type, data) else {
-            slog::error!(self.logger, "an entry is no membership change although its type says so"; "index" => index.0);
+            slog::error!(self.logger, "malformed membership change entry"; "index" => index.0);
             return;
         };
         let conf_state = match self.raft(|node| node.apply_conf_change(&change)) {

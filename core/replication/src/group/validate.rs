@@ -44,7 +44,7 @@ pub enum Invalid {
     EntryTerm { found: u64, before: u64, message: u64 },
     #[error("an entry of {0} bytes is too large")]
     EntrySize(usize),
-    #[error("an entry is no membership change although its type says so")]
+    #[error("malformed membership change entry")]
     EntryChange,
     #[error("everything up to {commit} is committed, but this log, which was acknowledged, ends at {last}")]
     CommitBehindLog { commit: LogIndex, last: LogIndex },

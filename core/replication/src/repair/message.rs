@@ -95,7 +95,7 @@ impl PeerRequest {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        from.version("a question for a payload", VERSION)?;
+        from.version("an entry repair request", VERSION)?;
         let (group, asking, to, number) =
             (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
         let entry = FaultyEntry { index: LogIndex(from.u64()?), term: Term(from.u64()?), crc: from.u32()? };
@@ -130,7 +130,7 @@ impl PeerResponse {
 
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        from.version("an answer with a payload", VERSION)?;
+        from.version("an entry repair response", VERSION)?;
         let (group, answering, to, number) =
             (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
         let reply = match from.u8()? {

@@ -220,7 +220,7 @@ impl PeerRequest {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        from.version("a question of a state transfer", VERSION)?;
+        from.version("a snapshot request", VERSION)?;
         let (group, asking, to, number) =
             (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
         let ask = match from.u8()? {
@@ -280,7 +280,7 @@ impl PeerResponse {
 
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        from.version("an answer of a state transfer", VERSION)?;
+        from.version("a snapshot response", VERSION)?;
         let (group, answering, to, number) =
             (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
         let reply = match from.u8()? {

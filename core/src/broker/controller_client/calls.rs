@@ -50,7 +50,7 @@ impl ControllerError {
 
     /// Whether this node's metadata are as new as the request could not be found out in time.
     pub fn not_confirmed() -> Self {
-        Self::new(ErrorCode::RequestTimedOut, "the metadata group did not answer; nothing was done")
+        Self::new(ErrorCode::RequestTimedOut, "the controller did not respond; nothing was done")
     }
 }
 
@@ -165,10 +165,10 @@ impl Calls {
             let error = if sent {
                 ControllerError::new(
                     ErrorCode::RequestTimedOut,
-                    "the metadata group did not answer in time; the request may still be carried out",
+                    "the controller did not respond in time; the request may still be carried out",
                 )
             } else {
-                ControllerError::new(ErrorCode::NotController, "the metadata group has no leader that can be reached")
+                ControllerError::new(ErrorCode::NotController, "the controller cannot be reached")
             };
             self.end(id, Err(error));
         }
@@ -252,7 +252,7 @@ impl Calls {
             id,
             Err(ControllerError::new(
                 ErrorCode::RequestTimedOut,
-                "the leader of the metadata group changed; the request may still be carried out",
+                "the controller changed; the request may still be carried out",
             )),
         );
     }

@@ -225,7 +225,7 @@ impl PartitionLogs {
         let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
-                warn!(host.logger, "an answer about what is compacted cannot be read"; "from" => from.0,
+                warn!(host.logger, "malformed compacted file response"; "from" => from.0,
                     "reason" => %error);
                 return;
             }
@@ -264,7 +264,7 @@ impl PartitionLogs {
                 let nanos = bytes.len() as u64 * 1_000_000_000 / COMPACTION_RATE;
                 copy.ask_at = now.monotonic + Duration::from_nanos(nanos);
                 if log.copy(bytes).is_err() {
-                    warn!(host.logger, "what a replica sent is not the file that it offered"; "group" => group.0,
+                    warn!(host.logger, "a copied file does not match the offer"; "group" => group.0,
                         "from" => from.0);
                     copy.pass_on();
                 }
@@ -288,7 +288,7 @@ impl PartitionLogs {
             return self.flush_scheduler.wake(group);
         }
         sometimes!(CompactedCopied);
-        info!(host.logger, "what others compacted was copied"; "group" => group.0, "from" => source.0,
+        info!(host.logger, "copied a compacted file from another replica"; "group" => group.0, "from" => source.0,
             "bytes" => offer.file_bytes());
         self.compacted_copies.done += 1;
     }
@@ -297,7 +297,7 @@ impl PartitionLogs {
         let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
-                warn!(host.logger, "a question for what is compacted cannot be read"; "from" => from.0,
+                warn!(host.logger, "malformed compacted file request"; "from" => from.0,
                     "reason" => %error);
                 return;
             }

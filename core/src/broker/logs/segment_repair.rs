@@ -307,7 +307,7 @@ impl PartitionLogs {
             Some(0) => self.segment_repairs.give_up(now.monotonic),
             Some(entries) => {
                 sometimes!(ChecksumsRebuilt);
-                info!(host.logger, "what a damaged checksum file said is known again"; "group" => group.0,
+                info!(host.logger, "rebuilt a damaged checksum file"; "group" => group.0,
                     "entries" => entries);
                 self.segment_repairs.counts.rebuilt += entries as u64;
                 self.flush_scheduler.wake(group);
@@ -436,7 +436,7 @@ impl PartitionLogs {
         let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
-                warn!(host.logger, "an answer of a repair cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(host.logger, "malformed segment repair response"; "from" => from.0, "reason" => %error);
                 return;
             }
         };
@@ -470,7 +470,7 @@ impl PartitionLogs {
         };
         let bytes: usize = slices.iter().map(Bytes::len).sum();
         if bytes > fetching.want.bytes - fetching.got_bytes {
-            warn!(host.logger, "an answer of a repair has more than was asked for"; "from" => from.0);
+            warn!(host.logger, "a segment repair response is larger than requested"; "from" => from.0);
             fetching.pass_on();
             return;
         }
@@ -492,14 +492,14 @@ impl PartitionLogs {
                 return;
             };
             sometimes!(CopiesMerged);
-            info!(host.logger, "what is lost of a segment is put together of damaged copies"; "group" => answer.group.0,
+            info!(host.logger, "reconstructed a chunk from damaged copies"; "group" => answer.group.0,
                 "position" => fetching.want.position);
             whole = merged;
         }
         match partition.log.mend(&fetching.want, &whole, is_only_other) {
             Mended::Accepted => self.mending(answer.group),
             Mended::Mismatch => {
-                warn!(host.logger, "what a replica sent is not what was lost here"; "group" => answer.group.0,
+                warn!(host.logger, "bytes from another replica do not match the damaged chunk"; "group" => answer.group.0,
                     "from" => from.0, "position" => fetching.want.position);
                 fetching.drop_received();
                 fetching.pass_on();
@@ -521,7 +521,7 @@ impl PartitionLogs {
         let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
-                warn!(host.logger, "a question of a repair cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(host.logger, "malformed segment repair request"; "from" => from.0, "reason" => %error);
                 return;
             }
         };

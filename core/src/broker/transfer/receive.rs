@@ -29,7 +29,7 @@ impl Broker {
         let announcement = match Announcement::decode(&offer.data) {
             Ok(announcement) => announcement,
             Err(error) => {
-                warn!(self.logger, "an announced state cannot be read"; "group" => id.0, "reason" => %error);
+                warn!(self.logger, "malformed snapshot announcement"; "group" => id.0, "reason" => %error);
                 return;
             }
         };
@@ -40,7 +40,7 @@ impl Broker {
             receiver.announced(target);
             return;
         }
-        info!(self.logger, "a replica is behind the log of its leader and fetches the state"; "group" => id.0,
+        info!(self.logger, "a replica is behind its leader's log: fetching a snapshot"; "group" => id.0,
             "leader" => offer.from.0, "index" => target.0, "next_offset" => announcement.end.next_offset.0);
         self.transfers.waiting.insert(id, target);
         self.start_waiting(now);
@@ -51,7 +51,7 @@ impl Broker {
         if self.transfers.switching.contains_key(&id) || self.transfers.receivers.contains_key(&id) {
             return;
         }
-        info!(self.logger, "a lost entry is in no log any more: the state is fetched"; "group" => id.0,
+        info!(self.logger, "no replica has a lost entry in its log: fetching a snapshot"; "group" => id.0,
             "index" => index.0);
         self.transfers.waiting.insert(id, index);
         self.start_waiting(now);
@@ -92,7 +92,7 @@ impl Broker {
                 }
                 standing @ (Standing::Needless | Standing::Stuck) => {
                     sometimes!(TransferAbandoned);
-                    info!(self.logger, "a state transfer ends without a switch"; "group" => id.0, "why" => ?standing,
+                    info!(self.logger, "a snapshot transfer was abandoned"; "group" => id.0, "why" => ?standing,
                         "at" => receiver.describe(), "log" => ?local.log, "room" => local.room,
                         "from" => ?local.source);
                     let receiver = self.transfers.receivers.remove(&id).expect("looked at above");
@@ -140,7 +140,7 @@ impl Broker {
         let answer = match PeerResponse::decode(bytes) {
             Ok(answer) => answer,
             Err(error) => {
-                warn!(self.logger, "an answer of a state transfer cannot be read"; "from" => from.0, "reason" => %error);
+                warn!(self.logger, "malformed snapshot response"; "from" => from.0, "reason" => %error);
                 return;
             }
         };
@@ -164,7 +164,7 @@ impl Broker {
                 self.logs.appended(now.monotonic, id);
             }
             Err(AheadError::Damaged(damage)) => {
-                error!(self.logger, "a partition's files differ from what its leader has"; "group" => id.0,
+                error!(self.logger, "a partition's files differ from the leader's"; "group" => id.0,
                     "reason" => %damage);
                 self.exit.get_or_insert(damage.into());
             }

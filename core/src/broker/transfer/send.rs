@@ -55,7 +55,7 @@ impl Broker {
             !sender.is_empty()
         });
         for (id, replica) in failed {
-            info!(self.logger, "nothing is heard of a state transfer"; "group" => id.0, "to" => replica.0);
+            info!(self.logger, "a snapshot transfer timed out"; "group" => id.0, "to" => replica.0);
             self.report_ended(id, replica, Ended::Failed);
         }
     }
@@ -73,7 +73,7 @@ impl Broker {
         let question = match PeerRequest::decode(bytes) {
             Ok(question) => question,
             Err(error) => {
-                warn!(self.logger, "a question of a state transfer cannot be read"; "from" => from.0,
+                warn!(self.logger, "malformed snapshot request"; "from" => from.0,
                     "reason" => %error);
                 return;
             }
@@ -126,7 +126,7 @@ impl Broker {
                 })
             }
             Ask::Installed { position } => {
-                info!(self.logger, "a replica caught up by state transfer"; "group" => id.0, "replica" => asking.0,
+                info!(self.logger, "a replica caught up from a snapshot"; "group" => id.0, "replica" => asking.0,
                     "index" => position.index.0);
                 Some(self.transfer_ended(id, asking, Ended::Installed(position)))
             }
@@ -202,7 +202,7 @@ impl Broker {
             Ok(Kept::Begins(next_offset, bytes)) => Reply::Begins(LogEnd { next_offset, bytes }),
             Err(error) => {
                 if let Some(error) = error {
-                    warn!(self.logger, "a read for a state transfer failed"; "group" => question.group.0,
+                    warn!(self.logger, "a read for a snapshot failed"; "group" => question.group.0,
                         "reason" => %error);
                 }
                 Reply::Refused(Refusal::Unreadable)
@@ -218,7 +218,7 @@ impl Broker {
         let image = replica.machine.image();
         let (log_start, end) = log_bounds(replica);
         if image.len() > TRANSFER_IMAGE_BYTES_MAX {
-            error!(self.logger, "a state is too large to be transferred"; "group" => id.0, "bytes" => image.len());
+            error!(self.logger, "a snapshot is too large to send"; "group" => id.0, "bytes" => image.len());
             return Reply::Refused(Refusal::TooLarge);
         }
         if kept + image.len() > TRANSFER_IMAGES_BYTES_MAX {

@@ -63,7 +63,7 @@ impl Broker {
         let state = match State::restore(replica.creation.machine, &image) {
             Ok(state) => state,
             Err(error) => {
-                warn!(self.logger, "a transferred state cannot be read"; "group" => id.0, "reason" => %error);
+                warn!(self.logger, "malformed snapshot"; "group" => id.0, "reason" => %error);
                 receiver.discard(now.monotonic);
                 return;
             }
@@ -74,7 +74,7 @@ impl Broker {
                 || !partition.log.applied_to(state.next_offset(), head.end.bytes))
             && !planted!(TransferLosesLastChunk)
         {
-            warn!(self.logger, "a transferred state does not fit the batches that came with it"; "group" => id.0);
+            warn!(self.logger, "a snapshot does not match its record batches"; "group" => id.0);
             receiver.discard(now.monotonic);
             return;
         }
@@ -100,7 +100,7 @@ impl Broker {
             return;
         };
         sometimes!(LogBegunAnew);
-        info!(self.logger, "a log begins anew: others let go of what it misses"; "group" => id.0,
+        info!(self.logger, "resetting a log: other replicas have deleted the records that it lacks"; "group" => id.0,
             "from" => log.next_offset().0, "to" => at.next_offset.0);
         log.begin_at(at.next_offset, at.bytes);
         let image = encode_image(&replica.machine);
@@ -190,7 +190,7 @@ impl Broker {
         }
         if is_transferred {
             sometimes!(StateTransferred);
-            info!(self.logger, "a replica switched to a transferred state"; "group" => id.0,
+            info!(self.logger, "installed a snapshot"; "group" => id.0,
                 "index" => position.index.0, "term" => position.term.0);
             self.transfers.received += 1;
         }

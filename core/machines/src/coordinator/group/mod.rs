@@ -1,4 +1,4 @@
-//! Groups of consumers, and of whatever else shares work through them (Kafka Connect, Kafka Streams).
+//! Consumer groups, and of whatever else shares work through them (Kafka Connect, Kafka Streams).
 //!
 //! Owns the classic protocol (KIP-62, KIP-345, KIP-394, KIP-814) and committed offsets as a replicated state machine.
 //! Joining, asking for an assignment, committing and leaving are commands, so that a new coordinator knows all that the
