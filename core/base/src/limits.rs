@@ -31,8 +31,6 @@ pub const CLIENT_REQUESTS_MAX: usize = 1024;
 
 /// Largest record batch a topic may allow (max.message.bytes is per topic and below).
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
-/// Kafka's default of max.message.bytes.
-pub const BATCH_BYTES_DEFAULT: usize = 1_048_588;
 /// What the compressed records of a request may come to while they are checked: so much, and this many times its length.
 /// Text that repeats itself packs to a hundredth and less, and clients fill batches by their packed size.
 pub const UNPACKED_BYTES_FREE: usize = 16 << 20;

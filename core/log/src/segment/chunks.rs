@@ -273,11 +273,6 @@ impl PartitionLog {
         Ok(ChunkRead { base: plan.base, chunks: plan.chunks, bytes, damage })
     }
 
-    /// Gives back a plan whose read was not carried out.
-    pub fn cancel_chunks(&mut self, plan: ChunkPlan) {
-        self.given_back(plan.file);
-    }
-
     /// Bytes of the partition from a position on for another replica.
     pub fn serve(&mut self, position: u64, length: usize, care: Care) -> Serving {
         let at = Position(position);

@@ -265,11 +265,6 @@ impl PartitionLog {
         Scrubbed { damage: None, digest: Some(digest) }
     }
 
-    /// Gives back a plan whose read was not carried out.
-    pub fn cancel_scrub(&mut self, plan: ScrubPlan) {
-        self.given_back(plan.file());
-    }
-
     /// The checksum of the segment that begins at a position and has so many bytes, if the last walk found it whole.
     pub fn digest(&self, position: u64, bytes: u64) -> Option<u32> {
         let number = self.segments.partition_point(|segment| segment.start < Position(position));

@@ -377,10 +377,6 @@ impl TopicConfigs {
         self.number(RETENTION_MS)
     }
 
-    pub fn min_insync_replicas(&self) -> i64 {
-        self.number(MIN_INSYNC_REPLICAS)
-    }
-
     fn named(&self, name: &str) -> &str {
         self.value(find(name).expect("asked with names of the table only"))
     }
