@@ -3,10 +3,9 @@
 //! Invariant: what `consume --json` prints, `produce --json` reads back as the same key, value and headers, whatever
 //! bytes they hold.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-
-use super::base64;
 
 /// A record as one line says it, before it has a place in a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -134,7 +133,7 @@ fn bytes_from(value: Value, member: &'static str) -> Result<Option<Bytes>, LineE
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(Bytes::from(text))),
         Value::Object(object) => match (object.len(), object.get("base64").and_then(Value::as_str)) {
-            (1, Some(text)) => base64::decode(text).map(|bytes| Some(Bytes::from(bytes))).ok_or(error),
+            (1, Some(text)) => BASE64_STANDARD.decode(text).map(|bytes| Some(Bytes::from(bytes))).or(Err(error)),
             _ => Err(error),
         },
         Value::Bool(_) | Value::Number(_) | Value::Array(_) => Err(error),
@@ -166,7 +165,7 @@ fn json_from(bytes: Option<&[u8]>) -> Value {
     match bytes.map(|bytes| (bytes, std::str::from_utf8(bytes))) {
         None => Value::Null,
         Some((_, Ok(text))) => Value::from(text),
-        Some((bytes, Err(_))) => json!({ "base64": base64::encode(bytes) }),
+        Some((bytes, Err(_))) => json!({ "base64": BASE64_STANDARD.encode(bytes) }),
     }
 }
 

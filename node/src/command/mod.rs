@@ -6,7 +6,6 @@
 //! Exit codes: 0 success, 1 it failed, 2 the command line or the configuration is wrong, 3 refused, because going on
 //! would endanger data.
 
-mod base64;
 mod bench;
 mod cluster;
 mod completions;
@@ -33,9 +32,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use kauri_core::config::NodeConfig;
 use slog::Logger;
 
-use crate::driver::Core;
-
 use self::failure::Failure;
+use crate::driver::Core;
 
 #[derive(Debug, Parser)]
 #[command(

@@ -1,31 +1,24 @@
-//! Latencies, counted in buckets whose width grows with the latency.
-//!
-//! Invariant: a percentile is at most 1/64 above the true one, at a fixed 30 KiB however many were counted.
+//! Latencies in an HDR histogram of microseconds. A percentile is at most 1 % above the true one.
 
 use std::time::Duration;
 
-/// Buckets per power of two.
-const STEPS: usize = 64;
-const STEPS_LOG2: u32 = STEPS.trailing_zeros();
-const BUCKETS: usize = (u64::BITS - STEPS_LOG2 + 1) as usize * STEPS;
-
 #[derive(Clone, Debug)]
 pub(crate) struct Histogram {
-    counts: Box<[u64]>,
-    count: u64,
+    micros: hdrhistogram::Histogram<u64>,
     max: Duration,
 }
 
 impl Histogram {
     pub(crate) fn new() -> Self {
-        Self { counts: vec![0; BUCKETS].into_boxed_slice(), count: 0, max: Duration::ZERO }
+        Self {
+            micros: hdrhistogram::Histogram::new_with_max(u64::MAX, 2).expect("two digits are a legal precision"),
+            max: Duration::ZERO,
+        }
     }
 
     /// Counts a latency `times` over.
     pub(crate) fn record(&mut self, latency: Duration, times: u64) {
-        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        self.counts[bucket(micros)] += times;
-        self.count += times;
+        self.micros.saturating_record_n(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX), times);
         self.max = self.max.max(latency);
     }
 
@@ -35,36 +28,18 @@ impl Histogram {
 
     /// The latency that `per_mille` of 1000 do not exceed; zero if there are none.
     pub(crate) fn percentile(&self, per_mille: u64) -> Duration {
-        let rank = (self.count * per_mille).div_ceil(1000).max(1);
-        let mut counted = 0;
-        for (bucket, count) in self.counts.iter().enumerate() {
-            counted += count;
-            if counted >= rank {
-                return Duration::from_micros(upper_bound(bucket)).min(self.max);
-            }
-        }
-        Duration::ZERO
+        // Half a count below the rank, so that rounding errors cannot select the next one.
+        let count = self.micros.len().max(1);
+        let quantile = ((count * per_mille).div_ceil(1000) as f64 - 0.5) / count as f64;
+        Duration::from_micros(self.micros.value_at_quantile(quantile)).min(self.max)
     }
-}
-
-/// Below `STEPS` each value has a bucket; above, each power of two has `STEPS` buckets.
-fn bucket(micros: u64) -> usize {
-    let exponent = (u64::BITS - micros.leading_zeros()).saturating_sub(STEPS_LOG2 + 1);
-    let mantissa = (micros >> exponent) as usize;
-    exponent as usize * STEPS + mantissa
-}
-
-/// The largest value in a bucket.
-fn upper_bound(bucket: usize) -> u64 {
-    let exponent = (bucket / STEPS).saturating_sub(1);
-    let mantissa = (bucket - exponent * STEPS) as u64;
-    (mantissa << exponent) | ((1 << exponent) - 1)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn nothing_counted() {
