@@ -41,7 +41,7 @@ impl Broker {
                             self.controller_client.on_result(call, Forwarded::Applied(response.response), version);
                         }
                         Some(ProposalOrigin::Forwarded { node, call }) => {
-                            self.controller.respond(node, call, Forwarded::Applied(response.response))
+                            self.controller.respond(node, call, Forwarded::Applied(response.response));
                         }
                         Some(ProposalOrigin::Liveness(node)) => self.liveness_settled(node),
                         Some(ProposalOrigin::Produce(_) | ProposalOrigin::Coordinator(_) | ProposalOrigin::Nobody)

@@ -124,7 +124,7 @@ impl Broker {
     pub(super) fn on_forwarded_command(&mut self, from: NodeId, bytes: &[u8]) {
         match calls::decode_forward(bytes) {
             Ok((call, command)) if self.leads_metadata() => {
-                self.propose_metadata(command, ProposalOrigin::Forwarded { node: from, call })
+                self.propose_metadata(command, ProposalOrigin::Forwarded { node: from, call });
             }
             Ok((call, _)) => self.controller.respond(from, call, Forwarded::NotProposed),
             Err(error) => warn!(self.logger, "malformed forwarded command"; "from" => from.0, "reason" => %error),

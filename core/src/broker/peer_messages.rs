@@ -76,7 +76,7 @@ impl Broker {
                     repair::REQUEST => self.heard_repair_question(from, &bytes),
                     repair::RESPONSE => self.heard_repair_answer(from, &bytes),
                     kind if PartitionLogs::MESSAGES.contains(&kind) => {
-                        self.with_logs(|logs, host| logs.receive(host, now, from, kind, &bytes))
+                        self.with_logs(|logs, host| logs.receive(host, now, from, kind, &bytes));
                     }
                     calls::FORWARD => self.on_forwarded_command(from, &bytes),
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),

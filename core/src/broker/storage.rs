@@ -40,7 +40,7 @@ impl Broker {
         for event in self.logs.take_events() {
             match event {
                 LogEvent::Read(Waiter { request, part }, outcome) => {
-                    self.events.push_back((request, Event::Read { part, outcome }))
+                    self.events.push_back((request, Event::Read { part, outcome }));
                 }
                 LogEvent::Propose(group, command) => self.propose_to_partition(group, command, ProposalOrigin::Nobody),
                 LogEvent::EntriesRead(group, first, payloads) => {

@@ -203,14 +203,14 @@ impl ControllerClient {
     fn end_call(&mut self, now: Monotonic, Ended { caller, outcome }: Ended, actions: &mut Vec<Action>) {
         match (caller, outcome) {
             (Caller::Request(Waiter { request, part }), outcome) => {
-                actions.push(Action::Wake(request, Event::Controller { part, outcome }))
+                actions.push(Action::Wake(request, Event::Controller { part, outcome }));
             }
             (Caller::Registration, Ok(_)) => {
                 self.readiness = MetadataReadiness::Current;
                 actions.push(Action::Registered);
             }
             (Caller::Registration, Err(error)) if error.code == ErrorCode::DuplicateBrokerRegistration => {
-                actions.push(Action::Rejected(error.message))
+                actions.push(Action::Rejected(error.message));
             }
             (Caller::Registration, Err(error)) => {
                 warn!(self.logger, "this node is not registered yet"; "reason" => error.message);
