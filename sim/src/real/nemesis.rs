@@ -175,6 +175,9 @@ impl Nemesis {
             Fault::Aimed { node, down, .. } => self.crash(node, down),
             Fault::Shutdown { node, down } => {
                 let Some(nodes) = &mut self.nodes else { return false };
+                if nodes.node(node).lacks_signal_handler() {
+                    return self.crash(node, down);
+                }
                 if nodes.node(node).runs() && !self.stopping.contains_key(&node) {
                     nodes.node(node).signal(Signal::TERM);
                     self.stopping.insert(node, (self.clock.now(), down));

@@ -189,6 +189,15 @@ impl Node {
         self.process.is_some()
     }
 
+    /// Whether the process is so young that SIGTERM would kill it: it has no handler yet.
+    pub(super) fn lacks_signal_handler(&self) -> bool {
+        let caught = self.process.as_ref().and_then(|process| {
+            let status = fs::read_to_string(format!("/proc/{}/status", process.id())).ok()?;
+            u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?.trim(), 16).ok()
+        });
+        caught.is_some_and(|signals| signals & (1 << (Signal::TERM.as_raw() - 1)) == 0)
+    }
+
     /// How the process ended by itself, if it did.
     pub(super) fn ended(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.try_wait().expect("a child can be waited for")?;
