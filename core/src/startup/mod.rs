@@ -5,7 +5,7 @@
 //! through the same apply as live operation. Nothing is sent to a peer or a client before all of it is done.
 //!
 //! Invariant: what is found is either explained completely or the start is refused, naming file and place; nothing is
-//! cut that was durable. What then becomes of the directory is a matter of [`distrust`].
+//! cut that was durable. What then becomes of the directory is a matter of [`damaged_directory`].
 
 mod checkpoints;
 mod damaged_directory;
@@ -145,7 +145,7 @@ impl Startup {
         }
     }
 
-    /// See [`distrust`]. The error, if that is the end of this start.
+    /// See [`damaged_directory`]. The error, if that is the end of this start.
     fn cannot_go_on(&mut self, exit: Exit) -> Result<(), Exit> {
         if self.is_over || !damaged_directory::is_loss(&exit) || !cluster_goes_on(&self.config) {
             return Err(exit);
