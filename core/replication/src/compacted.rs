@@ -6,25 +6,14 @@
 use bytes::Bytes;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, Offset, ReplicaId},
+    ids::Offset,
     limits::PARTITION_BYTES_MAX,
 };
 use kauri_log::segment::Offer;
 
-const VERSION: u8 = 1;
+use crate::rpc::{self, offset};
 
-/// A question of one replica to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerRequest {
-    pub group: GroupId,
-    /// Who asks.
-    pub from: ReplicaId,
-    /// Who is asked.
-    pub to: ReplicaId,
-    /// The answer repeats it.
-    pub number: u64,
-    pub ask: Ask,
-}
+pub type PeerRequest = rpc::Request<Ask>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
@@ -34,17 +23,7 @@ pub enum Ask {
     Bytes { file: u64, place: u64, bytes_max: u32 },
 }
 
-/// An answer; it repeats what the question said.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerResponse {
-    pub group: GroupId,
-    /// Who answers.
-    pub from: ReplicaId,
-    /// Who asked.
-    pub to: ReplicaId,
-    pub number: u64,
-    pub reply: Reply,
-}
+pub type PeerResponse = rpc::Response<Reply>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -59,111 +38,81 @@ pub enum Reply {
     Busy,
 }
 
-fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, number: u64) {
-    out.put_u8(VERSION);
-    out.put_u64(group.0);
-    out.put_u64(from.0);
-    out.put_u64(to.0);
-    out.put_u64(number);
-}
-
-fn offset(from: &mut Decoder<'_>) -> Result<Offset, CodecError> {
-    match from.i64()? {
-        offset if offset >= 0 => Ok(Offset(offset)),
-        _ => Err(CodecError::Value("an offset")),
-    }
-}
-
-impl PeerRequest {
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
-        match self.ask {
-            Ask::Before(before) => {
+impl rpc::RequestBody for Ask {
+    fn encode(self, out: &mut Vec<u8>) {
+        match self {
+            Self::Before(before) => {
                 out.put_u8(1);
                 out.put_i64(before.0);
             }
-            Ask::Bytes { file, place, bytes_max } => {
+            Self::Bytes { file, place, bytes_max } => {
                 out.put_u8(2);
                 out.put_u64(file);
                 out.put_u64(place);
                 out.put_u32(bytes_max);
             }
         }
-        Bytes::from(out)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a compacted file request", VERSION)?;
-        let (group, asking, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let ask = match from.u8()? {
-            1 => Ask::Before(offset(&mut from)?),
-            2 => Ask::Bytes { file: from.u64()?, place: from.u64()?, bytes_max: from.u32()? },
-            _ => return Err(CodecError::Value("the kind of a question")),
+            1 => Self::Before(offset(from)?),
+            2 => Self::Bytes { file: from.u64()?, place: from.u64()?, bytes_max: from.u32()? },
+            _ => return Err(CodecError::Value("the kind of a request")),
         };
-        from.finish()?;
-        Ok(Self { group, from: asking, to, number, ask })
+        Ok(ask)
     }
 }
 
-impl PeerResponse {
-    /// The parts to be sent one after the other; bytes of files are behind the first of them and not copied.
-    pub fn encode(self) -> Vec<Bytes> {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
+impl rpc::ResponseBody for Reply {
+    fn encode(self, out: &mut Vec<u8>) -> Vec<Bytes> {
         let mut payload = None;
-        match self.reply {
-            Reply::Offer(Offer { number, until, data_bytes }) => {
+        match self {
+            Self::Offer(Offer { number, until, data_bytes }) => {
                 out.put_u8(1);
                 out.put_u64(number);
                 out.put_i64(until.0);
                 out.put_u64(data_bytes);
             }
-            Reply::Bytes(bytes) => {
+            Self::Bytes(bytes) => {
                 out.put_u8(2);
                 payload = Some(bytes);
             }
-            Reply::Deleted => out.put_u8(3),
-            Reply::Unavailable => out.put_u8(4),
-            Reply::Busy => out.put_u8(5),
+            Self::Deleted => out.put_u8(3),
+            Self::Unavailable => out.put_u8(4),
+            Self::Busy => out.put_u8(5),
         }
-        std::iter::once(Bytes::from(out)).chain(payload).collect()
+        Vec::from_iter(payload)
     }
 
-    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a compacted file response", VERSION)?;
-        let (group, answering, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+    fn decode(from: &mut Decoder<'_>, bytes: &Bytes) -> Result<Self, CodecError> {
         let reply = match from.u8()? {
             1 => {
-                let offer = Offer { number: from.u64()?, until: offset(&mut from)?, data_bytes: from.u64()? };
+                let offer = Offer { number: from.u64()?, until: offset(from)?, data_bytes: from.u64()? };
                 if offer.data_bytes > PARTITION_BYTES_MAX {
                     return Err(CodecError::Value("the length of a file"));
                 }
-                Reply::Offer(offer)
+                Self::Offer(offer)
             }
             2 => {
                 let slice = bytes.slice_ref(from.take(from.remaining())?);
                 if slice.is_empty() {
-                    return Err(CodecError::Value("an answer without bytes"));
+                    return Err(CodecError::Value("a response without bytes"));
                 }
-                Reply::Bytes(slice)
+                Self::Bytes(slice)
             }
-            3 => Reply::Deleted,
-            4 => Reply::Unavailable,
-            5 => Reply::Busy,
-            _ => return Err(CodecError::Value("the kind of an answer")),
+            3 => Self::Deleted,
+            4 => Self::Unavailable,
+            5 => Self::Busy,
+            _ => return Err(CodecError::Value("the kind of a response")),
         };
-        from.finish()?;
-        Ok(Self { group, from: answering, to, number, reply })
+        Ok(reply)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kauri_base::ids::{GroupId, ReplicaId};
     use proptest::prelude::*;
 
     use super::*;

@@ -10,6 +10,7 @@ pub mod compacted;
 pub mod group;
 pub mod peer;
 pub mod repair;
+pub mod rpc;
 pub mod segment_repair;
 pub mod transfer;
 

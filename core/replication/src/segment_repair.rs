@@ -6,25 +6,19 @@
 use bytes::Bytes;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, Offset, ReplicaId},
+    ids::Offset,
 };
 
-const VERSION: u8 = 1;
+use crate::rpc;
 
-/// A question of one replica to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerRequest {
-    pub group: GroupId,
-    /// Who asks.
-    pub from: ReplicaId,
-    /// Who is asked.
-    pub to: ReplicaId,
-    /// The answer repeats it.
-    pub number: u64,
-    /// In the bytes of the partition.
+pub type PeerRequest = rpc::Request<RangeAsk>;
+
+/// What is asked about a range of the bytes of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RangeAsk {
     pub position: u64,
     pub bytes: u64,
-    pub ask: Ask,
+    pub kind: Ask,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,17 +31,7 @@ pub enum Ask {
     Digest,
 }
 
-/// An answer; it repeats what the question said.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerResponse {
-    pub group: GroupId,
-    /// Who answers.
-    pub from: ReplicaId,
-    /// Who asked.
-    pub to: ReplicaId,
-    pub number: u64,
-    pub reply: Reply,
-}
+pub type PeerResponse = rpc::Response<Reply>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -64,114 +48,96 @@ pub enum Reply {
     Busy,
 }
 
-fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, number: u64) {
-    out.put_u8(VERSION);
-    out.put_u64(group.0);
-    out.put_u64(from.0);
-    out.put_u64(to.0);
-    out.put_u64(number);
-}
-
-impl PeerRequest {
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
-        out.put_u8(match self.ask {
+impl rpc::RequestBody for RangeAsk {
+    fn encode(self, out: &mut Vec<u8>) {
+        out.put_u8(match self.kind {
             Ask::Bytes => 1,
             Ask::Digest => 2,
             Ask::BytesAsTheyAre => 3,
         });
         out.put_u64(self.position);
         out.put_u64(self.bytes);
-        Bytes::from(out)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a segment repair request", VERSION)?;
-        let (group, asking, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let ask = match from.u8()? {
             1 => Ask::Bytes,
             2 => Ask::Digest,
             3 => Ask::BytesAsTheyAre,
-            _ => return Err(CodecError::Value("the kind of a question")),
+            _ => return Err(CodecError::Value("the kind of a request")),
         };
         let (position, bytes) = (from.u64()?, from.u64()?);
-        from.finish()?;
         if bytes == 0 || position.checked_add(bytes).is_none_or(|end| end > 1 << 62) {
             return Err(CodecError::Value("a place in a partition"));
         }
-        Ok(Self { group, from: asking, to, number, position, bytes, ask })
+        Ok(Self { position, bytes, kind: ask })
     }
 }
 
-impl PeerResponse {
-    /// The parts to be sent one after the other; bytes of segments are behind the first of them and not copied.
-    pub fn encode(self) -> Vec<Bytes> {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
-        let payload = match self.reply {
-            Reply::Bytes(slices) => {
+impl rpc::ResponseBody for Reply {
+    fn encode(self, out: &mut Vec<u8>) -> Vec<Bytes> {
+        match self {
+            Self::Bytes(slices) => {
                 out.put_u8(1);
                 slices
             }
-            Reply::Digest(crc) => {
+            Self::Digest(crc) => {
                 out.put_u8(2);
                 out.put_u32(crc);
                 Vec::new()
             }
-            Reply::Unavailable => {
+            Self::Unavailable => {
                 out.put_u8(3);
                 Vec::new()
             }
-            Reply::Busy => {
+            Self::Busy => {
                 out.put_u8(4);
                 Vec::new()
             }
-            Reply::Begins { offset, position } => {
+            Self::Begins { offset, position } => {
                 out.put_u8(5);
                 out.put_i64(offset.0);
                 out.put_u64(position);
                 Vec::new()
             }
-        };
-        std::iter::once(Bytes::from(out)).chain(payload.into_iter().filter(|slice| !slice.is_empty())).collect()
+        }
     }
 
-    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a segment repair response", VERSION)?;
-        let (group, answering, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+    fn decode(from: &mut Decoder<'_>, bytes: &Bytes) -> Result<Self, CodecError> {
         let reply = match from.u8()? {
             1 => {
                 let slice = bytes.slice_ref(from.take(from.remaining())?);
                 if slice.is_empty() {
-                    return Err(CodecError::Value("an answer without bytes"));
+                    return Err(CodecError::Value("a response without bytes"));
                 }
-                Reply::Bytes(vec![slice])
+                Self::Bytes(vec![slice])
             }
-            2 => Reply::Digest(from.u32()?),
-            3 => Reply::Unavailable,
-            4 => Reply::Busy,
-            5 => Reply::Begins { offset: Offset(from.i64()?), position: from.u64()? },
-            _ => return Err(CodecError::Value("the kind of an answer")),
+            2 => Self::Digest(from.u32()?),
+            3 => Self::Unavailable,
+            4 => Self::Busy,
+            5 => Self::Begins { offset: Offset(from.i64()?), position: from.u64()? },
+            _ => return Err(CodecError::Value("the kind of a response")),
         };
-        from.finish()?;
-        Ok(Self { group, from: answering, to, number, reply })
+        Ok(reply)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kauri_base::ids::{GroupId, ReplicaId};
     use proptest::prelude::*;
 
     use super::*;
 
     fn question(ask: Ask) -> PeerRequest {
         let (from, to) = (ReplicaId(2), ReplicaId(3));
-        PeerRequest { group: GroupId(1), from, to, number: 4, position: 65_536, bytes: 131_072, ask }
+        PeerRequest {
+            group: GroupId(1),
+            from,
+            to,
+            number: 4,
+            ask: RangeAsk { position: 65_536, bytes: 131_072, kind: ask },
+        }
     }
 
     fn answer(reply: Reply) -> PeerResponse {
@@ -201,7 +167,8 @@ mod tests {
             assert_eq!(PeerResponse::decode(&encoded), Ok(answer(reply)));
         }
         assert!(PeerResponse::decode(&Bytes::from(answer(Reply::Bytes(Vec::new())).encode().concat())).is_err());
-        let endless = PeerRequest { position: u64::MAX, ..question(Ask::Bytes) };
+        let endless =
+            PeerRequest { ask: RangeAsk { position: u64::MAX, bytes: 1, kind: Ask::Bytes }, ..question(Ask::Bytes) };
         assert!(PeerRequest::decode(&endless.encode()).is_err());
     }
 

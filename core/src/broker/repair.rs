@@ -213,7 +213,7 @@ impl Broker {
         if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
             return;
         }
-        let entry = question.entry;
+        let entry = question.ask;
         let reply = match replica.group.copy_of(entry.index, entry.term, entry.crc) {
             _ if replica.suspended => Reply::Refused(Refusal::Busy),
             Copy::Payload(payload) => Reply::Payload(payload),
@@ -231,8 +231,7 @@ impl Broker {
     }
 
     fn answer_repair(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        let PeerRequest { group, from, to, number, .. } = *question;
-        self.repairs.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
+        self.repairs.answers.push((node, question.respond(reply)));
     }
 
     fn read_for_repair(&mut self, read: EntryRead, asked: AskedFor) {

@@ -101,7 +101,7 @@ impl Asking {
         *number += 1;
         self.last = to;
         self.open = Some(Open { number: *number, to, until: now + REPAIR_RESPONSE_TIMEOUT });
-        Next::Ask(PeerRequest { group, from: replica, to, number: *number, entry })
+        Next::Ask(PeerRequest { group, from: replica, to, number: *number, ask: entry })
     }
 
     fn end_round(&mut self, now: Monotonic) -> Next {

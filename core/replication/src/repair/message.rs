@@ -6,38 +6,18 @@
 use bytes::Bytes;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, LogIndex, ReplicaId, Term},
+    ids::{LogIndex, Term},
     limits::RAFT_ENTRY_BYTES_MAX,
 };
 
-use crate::group::{FaultyEntry, Payload};
+use crate::{
+    group::{FaultyEntry, Payload},
+    rpc,
+};
 
-const VERSION: u8 = 1;
+pub type PeerRequest = rpc::Request<FaultyEntry>;
 
-/// Asks a member for the payload of an entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerRequest {
-    pub group: GroupId,
-    /// Who asks.
-    pub from: ReplicaId,
-    /// Who is asked.
-    pub to: ReplicaId,
-    /// The answer repeats it.
-    pub number: u64,
-    pub entry: FaultyEntry,
-}
-
-/// An answer; it repeats what the question said.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerResponse {
-    pub group: GroupId,
-    /// Who answers.
-    pub from: ReplicaId,
-    /// Who asked.
-    pub to: ReplicaId,
-    pub number: u64,
-    pub reply: Reply,
-}
+pub type PeerResponse = rpc::Response<Reply>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -74,65 +54,39 @@ impl Refusal {
     }
 }
 
-/// Group, sender, receiver and number: the head of questions and answers alike.
-fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, number: u64) {
-    out.put_u8(VERSION);
-    out.put_u64(group.0);
-    out.put_u64(from.0);
-    out.put_u64(to.0);
-    out.put_u64(number);
-}
-
-impl PeerRequest {
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
-        out.put_u64(self.entry.index.0);
-        out.put_u64(self.entry.term.0);
-        out.put_u32(self.entry.crc);
-        Bytes::from(out)
+impl rpc::RequestBody for FaultyEntry {
+    fn encode(self, out: &mut Vec<u8>) {
+        out.put_u64(self.index.0);
+        out.put_u64(self.term.0);
+        out.put_u32(self.crc);
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("an entry repair request", VERSION)?;
-        let (group, asking, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
-        let entry = FaultyEntry { index: LogIndex(from.u64()?), term: Term(from.u64()?), crc: from.u32()? };
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let entry = Self { index: LogIndex(from.u64()?), term: Term(from.u64()?), crc: from.u32()? };
         if !(1..1 << 60).contains(&entry.index.0) || !(1..=i32::MAX as u64).contains(&entry.term.0) {
             return Err(CodecError::Value("a place in a log"));
         }
-        from.finish()?;
-        Ok(Self { group, from: asking, to, number, entry })
+        Ok(entry)
     }
 }
 
-impl PeerResponse {
-    /// The parts to be sent one after the other; a payload is behind the first of them and not copied.
-    pub fn encode(self) -> Vec<Bytes> {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
-        let payload = match self.reply {
-            Reply::Payload(Payload { context, data }) => {
+impl rpc::ResponseBody for Reply {
+    fn encode(self, out: &mut Vec<u8>) -> Vec<Bytes> {
+        match self {
+            Self::Payload(Payload { context, data }) => {
                 out.put_u8(1);
                 out.put_u32(u32::try_from(context.len()).expect("an entry is far below 4 GiB"));
                 vec![context, data]
             }
-            Reply::Refused(refusal) => {
+            Self::Refused(refusal) => {
                 out.put_u8(2);
                 out.put_u8(refusal.number());
                 Vec::new()
             }
-        };
-        let payload = payload.into_iter().filter(|slice| !slice.is_empty());
-        std::iter::once(Bytes::from(out)).chain(payload).collect()
+        }
     }
 
-    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("an entry repair response", VERSION)?;
-        let (group, answering, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+    fn decode(from: &mut Decoder<'_>, bytes: &Bytes) -> Result<Self, CodecError> {
         let reply = match from.u8()? {
             1 => {
                 let context_length = from.u32()? as usize;
@@ -141,25 +95,25 @@ impl PeerResponse {
                 }
                 let context = bytes.slice_ref(from.take(context_length)?);
                 let data = bytes.slice_ref(from.take(from.remaining())?);
-                Reply::Payload(Payload { context, data })
+                Self::Payload(Payload { context, data })
             }
-            2 => Reply::Refused(Refusal::from_number(from.u8()?).ok_or(CodecError::Value("a refusal"))?),
-            _ => return Err(CodecError::Value("the kind of an answer")),
+            2 => Self::Refused(Refusal::from_number(from.u8()?).ok_or(CodecError::Value("a refusal"))?),
+            _ => return Err(CodecError::Value("the kind of a response")),
         };
-        from.finish()?;
-        Ok(Self { group, from: answering, to, number, reply })
+        Ok(reply)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kauri_base::ids::{GroupId, ReplicaId};
     use proptest::prelude::*;
 
     use super::*;
 
     fn question() -> PeerRequest {
         let entry = FaultyEntry { index: LogIndex(5), term: Term(6), crc: 7 };
-        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, entry }
+        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask: entry }
     }
 
     fn answer(reply: Reply) -> PeerResponse {
@@ -198,7 +152,7 @@ mod tests {
             assert!(PeerRequest::decode(&bytes[..end]).is_err());
         }
         assert!(PeerRequest::decode(&[&bytes[..], &[0]].concat()).is_err());
-        let nowhere = PeerRequest { entry: FaultyEntry { index: LogIndex(0), ..question().entry }, ..question() };
+        let nowhere = PeerRequest { ask: FaultyEntry { index: LogIndex(0), ..question().ask }, ..question() };
         assert!(PeerRequest::decode(&nowhere.encode()).is_err());
         let long = Payload { context: Bytes::new(), data: Bytes::from(vec![0; RAFT_ENTRY_BYTES_MAX + 1]) };
         assert!(PeerResponse::decode(&answer(Reply::Payload(long)).encode().concat().into()).is_err());

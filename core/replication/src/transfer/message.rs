@@ -9,11 +9,14 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
+    ids::{LogIndex, Offset, ReplicaId, Term},
     limits::TRANSFER_IMAGE_BYTES_MAX,
 };
 
-use crate::group::{Membership, SnapshotPosition};
+use crate::{
+    group::{Membership, SnapshotPosition},
+    rpc::{self, offset},
+};
 
 const VERSION: u8 = 1;
 
@@ -37,18 +40,7 @@ pub struct Announcement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotNumber(pub u64);
 
-/// A question of a replica to the one that it takes for its leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerRequest {
-    pub group: GroupId,
-    /// Who asks.
-    pub from: ReplicaId,
-    /// Who is asked.
-    pub to: ReplicaId,
-    /// The answer repeats it.
-    pub number: u64,
-    pub ask: Ask,
-}
+pub type PeerRequest = rpc::Request<Ask>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
@@ -65,17 +57,7 @@ pub enum Ask {
     GaveUp,
 }
 
-/// An answer; it repeats what the question said.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerResponse {
-    pub group: GroupId,
-    /// Who answers.
-    pub from: ReplicaId,
-    /// Who asked.
-    pub to: ReplicaId,
-    pub number: u64,
-    pub reply: Reply,
-}
+pub type PeerResponse = rpc::Response<Reply>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -164,13 +146,6 @@ impl LogEnd {
     }
 }
 
-fn offset(from: &mut Decoder<'_>) -> Result<Offset, CodecError> {
-    match from.i64()? {
-        offset if offset >= 0 => Ok(Offset(offset)),
-        _ => Err(CodecError::Value("an offset")),
-    }
-}
-
 fn put_position(out: &mut Vec<u8>, position: SnapshotPosition) {
     out.put_u64(position.index.0);
     out.put_u64(position.term.0);
@@ -182,125 +157,98 @@ fn position(from: &mut Decoder<'_>) -> Result<SnapshotPosition, CodecError> {
     if is_place { Ok(position) } else { Err(CodecError::Value("a place in a log")) }
 }
 
-/// Group, sender, receiver and number: the head of questions and answers alike.
-fn put_head(out: &mut Vec<u8>, group: GroupId, from: ReplicaId, to: ReplicaId, number: u64) {
-    out.put_u8(VERSION);
-    out.put_u64(group.0);
-    out.put_u64(from.0);
-    out.put_u64(to.0);
-    out.put_u64(number);
-}
-
-impl PeerRequest {
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
-        match self.ask {
-            Ask::Batches { from, upper, bytes_max } => {
+impl rpc::RequestBody for Ask {
+    fn encode(self, out: &mut Vec<u8>) {
+        match self {
+            Self::Batches { from, upper, bytes_max } => {
                 out.put_u8(1);
                 out.put_i64(from.0);
                 out.put_i64(upper.0);
                 out.put_u32(bytes_max);
             }
-            Ask::Snapshot => out.put_u8(2),
-            Ask::Image { snapshot, offset, bytes_max } => {
+            Self::Snapshot => out.put_u8(2),
+            Self::Image { snapshot, offset, bytes_max } => {
                 out.put_u8(3);
                 out.put_u64(snapshot.0);
                 out.put_u64(offset);
                 out.put_u32(bytes_max);
             }
-            Ask::Installed { position } => {
+            Self::Installed { position } => {
                 out.put_u8(4);
-                put_position(&mut out, position);
+                put_position(out, position);
             }
-            Ask::GaveUp => out.put_u8(5),
+            Self::GaveUp => out.put_u8(5),
         }
-        Bytes::from(out)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a snapshot request", VERSION)?;
-        let (group, asking, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let ask = match from.u8()? {
-            1 => Ask::Batches { from: offset(&mut from)?, upper: offset(&mut from)?, bytes_max: from.u32()? },
-            2 => Ask::Snapshot,
-            3 => Ask::Image { snapshot: SnapshotNumber(from.u64()?), offset: from.u64()?, bytes_max: from.u32()? },
-            4 => Ask::Installed { position: position(&mut from)? },
-            5 => Ask::GaveUp,
-            _ => return Err(CodecError::Value("the kind of a question")),
+            1 => Self::Batches { from: offset(from)?, upper: offset(from)?, bytes_max: from.u32()? },
+            2 => Self::Snapshot,
+            3 => Self::Image { snapshot: SnapshotNumber(from.u64()?), offset: from.u64()?, bytes_max: from.u32()? },
+            4 => Self::Installed { position: position(from)? },
+            5 => Self::GaveUp,
+            _ => return Err(CodecError::Value("the kind of a request")),
         };
-        from.finish()?;
-        Ok(Self { group, from: asking, to, number, ask })
+        Ok(ask)
     }
 }
 
-impl PeerResponse {
-    /// The parts to be sent one after the other; a payload is behind the first of them and not copied.
-    pub fn encode(self) -> Vec<Bytes> {
-        let mut out = Vec::new();
-        put_head(&mut out, self.group, self.from, self.to, self.number);
-        let payload = match self.reply {
-            Reply::Batches { from, end, batches } => {
+impl rpc::ResponseBody for Reply {
+    fn encode(self, out: &mut Vec<u8>) -> Vec<Bytes> {
+        match self {
+            Self::Batches { from, end, batches } => {
                 out.put_u8(1);
                 out.put_i64(from.0);
-                end.encode(&mut out);
+                end.encode(out);
                 batches
             }
-            Reply::Snapshot(head) => {
+            Self::Snapshot(head) => {
                 out.put_u8(2);
-                head.encode(&mut out);
+                head.encode(out);
                 Vec::new()
             }
-            Reply::Image { snapshot, offset, bytes } => {
+            Self::Image { snapshot, offset, bytes } => {
                 out.put_u8(3);
                 out.put_u64(snapshot.0);
                 out.put_u64(offset);
                 vec![bytes]
             }
-            Reply::Noted => {
+            Self::Noted => {
                 out.put_u8(4);
                 Vec::new()
             }
-            Reply::Refused(refusal) => {
+            Self::Refused(refusal) => {
                 out.put_u8(5);
                 out.put_u8(refusal.number());
                 Vec::new()
             }
-            Reply::Begins(at) => {
+            Self::Begins(at) => {
                 out.put_u8(6);
-                at.encode(&mut out);
+                at.encode(out);
                 Vec::new()
             }
-        };
-        let payload = payload.into_iter().filter(|slice| !slice.is_empty());
-        std::iter::once(Bytes::from(out)).chain(payload).collect()
+        }
     }
 
-    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a snapshot response", VERSION)?;
-        let (group, answering, to, number) =
-            (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?), from.u64()?);
+    fn decode(from: &mut Decoder<'_>, bytes: &Bytes) -> Result<Self, CodecError> {
         let reply = match from.u8()? {
             1 => {
-                let (at, end) = (offset(&mut from)?, LogEnd::decode(&mut from)?);
-                let batches = rest(bytes, &mut from)?;
-                Reply::Batches { from: at, end, batches: if batches.is_empty() { Vec::new() } else { vec![batches] } }
+                let (at, end) = (offset(from)?, LogEnd::decode(from)?);
+                let batches = rest(bytes, from)?;
+                Self::Batches { from: at, end, batches: if batches.is_empty() { Vec::new() } else { vec![batches] } }
             }
-            2 => Reply::Snapshot(Box::new(SnapshotHead::decode(&mut from)?)),
+            2 => Self::Snapshot(Box::new(SnapshotHead::decode(from)?)),
             3 => {
                 let (snapshot, offset) = (SnapshotNumber(from.u64()?), from.u64()?);
-                Reply::Image { snapshot, offset, bytes: rest(bytes, &mut from)? }
+                Self::Image { snapshot, offset, bytes: rest(bytes, from)? }
             }
-            4 => Reply::Noted,
-            5 => Reply::Refused(Refusal::from_number(from.u8()?).ok_or(CodecError::Value("a refusal"))?),
-            6 => Reply::Begins(LogEnd::decode(&mut from)?),
-            _ => return Err(CodecError::Value("the kind of an answer")),
+            4 => Self::Noted,
+            5 => Self::Refused(Refusal::from_number(from.u8()?).ok_or(CodecError::Value("a refusal"))?),
+            6 => Self::Begins(LogEnd::decode(from)?),
+            _ => return Err(CodecError::Value("the kind of a response")),
         };
-        from.finish()?;
-        Ok(Self { group, from: answering, to, number, reply })
+        Ok(reply)
     }
 }
 

@@ -351,7 +351,6 @@ impl PartitionLogs {
     }
 
     fn answer_compacted_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        let PeerRequest { group, from, to, number, .. } = *question;
-        self.compacted_copies.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
+        self.compacted_copies.answers.push((node, question.respond(reply)));
     }
 }

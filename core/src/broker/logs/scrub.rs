@@ -27,7 +27,7 @@ use crate::{
         checkpoint::WrittenFile,
         segment::{ScrubCursor, ScrubPlan, Scrubbed, SegmentDigest},
     },
-    replication::segment_repair::{Ask, PeerRequest, Reply},
+    replication::segment_repair::{Ask, PeerRequest, RangeAsk, Reply},
     rng::Stream,
     time::{Monotonic, Now},
 };
@@ -245,7 +245,8 @@ impl PartitionLogs {
         let mut asked = Vec::new();
         for to in replica.group.membership().members().into_iter().filter(|member| *member != own) {
             let SegmentDigest { position, bytes, .. } = digest;
-            let question = PeerRequest { group, from: own, to, number, position, bytes, ask: Ask::Digest };
+            let question =
+                PeerRequest { group, from: own, to, number, ask: RangeAsk { position, bytes, kind: Ask::Digest } };
             let node = replica.node_of(to);
             if node.is_some_and(|node| {
                 host.peers.send_control(now, node, segment_repair::REQUEST, question.encode()).is_ok()

@@ -27,7 +27,7 @@ use crate::{
     log::segment::{Care, ChunkRead, Look, Mended, ReadError, Serving, Want},
     replication::{
         peer::ControlKind,
-        segment_repair::{Ask, PeerRequest, PeerResponse, Reply},
+        segment_repair::{Ask, PeerRequest, PeerResponse, RangeAsk, Reply},
     },
     time::{Monotonic, Now},
 };
@@ -335,9 +335,11 @@ impl PartitionLogs {
                 from: own,
                 to,
                 number,
-                position: fetching.want.position + fetching.got_bytes as u64,
-                bytes: (fetching.want.bytes - fetching.got_bytes) as u64,
-                ask: if fetching.as_it_is { Ask::BytesAsTheyAre } else { Ask::Bytes },
+                ask: RangeAsk {
+                    position: fetching.want.position + fetching.got_bytes as u64,
+                    bytes: (fetching.want.bytes - fetching.got_bytes) as u64,
+                    kind: if fetching.as_it_is { Ask::BytesAsTheyAre } else { Ask::Bytes },
+                },
             };
             let node = replica.node_of(to);
             let sent = node.is_some_and(|node| host.peers.send_control(now, node, REQUEST, question.encode()).is_ok());
@@ -530,7 +532,7 @@ impl PartitionLogs {
             return;
         }
         // Whatever can be read may take long, and must not keep others from what is sound.
-        let reads_max = if question.ask == Ask::BytesAsTheyAre { 1 } else { SEGMENT_REPAIR_READS_MAX };
+        let reads_max = if question.ask.kind == Ask::BytesAsTheyAre { 1 } else { SEGMENT_REPAIR_READS_MAX };
         let is_busy = self.segment_repairs.reads >= reads_max;
         let membership = replica.group.membership();
         if membership.members().is_empty() {
@@ -540,18 +542,18 @@ impl PartitionLogs {
         let is_member = membership.contains(question.from);
         let Some(partition) = replica.partition_mut().filter(|_| is_member) else { return };
         let (offset, position) = partition.log.begins();
-        let serving = match question.ask {
-            Ask::Bytes | Ask::BytesAsTheyAre if question.position < position => {
+        let serving = match question.ask.kind {
+            Ask::Bytes | Ask::BytesAsTheyAre if question.ask.position < position => {
                 return self.answer_segment_question(from, &question, Reply::Begins { offset, position });
             }
             Ask::Bytes | Ask::BytesAsTheyAre => {
-                let care = if question.ask == Ask::Bytes { Care::Verified } else { Care::AsItIs };
+                let care = if question.ask.kind == Ask::Bytes { Care::Verified } else { Care::AsItIs };
                 let length =
-                    usize::try_from(question.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
-                partition.log.serve(question.position, length, care)
+                    usize::try_from(question.ask.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
+                partition.log.serve(question.ask.position, length, care)
             }
             Ask::Digest => {
-                let digest = partition.log.digest(question.position, question.bytes);
+                let digest = partition.log.digest(question.ask.position, question.ask.bytes);
                 return self.answer_segment_question(from, &question, digest.map_or(Reply::Unavailable, Reply::Digest));
             }
         };
@@ -594,8 +596,7 @@ impl PartitionLogs {
     }
 
     fn answer_segment_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        let PeerRequest { group, from, to, number, .. } = *question;
-        self.segment_repairs.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
+        self.segment_repairs.answers.push((node, question.respond(reply)));
     }
 
     fn send_repair_answers(&mut self, host: &mut Host<'_>, now: Now) {

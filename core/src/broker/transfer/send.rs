@@ -100,8 +100,7 @@ impl Broker {
     }
 
     fn answer_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        let PeerRequest { group, from, to, number, .. } = *question;
-        self.transfers.answers.push((node, PeerResponse { group, from: to, to: from, number, reply }));
+        self.transfers.answers.push((node, question.respond(reply)));
     }
 
     /// The answer, unless it waits for the disk.
@@ -179,7 +178,7 @@ impl Broker {
             }
             ReadResult::NeedsDisk(plan) => {
                 self.transfers.reads += 1;
-                let pending = PendingResponse { node, question: question.clone(), from, end };
+                let pending = PendingResponse { node, question: *question, from, end };
                 self.with_logs(|logs, host| logs.start_transfer_read(host, question.group, plan, Box::new(pending)));
                 None
             }

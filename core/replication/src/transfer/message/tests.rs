@@ -1,5 +1,6 @@
 //! The messages as bytes.
 
+use kauri_base::ids::GroupId;
 use proptest::prelude::*;
 
 use super::*;

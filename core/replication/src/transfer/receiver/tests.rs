@@ -60,7 +60,7 @@ impl Pair {
 
     fn ask(&mut self) -> Option<PeerRequest> {
         let question = self.receiver.poll(self.now, &self.local, &mut self.numbers)?;
-        self.asked.push(question.clone());
+        self.asked.push(question);
         Some(question)
     }
 
