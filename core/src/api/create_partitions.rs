@@ -15,15 +15,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{
-    CONFIRM_WAIT, MetadataRead, Progress, RequestContext, create_topics::LEADERS_WAIT_MAX, done, wait, waits_for,
-};
+use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, new_leaders::NewLeaders, wait, waits_for};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
-    ids::{GroupId, NodeId, Waiter},
+    ids::{NodeId, Waiter},
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{MetadataOutcome, placement::Placer},
-    time::{Monotonic, Now},
+    time::Now,
 };
 
 #[derive(Debug)]
@@ -31,9 +29,7 @@ struct Adding {
     response: CreatePartitionsResponse,
     /// Place in the response of each topic that is still open.
     open: BTreeSet<u32>,
-    /// Groups of topics that got partitions, and that had no leader when this was looked at last.
-    leaderless: BTreeSet<GroupId>,
-    give_up: Monotonic,
+    leaders: NewLeaders,
 }
 
 waits_for! {
@@ -76,12 +72,8 @@ fn confirmed(
 
 fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreatePartitionsRequest) -> Progress {
     let give_up = context.deadline(request.timeout_ms);
-    let mut pending = Adding {
-        response: CreatePartitionsResponse::default(),
-        open: BTreeSet::new(),
-        leaderless: BTreeSet::new(),
-        give_up,
-    };
+    let mut pending =
+        Adding { response: CreatePartitionsResponse::default(), open: BTreeSet::new(), leaders: NewLeaders::default() };
     let mut placer = Placer::new(broker.image());
     let mut names = BTreeSet::new();
     let twice: BTreeSet<Str> = request
@@ -112,7 +104,7 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
     if pending.open.is_empty() {
         return done(context, &pending.response);
     }
-    broker.set_deadline(context.id, pending.give_up);
+    broker.set_deadline(context.id, give_up);
     wait(pending, resume)
 }
 
@@ -148,45 +140,34 @@ fn add_to(
     }
 }
 
-fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {
-    let expired = matches!(event, Event::Deadline);
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {
     match event {
         Event::Controller { part, outcome } => {
             if pending.open.remove(&part) {
                 let result = &mut pending.response.results[part as usize];
                 match outcome {
                     Ok(MetadataOutcome::PartitionsAdded(id)) => {
-                        pending.leaderless.extend(broker.watch_topic(id, context.id));
+                        pending.leaders.watch(broker, context.id, part, id);
                     }
                     Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
                     Err(error) => *result = failed(result.name.clone(), &error),
                 }
             }
-            if pending.open.is_empty() && pending.wants_leaders(broker) {
-                broker.set_deadline(context.id, pending.give_up.min(now.monotonic + LEADERS_WAIT_MAX));
-            }
         }
         Event::Woken => {}
         Event::Deadline => {
             let error = ControllerError::new(ErrorCode::RequestTimedOut, "the topic may still get the partitions");
-            for part in std::mem::take(&mut pending.open) {
+            let open = std::mem::take(&mut pending.open).into_iter().map(|part| (part, error.clone()));
+            for (part, error) in open.chain(pending.leaders.time_out(broker)) {
                 let result = &mut pending.response.results[part as usize];
                 *result = failed(result.name.clone(), &error);
             }
         }
     }
-    if !expired && (!pending.open.is_empty() || pending.wants_leaders(broker)) {
+    if !pending.open.is_empty() || pending.leaders.is_waiting(broker) {
         return wait(pending, resume);
     }
     done(context, &pending.response)
-}
-
-impl Adding {
-    /// Whether a partition that was added has had no leader yet.
-    fn wants_leaders(&mut self, broker: &Broker) -> bool {
-        self.leaderless.retain(|group| !broker.is_shown(*group));
-        !self.leaderless.is_empty()
-    }
 }
 
 fn failed(name: Str, error: &ControllerError) -> CreatePartitionsTopicResult {

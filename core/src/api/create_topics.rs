@@ -15,20 +15,18 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, waits_for};
+use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, new_leaders::NewLeaders, wait, waits_for};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
-    ids::{GroupId, Waiter},
+    ids::Waiter,
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{
         MetadataOutcome, TopicConfigs,
         placement::{Demand, Placer},
     },
-    time::{Monotonic, Now},
+    time::Now,
 };
 
-/// How long the answer waits for leaders of partitions that exist already, if the client's timeout allows it.
-pub(super) const LEADERS_WAIT_MAX: Duration = Duration::from_secs(15);
 /// A cluster that was just formed is looked at this often for nodes that are still to register.
 const REGISTRATION_LOOK: Duration = Duration::from_millis(50);
 
@@ -37,9 +35,7 @@ struct Creating {
     response: CreateTopicsResponse,
     /// Place in the response of each part that is still open.
     open: BTreeSet<u32>,
-    /// Groups of topics that were created, and that had no leader when this was looked at last.
-    leaderless: BTreeSet<GroupId>,
-    give_up: Monotonic,
+    leaders: NewLeaders,
 }
 
 waits_for! {
@@ -89,12 +85,8 @@ fn lacks_nodes(broker: &Broker, request: &CreateTopicsRequest) -> bool {
 
 fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
     let give_up = context.deadline(request.timeout_ms);
-    let mut pending = Creating {
-        response: CreateTopicsResponse::default(),
-        open: BTreeSet::new(),
-        leaderless: BTreeSet::new(),
-        give_up,
-    };
+    let mut pending =
+        Creating { response: CreateTopicsResponse::default(), open: BTreeSet::new(), leaders: NewLeaders::default() };
     let mut placer = Placer::new(broker.image());
     let mut partitions = 0;
     let mut names = BTreeSet::new();
@@ -143,7 +135,7 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
     if pending.open.is_empty() {
         return done(context, &pending.response);
     }
-    broker.set_deadline(context.id, pending.give_up);
+    broker.set_deadline(context.id, give_up);
     wait(pending, resume)
 }
 
@@ -160,8 +152,7 @@ fn confirmed(
     }
 }
 
-fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Creating, event: Event) -> Progress {
-    let expired = matches!(event, Event::Deadline);
+fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Creating, event: Event) -> Progress {
     match event {
         Event::Controller { part, outcome } => {
             if pending.open.remove(&part) {
@@ -169,36 +160,26 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
                 match outcome {
                     Ok(MetadataOutcome::TopicCreated(id)) => {
                         result.topic_id = id.0;
-                        pending.leaderless.extend(broker.watch_topic(id, context.id));
+                        pending.leaders.watch(broker, context.id, part, id);
                     }
                     Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
                     Err(error) => fail(result, &error),
                 }
             }
-            if pending.open.is_empty() && pending.wants_leaders(broker) {
-                broker.set_deadline(context.id, pending.give_up.min(now.monotonic + LEADERS_WAIT_MAX));
-            }
         }
         Event::Woken => {}
         Event::Deadline => {
             let error = ControllerError::new(ErrorCode::RequestTimedOut, "the topic may still be created");
-            for part in std::mem::take(&mut pending.open) {
+            let open = std::mem::take(&mut pending.open).into_iter().map(|part| (part, error.clone()));
+            for (part, error) in open.chain(pending.leaders.time_out(broker)) {
                 fail(&mut pending.response.topics[part as usize], &error);
             }
         }
     }
-    if !expired && (!pending.open.is_empty() || pending.wants_leaders(broker)) {
+    if !pending.open.is_empty() || pending.leaders.is_waiting(broker) {
         return wait(pending, resume);
     }
     done(context, &pending.response)
-}
-
-impl Creating {
-    /// Whether a partition that was created has had no leader yet.
-    fn wants_leaders(&mut self, broker: &Broker) -> bool {
-        self.leaderless.retain(|group| !broker.is_shown(*group));
-        !self.leaderless.is_empty()
-    }
 }
 
 /// Which replicas are asked for: an assignment of the client's own, or numbers, or the defaults (KIP-464). -1 is the

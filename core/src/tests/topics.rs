@@ -5,7 +5,7 @@ use std::time::Duration;
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        AlterConfigsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
+        AlterConfigsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
         DescribeTopicPartitionsRequest, FindCoordinatorRequest, IncrementalAlterConfigsRequest, MetadataRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         describe_configs::DescribeConfigsResource,
@@ -449,4 +449,25 @@ fn topics_are_created_through_any_node_while_the_ways_between_nodes_are_full() {
         assert_eq!(answer.topics[0].error_code, ErrorCode::None, "round {round}: {answer:?}");
     }
     crate::marks::begin(RareSites::default());
+}
+
+#[test]
+fn a_creation_whose_partitions_get_no_leader_in_time_does_not_succeed() {
+    let mut world = World::formed(3);
+    let controller = world.run_until_led(GroupId::METADATA);
+    assert_eq!(world.create_topics(controller, &["grown"], 3, 1).topics[0].error_code, ErrorCode::None);
+    // The metadata still lists this node as up, so it gets one of each three new partitions.
+    let dead = NodeId(controller.0 % 3 + 1);
+    world.kill(dead);
+    let (creating, growing) = (world.connect(controller), world.connect(controller));
+    world.send(creating, &CreateTopicsRequest { timeout_ms: 2_000, ..create_request(&[TOPIC], 3, 1) }, 7);
+    world.send(growing, &more_partitions_request(&[("grown", 6)]), 3);
+    assert_eq!(world.wait::<CreateTopicsRequest>(creating).topics[0].error_code, ErrorCode::RequestTimedOut);
+    assert_eq!(world.wait::<CreatePartitionsRequest>(growing).results[0].error_code, ErrorCode::RequestTimedOut);
+
+    world.start(dead);
+    world.run_for(Duration::from_secs(3));
+    let topics = world.metadata(controller, &[TOPIC, "grown"]).topics;
+    assert_eq!(topics.iter().map(|topic| topic.partitions.len()).collect::<Vec<_>>(), [3, 6]);
+    world.assert_nothing_waits();
 }
