@@ -30,8 +30,8 @@ pub(super) struct NewPartitions {
 }
 
 impl NewPartitions {
-    /// The image changed. `first`: this node had none.
-    pub(super) fn follow(&mut self, now: Now, delta: &MetadataDelta, first: bool) {
+    /// The image changed. `is_starting`: this node still catches up, so the partitions may be of any age.
+    pub(super) fn follow(&mut self, now: Now, delta: &MetadataDelta, is_starting: bool) {
         for group in delta.deletions() {
             self.hidden.remove(&group);
         }
@@ -40,7 +40,7 @@ impl NewPartitions {
             // Ids of groups only grow.
             if partition.group >= known {
                 self.next = self.next.max(GroupId(partition.group.0 + 1));
-                if !first {
+                if !is_starting {
                     self.hidden.insert(partition.group, now.monotonic + HIDDEN_MAX);
                 }
             }

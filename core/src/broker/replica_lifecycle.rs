@@ -34,7 +34,7 @@ impl Broker {
         }
         self.peers.set_level(image.level());
         self.image = image;
-        self.new_partitions.follow(now, &delta, first);
+        self.new_partitions.follow(now, &delta, first || !self.takes_requests());
         if first || !delta.nodes.is_empty() {
             self.follow_nodes(now);
         }
