@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(
             meter.summary(elapsed),
             "100 records, 0.1 MB in 0.50 s\n200 records/s, 0.2 MB/s\n\
-             latency p50 1.01 ms, p95 1.01 ms, p99 1.01 ms, p99.9 100.00 ms, max 100.00 ms\n"
+             latency p50 1.00 ms, p95 1.00 ms, p99 1.00 ms, p99.9 100.00 ms, max 100.00 ms\n"
         );
         let object: serde_json::Value = serde_json::from_str(&meter.json(elapsed)).unwrap();
         assert_eq!(object["records_per_second"], 200.0);

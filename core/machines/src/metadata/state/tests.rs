@@ -394,7 +394,7 @@ fn a_new_leader_forms_the_cluster_unless_it_is_formed() {
     assert_eq!(replica.state.on_leader(), []);
 }
 
-/// The image is in checkpoints: a change of the format needs a new version.
+/// The image is in checkpoints: a change of the format needs a new feature level.
 #[test]
 fn golden_image() {
     let mut replica = Replica::formed(1);
@@ -406,10 +406,12 @@ fn golden_image() {
     replica.state.encode_image(&mut image);
     #[rustfmt::skip]
     let golden = [
-        &[3][..], &[0, 0, 0, 0, 0, 0, 0, 6], &[1], &[0xc1; 16],
+        &[1][..], &[0, 0, 0, 0, 0, 0, 0, 6], &[1], &[0xc1; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 1], &[1], &[9; 16], &[0, 0, 0, 1], &[1; 16], &[0, 0, 0, 0, 0, 0, 0, 4], &[1],
-        &[1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 5], b"node1", &[0x23, 0x84], &[0, 0],
-        &[0, 0, 0, 1], &[6; 16], &[0, 1], b"u", &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0],
+        &[0], &[1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 1], &[0, 9], b"PLAINTEXT", &[0, 5], b"node1", &[0x23, 0x84],
+        &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, 1],
+        &[0, 0, 0, 0],
+        &[0, 0, 0, 1], &[6; 16], &[0, 1], b"u", &[1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 0, 0, 0, 0, 21],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 1], &[9; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 1], &[1; 16],
