@@ -177,7 +177,8 @@ fn an_entry_that_can_never_be_committed_needs_no_copy() {
         .find_map(|moment| {
             let at = Span::seconds(6) + Span::milliseconds(200 * moment);
             let disks = disks_after(vec![TimedFault { at, fault: cut.clone() }]);
-            let place = platters(&disks).pick_fork(0, 1, &mut Dice::new(1, "test", 0, 0));
+            // A whole sector, because one that the entry shares with another record damages that record too.
+            let place = platters(&disks).pick_fork(0, 512, &mut Dice::new(1, "test", 0, 0));
             place.map(|place| (disks, place))
         })
         .expect("it led some group, and others do now");

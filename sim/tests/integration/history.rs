@@ -105,7 +105,10 @@ fn a_history_can_be_put_together_from_its_events() {
         assert_eq!(retold.reads, history.reads());
         // Answers may come in another order than questions.
         let mut probes: Vec<Probe> = history.probes().iter().filter(|probe| probe.answer.is_some()).copied().collect();
-        probes.sort_by_key(|probe| probe.answer.map(|(at, _)| at));
+        // The history does not record the order of two responses in the same instant.
+        let order = |probe: &Probe| (probe.answer.map(|(at, _)| at), probe.partition);
+        probes.sort_by_key(order);
+        retold.probes.sort_by_key(order);
         assert_eq!(retold.probes, probes);
         let mut searches: Vec<Search> =
             history.searches().iter().filter(|search| search.answer.is_some()).copied().collect();
