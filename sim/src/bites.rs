@@ -123,7 +123,7 @@ kinds! {
     /// A disk was an older one when its node started again.
     Rollback = "rollback",
     /// A node that could not know any more what it had promised began anew, under another directory id.
-    LifeBegan = "life_began",
+    IncarnationBegan = "incarnation_began",
     /// A replica missed so much that it had to fetch the state.
     StateTransfer = "state_transfer",
     /// A replica got an entry that its disk had lost from another one.

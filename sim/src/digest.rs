@@ -81,6 +81,10 @@ impl Digest {
                 to.hash(self);
                 self.number(36);
             }
+            DiskAction::Previous(action) => {
+                action.hash(self);
+                self.number(39);
+            }
             DiskAction::Remove { file } => {
                 file.hash(self);
                 self.number(37);

@@ -163,7 +163,7 @@ impl<C: Core> World<C> {
             DiskFault::Full { .. } if is_full => {}
             DiskFault::Full { .. } => queue.set_room(None),
             DiskFault::Rollback { down, .. } => {
-                // A copy of an earlier life of the directory is not taken for this node any more: who puts that back is told
+                // A copy of a previous incarnation is not taken for this node any more: who puts that back is told
                 // to remove it.
                 let Some(copy) = self.nodes[node].copies.remove(&entry) else { return };
                 if self.may_spend(node, "its disk is an older one") {
@@ -269,13 +269,13 @@ impl<C: Core> World<C> {
     }
 
     /// A node gave its directory up, and its replicas with it: only one may that cannot know any more what it promised.
-    pub(crate) fn life_began(&mut self, index: usize) -> Result<(), Failure> {
+    pub(crate) fn incarnation_began(&mut self, index: usize) -> Result<(), Failure> {
         if !self.copies.is_spent(index) {
             let explanation =
                 format!("node {index} gives its replicas up, but nothing is lost that others cannot repair");
             return Err(Failure::new("given_up_only_if_lost", explanation).at(self.schedule.now()));
         }
-        self.bites.add(Bite::LifeBegan);
+        self.bites.add(Bite::IncarnationBegan);
         self.copies.wiped(index);
         self.nodes[index].copies.clear();
         let lost = self.nodes[index].view.groups.iter().map(|group| (group.group, group.replica));

@@ -46,7 +46,7 @@ pub enum Event {
         node: usize,
         start: u32,
     },
-    /// It "recovered", is "serving" or "begins another life".
+    /// It "recovered", is "serving" or "begins a new incarnation".
     Reached {
         node: usize,
         what: &'static str,

@@ -13,7 +13,7 @@ use core::net::IpAddr;
 use bytes::Bytes;
 
 use crate::ids::{
-    CheckpointNumber, ConnectionId, FileSequence, GroupId, LinkId, NodeId, Offset, OperationId, ReplicaId,
+    BootNumber, CheckpointNumber, ConnectionId, FileSequence, GroupId, LinkId, NodeId, Offset, OperationId, ReplicaId,
 };
 
 /// Something happened in the world.
@@ -165,6 +165,28 @@ pub enum DiskAction {
     /// The files of a directory with their sizes, sorted by name; an empty list if it does not exist. Names the core
     /// does not know are left out. Of [`Directory::Groups`]: the files of all groups.
     List { directory: Directory },
+    /// Work on `previous/`, which holds the files of previous incarnations. It is durable when it completes, and may be
+    /// repeated after a crash.
+    Previous(PreviousFiles),
+}
+
+/// See [`DiskAction::Previous`]. `boot` names the start that ended an incarnation, and `directory` is one of
+/// [`Directory::DATA`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum PreviousFiles {
+    /// Atomically rename the directory to `previous/<boot>/<directory>`, unless that exists. An empty one takes its place.
+    SetAside { boot: BootNumber, directory: Directory },
+    /// If `previous/<boot>/<directory>` exists, remove the directory and rename that one back.
+    Restore { boot: BootNumber, directory: Directory },
+    /// Remove what previous incarnations hold of one group.
+    RemoveGroup(GroupId),
+    /// Remove `previous/`.
+    RemoveAll,
+}
+
+impl PreviousFiles {
+    /// Relative to the data directory.
+    pub const PATH: &str = "previous";
 }
 
 /// What a successful operation returns.
@@ -233,6 +255,9 @@ pub enum SegmentFile {
 }
 
 impl Directory {
+    /// Together they hold every file but the identity.
+    pub const DATA: [Self; 4] = [Self::Wal, Self::Checkpoints, Self::Images, Self::Groups];
+
     /// Whether [`DiskAction::List`] of this directory names the file.
     pub fn lists(self, file: FileName) -> bool {
         match self {
@@ -338,8 +363,8 @@ impl SegmentFile {
 /// Milestones for whoever watches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The node does not know any more what it had promised. It goes on in its directory as one with an empty disk.
-    LifeBegan,
+    /// The node may have lost votes or acknowledgements. It continues as if its disk were empty.
+    IncarnationBegan,
     /// Recovery is over; peers and clients are served.
     Recovered,
     /// The metadata group has a leader that this node knows, and this node is registered: clients are served.

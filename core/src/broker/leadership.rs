@@ -242,7 +242,7 @@ impl Broker {
         #[cfg(feature = "simulation")]
         self.move_leaders(now);
         self.reconcile_memberships();
-        self.tend_leftovers();
+        self.remove_leftovers_if_refilled();
         self.know_if_needed();
         self.watch_nodes(now);
         for replica in self.replicas.values_mut().filter(|replica| !replica.is_paused()) {

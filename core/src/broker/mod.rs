@@ -273,7 +273,7 @@ impl Broker {
             logs: PartitionLogs::new(now.monotonic, &config, &replicas, segment_operations, removed, stream("scrub")),
             last_read_token: 0,
             creations: Creations::default(),
-            leftovers: Leftovers::new(identity.incarnation, replicas.iter()),
+            leftovers: Leftovers::default(),
             outbox: Outbox::default(),
             stepped_bytes: 0,
             full_disks: FullDisks::default(),
@@ -367,7 +367,7 @@ impl Broker {
             return Ok(());
         }
         if self.keeper.handle(operation, &result)?
-            || self.leftovers.handle(operation, &result)?
+            || self.finish_leftover_removal(operation, &result)?
             || self.finish_checkpoint_operation(operation, &result)?
             || self.quarantines.handle(operation, &result)
         {

@@ -382,8 +382,11 @@ impl Broker {
         if !known {
             return;
         }
-        if replica.is_paused() || self.waits_for_leftovers(envelope.group, is_from_leader(&message)) {
+        if replica.is_paused() {
             return;
+        }
+        if self.identity.has_previous_files && is_from_leader(&message) {
+            self.leftovers.remove_group(envelope.group);
         }
         // What room there is on a full disk is for votes, members and deletions. And what is not applied, or not in a segment,
         // stays in memory.

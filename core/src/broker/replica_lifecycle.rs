@@ -103,7 +103,7 @@ impl Broker {
         let machine =
             state.with_log(creation.has_log().then(|| PartitionLog::new(settings(&creation, replica, &self.config))));
         self.replicas.insert(id, Replica::new(self.config.node, group, creation, machine));
-        self.look_for_leftovers(id);
+        self.note_if_needed(id);
         self.on_leader_lost(now, id, false);
         self.deliver_vote_request(id);
         self.mark(id);
@@ -133,10 +133,7 @@ impl Broker {
         self.repairs.forget(id);
         self.quarantines.forget(id);
         self.destroyed.insert((id, own));
-        let is_going = self.leftovers.forget(id);
-        if let Machine::Partition(partition) = replica.machine
-            && !is_going
-        {
+        if let Machine::Partition(partition) = replica.machine {
             self.logs.removals().add(write, partition.log.remove());
         }
     }

@@ -63,7 +63,7 @@ impl Broker {
     /// Issues the disk operations of partitions at the end of a turn.
     pub(super) fn write_behind(&mut self, now: Now, effects: &mut Effects) {
         self.with_logs(|logs, host| logs.issue_reads_and_removals(host, effects));
-        self.advance_leftovers(effects);
+        self.leftovers.poll(effects, &mut self.ids);
         let ticks = self.tick_at == now.monotonic + TICK;
         self.with_logs(|logs, host| logs.write_behind(host, now, ticks, effects));
         if !self.logs.pauses_apply() {

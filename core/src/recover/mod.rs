@@ -129,6 +129,10 @@ impl Directory {
             let reason = "its node knows that this disk lost what it had made durable".to_owned();
             return Self { identity, content: Err(Exit::Refused(reason)), cut: None };
         }
+        if identity.moving.is_some() {
+            let reason = "a move of its files was interrupted: start its node once".to_owned();
+            return Self { identity, content: Err(Exit::Refused(reason)), cut: None };
+        }
         let config = wal_config(&identity, number, disks);
         let mut cut: Option<Cut> = None;
         loop {
@@ -416,8 +420,8 @@ pub fn carry_out(
 
 fn wal_config(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> WalConfig {
     let file_bytes = wal_file_bytes(number, disks);
-    let (budget_bytes, first_file) = (budget_bytes(file_bytes), identity.incarnation.first_file);
-    WalConfig { file_bytes, budget_bytes, key: identity.wal_key, first_file }
+
+    WalConfig { file_bytes, budget_bytes: budget_bytes(file_bytes), key: identity.wal_key }
 }
 
 fn budget_bytes(file_bytes: u64) -> u64 {

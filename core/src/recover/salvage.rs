@@ -101,6 +101,7 @@ impl Cut {
             | DiskAction::SyncDirectory { .. }
             | DiskAction::Truncate { .. }
             | DiskAction::Rename { .. }
+            | DiskAction::Previous(_)
             | DiskAction::Remove { .. }) => disks(number, action),
         }
     }

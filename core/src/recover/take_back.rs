@@ -1,15 +1,14 @@
-//! The way back from a life that a node began because its log could not be explained.
+//! Restores the previous incarnation of a data directory.
 //!
-//! If all nodes of a cluster did so at once, because of a build that reads logs wrongly, say, none is filled by the others:
-//! the old files are all there is, and another build may explain them.
+//! If all nodes abandon their files at once, for example under a build that reads logs wrongly, none can refill another.
+//! The files in `previous/` are then the only copies, and another build may be able to read them.
 //!
-//! Invariant: a life in which the node has a replica of anything is not given up, because the cluster has replaced the one
-//! before it then.
+//! Invariant: an incarnation that has a replica is never discarded, because the cluster has replaced the previous one.
 
 use super::{Directory, Disks};
 use crate::{
-    io::{Directory as DirectoryName, DiskAction, DiskError, DiskOutput, FileName},
-    log::identity::Identity,
+    io::{Directory as DirectoryName, DiskAction, DiskError, FileName},
+    log::identity::{Identity, Move},
 };
 
 /// Why there is no way back.
@@ -33,34 +32,30 @@ pub enum NoWayBack {
 ///
 /// [`NoWayBack`]; nothing was changed unless the disk failed.
 pub fn take_back(directory: &Directory, number: usize, disks: &mut Disks<'_>) -> Result<Identity, NoWayBack> {
-    let identity = directory.identity.taken_back().ok_or(NoWayBack::NothingBefore)?;
-    // What cannot be read may hold replicas; only what a crash of this very command left is known to hold none.
-    let is_readable = directory.content.is_ok();
-    if directory.groups().next().is_some() || (!is_readable && has_log(directory, number, disks)?) {
+    let mut identity = match directory.identity.moving {
+        Some(Move::Back(_)) => directory.identity.clone(),
+        Some(Move::Aside(_)) | None => directory.identity.taken_back().ok_or(NoWayBack::NothingBefore)?,
+    };
+    // An unreadable directory may hold replicas. One whose files are being moved has not got any yet.
+    let is_unknown = directory.content.is_err() && directory.identity.moving.is_none();
+    if directory.groups().next().is_some() || is_unknown {
         return Err(NoWayBack::Replaced);
     }
-    let mut run = |action| disks(number, action);
-    for place in [DirectoryName::Wal, DirectoryName::Checkpoints, DirectoryName::Images] {
-        let DiskOutput::List(files) = run(DiskAction::List { directory: place })? else {
-            panic!("a listing is answered by a list")
-        };
-        for (file, _) in files.into_iter().filter(|(file, _)| directory.identity.incarnation.has(*file)) {
-            run(DiskAction::Remove { file })?;
-        }
-        run(DiskAction::SyncDirectory { directory: place })?;
+    write_identity(&identity, number, disks)?;
+    for action in identity.moving.take().into_iter().flat_map(Move::actions) {
+        disks(number, action)?;
     }
+    write_identity(&identity, number, disks)?;
+    Ok(identity)
+}
+
+fn write_identity(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> Result<(), DiskError> {
+    let mut run = |action| disks(number, action);
     let (file, bytes) = (FileName::IdentityNew, identity.encode());
     run(DiskAction::Create { file, size: 0 })?;
     run(DiskAction::Write { file, offset: 0, slices: vec![bytes] })?;
     run(DiskAction::Sync { file })?;
     run(DiskAction::Rename { from: file, to: FileName::Identity })?;
     run(DiskAction::SyncDirectory { directory: DirectoryName::Root })?;
-    Ok(identity)
-}
-
-fn has_log(directory: &Directory, number: usize, disks: &mut Disks<'_>) -> Result<bool, DiskError> {
-    let DiskOutput::List(files) = disks(number, DiskAction::List { directory: DirectoryName::Wal })? else {
-        panic!("a listing is answered by a list")
-    };
-    Ok(files.iter().any(|(file, _)| directory.identity.incarnation.has(*file)))
+    Ok(())
 }

@@ -17,7 +17,7 @@ use crate::{
     limits::CHECKPOINTS_KEPT,
     log::{
         checkpoint::{Checkpoint, CheckpointDone, MachineImage, Read, Reader, WalPosition},
-        identity::{Identity, Incarnation},
+        identity::Identity,
         record::EntryFile,
         recovery::Base,
         wal::WalKey,
@@ -38,7 +38,6 @@ pub(super) struct Candidate {
 #[derive(Debug)]
 pub(super) struct Candidates {
     key: WalKey,
-    incarnation: Incarnation,
     logger: Logger,
     step: Step,
     operation: Option<OperationId>,
@@ -74,7 +73,6 @@ impl Candidates {
     pub(super) fn new(identity: &Identity, logger: Logger) -> Self {
         Self {
             key: identity.wal_key,
-            incarnation: identity.incarnation,
             logger,
             step: Step::ListCheckpoints,
             operation: None,
@@ -235,7 +233,7 @@ impl Candidates {
                 return Err(failed(verb, directory.path(), error));
             }
         };
-        let files = list.iter().map(|(file, _)| *file).filter(|file| self.incarnation.has(*file));
+        let files = list.iter().map(|(file, _)| *file);
         match &self.step {
             Step::ListCheckpoints => {
                 self.found = files
@@ -319,8 +317,7 @@ impl Candidate {
         });
         let kept: Vec<Kept> = older.into_iter().chain(own).collect();
         assert!(kept.len() <= CHECKPOINTS_KEPT, "this one and an older one");
-        let before = CheckpointNumber(candidates.incarnation.first_checkpoint.0 - 1);
-        let newest = candidates.found.first().copied().unwrap_or(before).max(newest_named);
+        let newest = candidates.found.first().copied().unwrap_or_default().max(newest_named);
         let others = candidates.found[candidates.given_up..].iter();
         let held = others.filter(|number| kept.iter().all(|kept| kept.number != **number)).copied().collect();
         CheckpointStart {

@@ -1,20 +1,17 @@
-//! What becomes of a start that cannot explain what it finds in its directory.
+//! Decides whether a start that finds unexplained damage may abandon the directory's contents.
 //!
-//! A node that does not know for certain how far it voted and what it acknowledged must never speak under its old id. The
-//! first thing is to look again, because reads go wrong, too. If nothing helps, another life begins in the directory: under
-//! a new id and with a log of its own, as on an empty disk, and the other nodes fill it. What the life before left stays
-//! until then.
+//! A node that may have lost votes or acknowledgements must never use its old id. It first reads everything again, because
+//! reads fail too. Then it begins a new incarnation: its files move to `previous/`, and other nodes refill it.
 //!
-//! Invariant: no life is given up that holds what no majority elsewhere has, which the identity knows, whatever else can be
-//! read; nor because of a newer build's files, a disk that cannot be written, or on the word of a single read.
+//! Invariant: a node never abandons data that has no majority elsewhere; the identity records whether it has any. Files of
+//! a newer build, a failed write and a single failed read are no reason either.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use crate::{
     config::NodeConfig,
-    ids::{CheckpointNumber, FileSequence, OperationId, ReplicaId},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
-    log::identity::Incarnation,
+    ids::ReplicaId,
+    io::{DiskError, Exit, FileName},
     replication::group::Membership,
 };
 
@@ -48,71 +45,4 @@ pub(crate) fn goes_on_without(membership: &Membership, replica: ReplicaId) -> bo
         voters.is_empty() || others * 2 > voters.len()
     };
     has_majority(&membership.voters) && has_majority(&membership.voters_outgoing)
-}
-
-/// Finds out which numbers the present life has not used.
-#[derive(Debug)]
-pub(super) struct Survivors {
-    left: VecDeque<Directory>,
-    operation: Option<OperationId>,
-    newest_file: FileSequence,
-    newest_checkpoint: CheckpointNumber,
-}
-
-impl Survivors {
-    pub(super) fn new() -> Self {
-        Self {
-            left: VecDeque::from([Directory::Wal, Directory::Checkpoints, Directory::Images]),
-            operation: None,
-            newest_file: FileSequence(0),
-            newest_checkpoint: CheckpointNumber(0),
-        }
-    }
-
-    /// The next life, once it is known what is there.
-    pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) -> Option<Incarnation> {
-        if self.operation.is_some() {
-            return None;
-        }
-        let Some(directory) = self.left.front().copied() else {
-            return Some(Incarnation {
-                first_file: FileSequence(self.newest_file.0 + 1),
-                first_checkpoint: CheckpointNumber(self.newest_checkpoint.0 + 1),
-                has_earlier: true,
-            });
-        };
-        let id = ids.next_id();
-        self.operation = Some(id);
-        effects.disk.push(DiskOperation { id, action: DiskAction::List { directory } });
-        None
-    }
-
-    pub(super) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<(), Exit> {
-        if self.operation != Some(operation) {
-            return Ok(());
-        }
-        self.operation = None;
-        let directory = self.left.pop_front().expect("it was listed");
-        let files = match result {
-            Ok(DiskOutput::List(files)) => files,
-            Ok(DiskOutput::Done | DiskOutput::Read(_)) => panic!("a listing is answered by a list"),
-            Err(error) => {
-                return Err(Exit::DiskFailed { operation: "listing", file: directory.path(), error: *error });
-            }
-        };
-        for (file, _) in files {
-            match file {
-                FileName::Wal(sequence) => self.newest_file = self.newest_file.max(*sequence),
-                FileName::Checkpoint(number) | FileName::Image { checkpoint: number, .. } => {
-                    self.newest_checkpoint = self.newest_checkpoint.max(*number);
-                }
-                FileName::Identity | FileName::IdentityNew | FileName::Segment { .. } | FileName::Compacted { .. } => {}
-            }
-        }
-        Ok(())
-    }
 }

@@ -100,13 +100,6 @@ impl Found {
         Ok(found)
     }
 
-    /// Replicas of partitions that joined their groups and hold nothing yet.
-    pub(super) fn take_untouched(&mut self) -> Vec<FoundGroup> {
-        let ids: Vec<GroupId> =
-            self.groups.iter().filter(|(_, group)| group.is_untouched()).map(|(group, _)| *group).collect();
-        ids.into_iter().filter_map(|id| self.groups.remove(&id)).collect()
-    }
-
     /// Whether a record names this checkpoint, and it is the one that was meant.
     pub(super) fn names(&self, done: &CheckpointDone) -> bool {
         self.done.contains(done)
@@ -272,14 +265,6 @@ impl Found {
 }
 
 impl FoundGroup {
-    fn is_untouched(&self) -> bool {
-        let log = self.restored.as_ref().and_then(|restored| restored.log.as_ref());
-        self.creation.has_log()
-            && self.creation.member(self.start.replica).is_none()
-            && self.start.log.last_log_index() == LogIndex(0)
-            && log.is_none_or(|log| log.end_offset() == Offset(0))
-    }
-
     fn created(creation: GroupCreation, start: GroupStart) -> Self {
         let write = WriteNumber(0);
         Self { creation, start, write, restored: None, inline: Vec::new(), quarantine: None, hold: None }

@@ -18,7 +18,6 @@ use slog::{Logger, error, info, warn};
 
 use self::{
     checkpoints::{Candidate, Candidates},
-    damaged_directory::Survivors,
     found::Found,
     logs::OpeningLogs,
     replay::{Replayed, Replaying},
@@ -64,8 +63,8 @@ pub(crate) struct Startup {
 
 enum Stage {
     Identity,
-    /// Another life begins.
-    Leaving(Survivors),
+    /// A new incarnation begins.
+    Leaving,
     /// The next start is to know why this one ends.
     Ending(Exit),
     Checkpoints(Box<Candidates>),
@@ -181,7 +180,7 @@ impl Startup {
         } else {
             sometimes!(PromisesForgotten);
             error!(self.logger, "persisted votes or acknowledgements are missing"; "reason" => %exit);
-            self.stage = Stage::Leaving(Survivors::new());
+            self.stage = Stage::Leaving;
         }
         Ok(())
     }
@@ -191,8 +190,7 @@ impl Startup {
             return Ok(());
         }
         match &mut self.stage {
-            Stage::Identity | Stage::Ending(_) | Stage::Done => {}
-            Stage::Leaving(survivors) => survivors.handle(operation, &result)?,
+            Stage::Identity | Stage::Leaving | Stage::Ending(_) | Stage::Done => {}
             Stage::Checkpoints(candidates) => {
                 candidates.handle(operation, &result)?;
             }
@@ -222,13 +220,9 @@ impl Startup {
         loop {
             self.keeper.poll(effects, &mut self.ids);
             self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
-                Stage::Leaving(mut survivors) => {
-                    let Some(incarnation) = survivors.poll(effects, &mut self.ids) else {
-                        self.stage = Stage::Leaving(survivors);
-                        return Ok(None);
-                    };
-                    self.keeper.begin_life(incarnation);
-                    effects.notices.push(Notice::LifeBegan);
+                Stage::Leaving => {
+                    self.keeper.begin_incarnation();
+                    effects.notices.push(Notice::IncarnationBegan);
                     Stage::Identity
                 }
                 Stage::Ending(exit) => {
@@ -247,7 +241,7 @@ impl Startup {
                         DirectoryState::Sound | DirectoryState::Suspect => {}
                         DirectoryState::Unexplained if !cluster_goes_on(&self.config) => {}
                         DirectoryState::Unexplained | DirectoryState::AcksLost if cluster_goes_on(&self.config) => {
-                            self.stage = Stage::Leaving(Survivors::new());
+                            self.stage = Stage::Leaving;
                             continue;
                         }
                         DirectoryState::Unexplained | DirectoryState::AcksLost | DirectoryState::NeedsOperator => {
@@ -312,14 +306,7 @@ impl Startup {
                     let checkpoints = candidate.start(&candidates, found.newest_named());
                     info!(self.logger, "the write-ahead log is recovered"; "groups" => found.groups.len(), "last_write" => recovered.last.0);
                     let mut opening = Box::<OpeningLogs>::default();
-                    let mut logs = Box::<Replaying>::default();
-                    if self.keeper.identity().is_some_and(|identity| identity.incarnation.has_earlier) {
-                        // Old files lie where these will have theirs: they go before anything is made of them.
-                        for group in found.take_untouched() {
-                            let settings = group.settings(&self.config).expect("it is a partition");
-                            logs.add_partition(group, PartitionLog::new(settings))?;
-                        }
-                    }
+                    let logs = Box::<Replaying>::default();
                     for (id, group) in &mut found.groups {
                         let Some(settings) = group.settings(&self.config) else { continue };
                         let log = match group.take_log() {
@@ -396,7 +383,6 @@ impl Startup {
             file_bytes: self.config.wal_file_bytes,
             budget_bytes: self.config.wal_budget_bytes,
             key: identity.wal_key,
-            first_file: identity.incarnation.first_file,
         };
         let found = match &mut candidate.checkpoint {
             Some(checkpoint) => Found::from_checkpoint(checkpoint, |file| candidates.has(file))?,
@@ -448,7 +434,7 @@ impl Startup {
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         match &self.stage {
             Stage::Identity
-            | Stage::Leaving(_)
+            | Stage::Leaving
             | Stage::Ending(_)
             | Stage::Checkpoints(_)
             | Stage::Wal { .. }

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    ids::{GroupId, Offset},
-    io::{Directory, DiskAction, DiskError, DiskOutput, FileName, SegmentFile},
+    ids::{BootNumber, GroupId, Offset},
+    io::{Directory, DiskAction, DiskError, DiskOutput, FileName, PreviousFiles, SegmentFile},
 };
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     files: BTreeMap<FileName, Vec<u8>>,
+    /// The directories in `previous/`.
+    pub(super) previous: BTreeMap<(BootNumber, Directory), BTreeMap<FileName, Vec<u8>>>,
     /// Syncs of files of partitions, and of their directories.
     pub(super) partition_syncs: u32,
     /// This byte of a file is read wrongly once.
@@ -92,6 +94,26 @@ impl Disk {
                 let bytes = self.files.remove(&from).ok_or(DiskError::NotFound)?;
                 self.files.insert(to, bytes);
             }
+            DiskAction::Previous(PreviousFiles::SetAside { boot, directory }) => {
+                self.previous.entry((boot, directory)).or_insert_with(|| {
+                    let (moved, rest) =
+                        std::mem::take(&mut self.files).into_iter().partition(|(file, _)| directory.lists(*file));
+                    self.files = rest;
+                    moved
+                });
+            }
+            DiskAction::Previous(PreviousFiles::Restore { boot, directory }) => {
+                if let Some(files) = self.previous.remove(&(boot, directory)) {
+                    self.files.retain(|file, _| !directory.lists(*file));
+                    self.files.extend(files);
+                }
+            }
+            DiskAction::Previous(PreviousFiles::RemoveGroup(group)) => {
+                self.previous
+                    .values_mut()
+                    .for_each(|files| files.retain(|file, _| !Directory::Group(group).lists(*file)));
+            }
+            DiskAction::Previous(PreviousFiles::RemoveAll) => self.previous.clear(),
             DiskAction::Remove { file } => {
                 self.files.remove(&file);
             }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use kauri_protocol::error::ErrorCode;
 use slog::{Discard, Logger, o};
 
-use super::{client::*, world::World};
+use super::{client::*, disk::Disk, world::World};
 use crate::{
     ids::{FileSequence, GroupId, NodeId},
-    io::{Exit, FileName},
-    log::identity::{DirectoryState, Identity, Incarnation},
+    io::{DiskError, Exit, FileName},
+    log::identity::{DirectoryState, Identity},
     recover::{Directory, NoWayBack, take_back},
 };
 
@@ -26,15 +26,15 @@ impl World {
         self.damage_payload(node, (FIRST_FILE, 20));
     }
 
-    fn has_file(&self, node: NodeId, file: FileName) -> bool {
-        self.nodes[&node].disk.files().any(|known| known == file)
+    fn has_set_aside(&self, node: NodeId, file: FileName) -> bool {
+        self.nodes[&node].disk.previous.values().any(|files| files.contains_key(&file))
     }
 
     fn run_until_filled(&mut self, node: NodeId) {
         self.run_until_refilled(GroupId::METADATA, 3);
         self.run_until_refilled(GROUP, 3);
-        self.run_until("nothing of the earlier life is left", |world| {
-            !world.identity(node).incarnation.has_earlier && !world.has_file(node, FIRST_FILE)
+        self.run_until("nothing of the previous incarnation is left", |world| {
+            !world.identity(node).has_previous_files && !world.has_set_aside(node, FIRST_FILE)
         });
     }
 }
@@ -63,7 +63,7 @@ fn a_log_that_nobody_can_explain_is_given_up_and_filled_by_the_others() {
     let after = world.identity(victim);
     assert_ne!(after.directory, before.directory);
     assert_eq!(after.cluster, before.cluster);
-    assert!(world.has_file(victim, FIRST_FILE), "until others have it, nothing is removed");
+    assert!(world.has_set_aside(victim, FIRST_FILE), "until others have it, nothing is removed");
     world.run_until_filled(victim);
 
     world.kill(victim);
@@ -76,7 +76,7 @@ fn a_log_that_nobody_can_explain_is_given_up_and_filled_by_the_others() {
 /// Wherever the process ends on the way, the next start goes on from there.
 #[test]
 fn every_moment_of_beginning_anew_may_be_the_last_of_a_process() {
-    for moment in (0..240).step_by(8) {
+    for moment in (0..64).chain((64..240).step_by(8)) {
         let (mut world, victim) = world_with_a_record();
         world.kill(victim);
         world.damage_log(victim);
@@ -142,7 +142,7 @@ fn nodes_that_all_lost_their_logs_form_no_other_cluster() {
     assert_eq!(world.leader(GroupId::METADATA), None, "that takes a decision");
     for node in NODES {
         assert_eq!(world.identity(node).cluster, before.cluster);
-        assert!(world.has_file(node, FIRST_FILE), "node {node} keeps what it has");
+        assert!(world.has_set_aside(node, FIRST_FILE), "node {node} keeps what it has");
     }
 }
 
@@ -175,6 +175,33 @@ fn what_all_nodes_gave_up_can_be_taken_back() {
     world.run_until_led(GROUP);
     assert_eq!(world.read_all(), ["a"]);
     world.assert_nothing_waits();
+}
+
+#[test]
+fn an_interrupted_take_back_can_be_repeated() {
+    let (mut world, victim) = world_with_a_record();
+    NODES.into_iter().for_each(|node| world.kill(node));
+    world.damage_log(victim);
+    let (before, log) = (world.identity(victim), world.nodes[&victim].disk.bytes(FIRST_FILE));
+    world.start(victim);
+    world.run_for(Duration::from_secs(1));
+    world.kill(victim);
+    let attempt = |disk: &mut Disk, mut operations: u32| {
+        let identity = Identity::decode(&disk.bytes(FileName::Identity)).unwrap();
+        let directory = Directory::read(identity, 0, &mut |_, action| disk.run(action), &Logger::root(Discard, o!()));
+        take_back(&directory, 0, &mut |_, action| {
+            operations = operations.checked_sub(1).ok_or(DiskError::Io { errno: 5 })?;
+            disk.run(action)
+        })
+    };
+    // The thirteenth operation puts the final identity in place.
+    for operations in 0..13 {
+        let mut disk = world.nodes[&victim].disk.clone();
+        assert!(attempt(&mut disk, operations).is_err());
+        let identity = attempt(&mut disk, u32::MAX).unwrap();
+        assert_eq!((identity.directory, identity.moving), (before.directory, None));
+        assert!(disk.bytes(FIRST_FILE) == log, "after {operations} operations");
+    }
 }
 
 #[test]
@@ -239,6 +266,7 @@ fn damage_that_is_found_late_takes_three_starts() {
 fn a_disk_of_yesterday_is_given_up_when_others_know_better() {
     let (mut world, victim) = world_with_a_record();
     world.kill(victim);
+    let directory = world.identity(victim).directory;
     let old = world.nodes[&victim].disk.clone();
     world.start(victim);
     world.run_until_equal(GROUP);
@@ -256,6 +284,6 @@ fn a_disk_of_yesterday_is_given_up_when_others_know_better() {
     assert!(sentence.contains("the next start goes on as with an empty disk"), "{sentence}");
     world.start(victim);
     world.run_until_filled(victim);
-    assert_ne!(world.identity(victim).incarnation, Incarnation::default());
+    assert_ne!(world.identity(victim).directory, directory);
     assert_eq!(world.read_all(), ["a", "b", "c", "d"]);
 }

@@ -183,7 +183,7 @@ impl World {
         for notice in effects.notices.drain(..) {
             self.state.send_modify(|state| match notice {
                 // The log has said it.
-                Notice::LifeBegan => {}
+                Notice::IncarnationBegan => {}
                 Notice::Recovered => state.recovered = true,
                 Notice::Serving => state.serving = true,
             });

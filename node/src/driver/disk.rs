@@ -11,14 +11,14 @@ use std::{
     fs::{self, File},
     io::{self, IoSlice},
     os::unix::fs::FileExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
 };
 
 use bytes::Bytes;
 use kauri_core::{
     ids::GroupId,
-    io::{Directory, DiskAction, DiskError, DiskOutput, FileName},
+    io::{Directory, DiskAction, DiskError, DiskOutput, FileName, PreviousFiles},
 };
 use rustix::{
     buffer::spare_capacity,
@@ -71,7 +71,7 @@ enum Missing {
 impl Disk {
     pub fn new(directory: DataDirectory) -> io::Result<Self> {
         let disk = Self { directory, open: Mutex::default(), lost_pages: LostPages::default() };
-        for directory in [Directory::Wal, Directory::Checkpoints, Directory::Images, Directory::Groups] {
+        for directory in Directory::DATA {
             create_durably(&disk.directory_path(directory))?;
         }
         Ok(disk)
@@ -90,6 +90,7 @@ impl Disk {
             DiskAction::Rename { from, to } => self.rename(from, to).map(|()| DiskOutput::Done),
             DiskAction::Remove { file } => self.remove(file).map(|()| DiskOutput::Done),
             DiskAction::List { directory } => self.list(directory).map(DiskOutput::List),
+            DiskAction::Previous(action) => self.previous(action).map(|()| DiskOutput::Done),
         }
         .map_err(|error| disk_error(&error))
     }
@@ -178,6 +179,35 @@ impl Disk {
         match fs::remove_file(self.file_path(file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
+        }
+    }
+
+    fn previous(&self, action: PreviousFiles) -> io::Result<()> {
+        let previous = self.directory.path().join(PreviousFiles::PATH);
+        match action {
+            PreviousFiles::SetAside { boot, directory } | PreviousFiles::Restore { boot, directory } => {
+                // The lock stays held, so that no other thread opens a file under a name that is about to change.
+                let mut open = self.lock();
+                open.files.retain(|file, _| !directory.lists(*file));
+                let parent = previous.join(boot.0.to_string());
+                let (current, aside) = (self.directory_path(directory), parent.join(directory.path()));
+                create_durably(&parent)?;
+                match (matches!(action, PreviousFiles::SetAside { .. }), aside.try_exists()?) {
+                    (true, false) => fs::rename(&current, &aside)?,
+                    (false, true) => {
+                        remove_tree(&current)?;
+                        fs::rename(&aside, &current)?;
+                    }
+                    (true, true) | (false, false) => {}
+                }
+                File::open(parent)?.sync_all()?;
+                File::open(self.directory.path())?.sync_all()?;
+                create_durably(&current)
+            }
+            PreviousFiles::RemoveGroup(_) if !previous.try_exists()? => Ok(()),
+            PreviousFiles::RemoveGroup(group) => fs::read_dir(previous)?
+                .try_for_each(|incarnation| remove_tree(&incarnation?.path().join(Directory::Group(group).path()))),
+            PreviousFiles::RemoveAll => remove_tree(&previous),
         }
     }
 
@@ -295,6 +325,15 @@ impl lost_page::Bytes for File {
     }
 }
 
+/// Durably removes a directory below the data directory, if it exists.
+fn remove_tree(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Ok(()) => File::open(path.parent().expect("it is below the data directory"))?.sync_all(),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
 /// After a failed write-back Linux calls pages clean that never reached the disk, and goes on showing them. The process
 /// is about to end; the next one must read what is on the disk, so the kernel is told to forget them.
 fn forget_pages(file: &File) {
@@ -314,11 +353,13 @@ fn disk_error(error: &io::Error) -> DiskError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kauri_core::{
-        ids::{FileSequence, Offset},
+        ids::{BootNumber, FileSequence, Offset},
         io::SegmentFile,
+        log::identity::Move,
     };
+
+    use super::*;
 
     const WAL: FileName = FileName::Wal(FileSequence(1));
 
@@ -444,6 +485,30 @@ mod tests {
         fails(DiskAction::Write { file: missing, offset: 0, slices: vec![Bytes::from_static(b"x")] }, is_directory);
         fails(DiskAction::Remove { file: missing }, is_directory);
         assert_eq!(disk.list(Directory::Wal), [], "a directory is no file, whatever its name");
+    }
+
+    #[test]
+    fn files_are_set_aside_and_restored_however_often_that_is_repeated() {
+        let disk = Fixture::new();
+        let run = |moving: Move| moving.actions().into_iter().for_each(|action| disk.done(action));
+        disk.write(WAL, 0, &[b"old"]);
+        disk.write(segment(0), 0, &[b"records"]);
+        (0..2).for_each(|_| run(Move::Aside(BootNumber(4))));
+        assert_eq!((disk.list(Directory::Wal), disk.list(Directory::Groups)), (vec![], vec![]));
+        disk.write(WAL, 0, &[b"newer"]);
+        (0..2).for_each(|_| run(Move::Back(BootNumber(4))));
+        assert_eq!(disk.read(WAL, 0, 9).unwrap(), &b"old"[..]);
+        assert_eq!(disk.read(segment(0), 0, 9).unwrap(), &b"records"[..]);
+
+        run(Move::Aside(BootNumber(5)));
+        disk.write(segment(0), 0, &[b"refilled"]);
+        let aside = disk.root.path().join("previous/5");
+        disk.done(DiskAction::Previous(PreviousFiles::RemoveGroup(GroupId(3))));
+        assert!(aside.join(WAL.path()).exists() && !aside.join(segment(0).path()).exists());
+        disk.done(DiskAction::Previous(PreviousFiles::RemoveAll));
+        disk.done(DiskAction::Previous(PreviousFiles::RemoveGroup(GroupId(3))));
+        assert!(!aside.exists());
+        assert_eq!(disk.list(Directory::Groups), [(segment(0), 8)]);
     }
 
     #[test]

@@ -123,7 +123,7 @@ impl Log {
                 writes.push(write);
             }
         }
-        // A node that began another life keeps the files of the former ones for a while, and reads them no more.
+        // Blocks of a previous incarnation may show up in a new file.
         let key = writes.last().map(|write| write.key);
         writes.retain(|write| Some(write.key) == key);
         // Nothing proves the last write: it counts only if all of it is there. A disk that was full may have taken a part.

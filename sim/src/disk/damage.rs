@@ -67,7 +67,8 @@ impl File {
 impl Disk {
     /// Bytes that all files take.
     pub(super) fn used(&self) -> u64 {
-        self.entries.all().filter_map(|(_, inode)| self.files.get(&inode)).map(File::size).sum()
+        let previous = self.previous.values().flatten().map(|(_, file)| file);
+        self.entries.all().filter_map(|(_, inode)| self.files.get(&inode)).chain(previous).map(File::size).sum()
     }
 
     pub(crate) fn room_used(&self) -> u64 {

@@ -89,6 +89,18 @@ impl Entries {
         self.change(sequence, from.directory(), Change::Rename(from, to, inode));
     }
 
+    /// Durably empties a directory. Returns what it showed.
+    pub(super) fn take(&mut self, directory: Directory) -> Vec<(FileName, Inode)> {
+        let taken = self.of(directory).collect();
+        self.shown.retain(|file, _| !directory.lists(*file));
+        self.durable.retain(|file, _| !directory.lists(*file));
+        self.pending.retain(|(_, _, change)| {
+            let (Change::Link(file, _) | Change::Unlink(file) | Change::Rename(file, ..)) = change;
+            !directory.lists(*file)
+        });
+        taken
+    }
+
     fn change(&mut self, sequence: Sequence, directory: Directory, change: Change) {
         apply(change, &mut self.shown);
         self.pending.push((sequence, directory, change));

@@ -24,7 +24,10 @@ mod trouble_tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use kauri_core::io::{Directory, DiskAction, DiskError, DiskOutput, FileName};
+use kauri_core::{
+    ids::BootNumber,
+    io::{Directory, DiskAction, DiskError, DiskOutput, FileName, PreviousFiles},
+};
 
 use self::{
     directory::{Entries, Inode},
@@ -45,6 +48,8 @@ const REMAINS_MAX: usize = 4;
 pub struct Disk {
     files: BTreeMap<Inode, File>,
     entries: Entries,
+    /// The directories in `previous/`. No fault reaches them.
+    previous: BTreeMap<(BootNumber, Directory), Vec<(FileName, File)>>,
     next_inode: u64,
     sequence: Sequence,
     /// For its memory, once nobody else holds it.
@@ -110,9 +115,39 @@ impl Disk {
                     self.entries.unlink(sequence, file);
                 }
             }
+            DiskAction::Previous(action) => self.perform_previous(action),
             DiskAction::List { directory } => return Ok(DiskOutput::List(self.list(directory))),
         }
         Ok(DiskOutput::Done)
+    }
+
+    fn perform_previous(&mut self, action: PreviousFiles) {
+        self.next_sequence();
+        match action {
+            PreviousFiles::SetAside { boot, directory } => {
+                if !self.previous.contains_key(&(boot, directory)) {
+                    let names = self.entries.take(directory).into_iter();
+                    let files = names.map(|(name, inode)| (name, self.files[&inode].clone())).collect();
+                    self.previous.insert((boot, directory), files);
+                }
+            }
+            PreviousFiles::Restore { boot, directory } => {
+                let Some(files) = self.previous.remove(&(boot, directory)) else { return };
+                self.entries.take(directory);
+                for (name, file) in files {
+                    let inode = self.open_or_create(name);
+                    self.files.insert(inode, file);
+                    self.entries.sync(name.directory(), self.sequence);
+                }
+            }
+            PreviousFiles::RemoveGroup(group) => {
+                for files in self.previous.values_mut() {
+                    files.retain(|(name, _)| !Directory::Group(group).lists(*name));
+                }
+            }
+            PreviousFiles::RemoveAll => self.previous.clear(),
+        }
+        self.forget_unlinked();
     }
 
     /// Carries out what a kill leaves of an operation in flight: nothing, all, or of a write its first bytes.

@@ -156,6 +156,7 @@ impl Queue {
             DiskAction::Sync { .. } | DiskAction::SyncDirectory { .. } => (self.speed.sync, 0),
             DiskAction::Truncate { .. }
             | DiskAction::Rename { .. }
+            | DiskAction::Previous(_)
             | DiskAction::Remove { .. }
             | DiskAction::List { .. } => (self.speed.operation, 0),
         };
@@ -262,6 +263,7 @@ fn boundary(action: &DiskAction, wal: bool) -> Option<Boundary> {
         | DiskAction::SyncDirectory { .. }
         | DiskAction::Truncate { .. }
         | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
         | DiskAction::Remove { .. } => Some(Boundary::OtherDone),
     }
 }

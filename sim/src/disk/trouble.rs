@@ -123,6 +123,7 @@ impl Troubles {
             | DiskAction::SyncDirectory { .. }
             | DiskAction::Truncate { .. }
             | DiskAction::Rename { .. }
+            | DiskAction::Previous(_)
             | DiskAction::Remove { .. }
             | DiskAction::List { .. } => None,
         };
@@ -231,6 +232,7 @@ fn is_change(action: &DiskAction) -> bool {
         | DiskAction::SyncDirectory { .. }
         | DiskAction::Truncate { .. }
         | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
         | DiskAction::Remove { .. } => true,
         DiskAction::Read { .. } | DiskAction::List { .. } => false,
     }
@@ -248,6 +250,7 @@ fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<Disk
         | DiskAction::SyncDirectory { .. }
         | DiskAction::Read { .. }
         | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
         | DiskAction::Remove { .. }
         | DiskAction::List { .. } => return None,
     };
@@ -268,6 +271,7 @@ fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<Disk
         | DiskAction::SyncDirectory { .. }
         | DiskAction::Read { .. }
         | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
         | DiskAction::Remove { .. }
         | DiskAction::List { .. } => None,
     })

@@ -245,9 +245,9 @@ impl<C: Core> World<C> {
         }
         for notice in effects.notices.drain(..) {
             let what = match notice {
-                Notice::LifeBegan => {
-                    self.life_began(index)?;
-                    "begins another life"
+                Notice::IncarnationBegan => {
+                    self.incarnation_began(index)?;
+                    "begins a new incarnation"
                 }
                 Notice::Recovered => "recovered",
                 Notice::Serving => {

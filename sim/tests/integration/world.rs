@@ -405,7 +405,7 @@ fn every_kind_of_fault_bites_in_some_seed() {
         Bite::EntryRepaired,
         Bite::Held,
         Bite::Disaster,
-        Bite::LifeBegan,
+        Bite::IncarnationBegan,
     ];
     let idle: Vec<&str> = Bite::ALL
         .iter()

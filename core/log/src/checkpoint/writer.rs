@@ -259,6 +259,7 @@ fn under_way(id: OperationId, action: &DiskAction) -> UnderWay {
         | DiskAction::Read { .. }
         | DiskAction::Truncate { .. }
         | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
         | DiskAction::List { .. } => panic!("a checkpoint is written, synced and removed"),
     };
     UnderWay { id, verb, path }

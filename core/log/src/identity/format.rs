@@ -5,16 +5,16 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use kauri_base::{
-    ids::{BootNumber, CheckpointNumber, ClusterId, DirectoryId, FileSequence, NodeId, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, NodeId, Uuid},
     io::{Exit, FileName},
 };
 
-use super::{DirectoryState, Identity, Incarnation, PreviousIncarnation};
+use super::{DirectoryState, Identity, Move, PreviousIncarnation};
 use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
 /// Stands for the whole directory: a start reads this file first.
-const VERSION: u16 = 3;
+const VERSION: u16 = 4;
 /// Magic, version, zero, CRC.
 const PREFIX_BYTES: usize = 16;
 /// A copy takes whole blocks.
@@ -23,7 +23,7 @@ const BLOCK_BYTES: usize = 4096;
 /// Bits of the flags.
 const HAS_WAL: u8 = 1;
 const HAS_CLUSTER: u8 = 2;
-const HAS_EARLIER: u8 = 4;
+const HAS_PREVIOUS_FILES: u8 = 4;
 const IS_NEEDED: u8 = 8;
 /// The bits from here on are a number for [`DirectoryState`].
 const TRUST_SHIFT: u32 = 4;
@@ -31,10 +31,10 @@ const TRUST_SHIFT: u32 = 4;
 impl Identity {
     /// The whole file: two copies of the text. All numbers are little-endian: magic, version (u16), zero (u16), CRC-32C of
     /// the rest of the copy (u32), node (i32), directory id (16 bytes), boot number (u64), key of the WAL (u64), flags (u8: 1
-    /// has a WAL, 2 has a cluster, 4 has files of an earlier life, 8 is needed; from 16 on a number: 1 suspect, 2 unexplained, 3 forgotten, 4 barred), cluster
-    /// id (16 bytes), length of the formation (u32), formation, first WAL file of this life (u64), its first checkpoint
-    /// (u64); the same of the life before, after its directory id (16 bytes) and key (u64), or zeros; zeros up to the next
-    /// block.
+    /// has a WAL, 2 has a cluster, 4 has previous files, 8 is needed; from 16 on a number: 1 suspect, 2 unexplained, 3
+    /// acknowledgements lost, 4 needs an operator), cluster id (16 bytes), length of the formation (u32), formation, the
+    /// unfinished move (u8: 0 none, 1 aside, 2 back) and its boot number (u64); directory id (16 bytes), key (u64) and boot
+    /// number (u64) of the previous incarnation, or zeros; zeros up to the next block.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(2 * BLOCK_BYTES);
         out.put_slice(&MAGIC);
@@ -49,13 +49,17 @@ impl Identity {
         out.put_slice(&self.cluster.unwrap_or_default().0.0);
         out.put_u32_le(u32::try_from(self.formation.len()).expect("checked when it was set"));
         out.put_slice(&self.formation);
-        out.put_u64_le(self.incarnation.first_file.0);
-        out.put_u64_le(self.incarnation.first_checkpoint.0);
+        let (kind, boot) = match self.moving {
+            None => (0, 0),
+            Some(Move::Aside(boot)) => (1, boot.0),
+            Some(Move::Back(boot)) => (2, boot.0),
+        };
+        out.put_u8(kind);
+        out.put_u64_le(boot);
         if let Some(before) = &self.before {
             out.put_slice(&before.directory.0.0);
             out.put_u64_le(before.wal_key.0);
-            out.put_u64_le(before.first_file.0);
-            out.put_u64_le(before.first_checkpoint.0);
+            out.put_u64_le(before.boot.0);
         }
         out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
         let crc = crc(&out);
@@ -75,7 +79,7 @@ impl Identity {
         };
         bit(self.has_wal, HAS_WAL)
             | bit(self.cluster.is_some(), HAS_CLUSTER)
-            | bit(self.incarnation.has_earlier, HAS_EARLIER)
+            | bit(self.has_previous_files, HAS_PREVIOUS_FILES)
             | bit(self.is_needed, IS_NEEDED)
             | trust << TRUST_SHIFT
     }
@@ -136,12 +140,12 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
     }
     let formation = body.split_to(length);
 
-    let first_file = FileSequence(body.try_get_u64_le().map_err(|_| short())?);
-    let first_checkpoint = CheckpointNumber(body.try_get_u64_le().map_err(|_| short())?);
-    if first_file.0 == 0 || first_checkpoint.0 == 0 {
-        return Err(damaged(bytes.len(), "files are counted from 1"));
-    }
-    let incarnation = Incarnation { first_file, first_checkpoint, has_earlier: flags & HAS_EARLIER != 0 };
+    let moving = match (body.try_get_u8().map_err(|_| short())?, body.try_get_u64_le().map_err(|_| short())?) {
+        (0, 0) => None,
+        (1, boot) => Some(Move::Aside(BootNumber(boot))),
+        (2, boot) => Some(Move::Back(BootNumber(boot))),
+        _ => return Err(damaged(bytes.len(), "the recorded move is invalid")),
+    };
     let before = take_before(&mut body);
     if body.iter().any(|byte| *byte != 0) {
         return Err(damaged(bytes.len(), "the file does not end where it should"));
@@ -162,7 +166,8 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         has_wal: flags & HAS_WAL != 0,
         cluster: (flags & HAS_CLUSTER != 0).then_some(cluster),
         formation,
-        incarnation,
+        has_previous_files: flags & HAS_PREVIOUS_FILES != 0,
+        moving,
         trust,
         is_needed: flags & IS_NEEDED != 0,
         before,
@@ -173,9 +178,8 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
 fn take_before(body: &mut Bytes) -> Option<PreviousIncarnation> {
     let directory = DirectoryId(Uuid(take16(body)?));
     let wal_key = WalKey(body.try_get_u64_le().ok()?);
-    let first_file = FileSequence(body.try_get_u64_le().ok()?);
-    let first_checkpoint = CheckpointNumber(body.try_get_u64_le().ok()?);
-    (first_file.0 > 0).then_some(PreviousIncarnation { directory, wal_key, first_file, first_checkpoint })
+    let boot = BootNumber(body.try_get_u64_le().ok()?);
+    (boot.0 > 0).then_some(PreviousIncarnation { directory, wal_key, boot })
 }
 
 fn crc_holds(copy: &[u8]) -> bool {

@@ -6,15 +6,21 @@
 //! of another node, or data without a file is refused and never overwritten. The file beside it, `identity.new`, is made
 //! ahead of the change that needs it, in the room that the last one left, so that a node starts on a full disk, too.
 //!
-//! A directory whose node cannot know any more what it had promised begins another [`Incarnation`]: a new id and a log of its own,
-//! beside what the life before left. Does not decide when that is, nor when a cluster forms.
+//! A node that may have lost votes or acknowledgements begins a new incarnation: it gets a new directory id, and its files
+//! move to `previous/`. The identity records that move first, so a start after a crash completes it before it reads any
+//! other file. Does not decide when an incarnation ends, nor when a cluster forms.
 
 mod format;
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use kauri_base::{
-    ids::{BootNumber, CheckpointNumber, ClusterId, DirectoryId, FileSequence, NodeId, OperationId, Uuid},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    ids::{BootNumber, ClusterId, DirectoryId, NodeId, OperationId, Uuid},
+    io::{
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds,
+        PreviousFiles,
+    },
     limits::{IDENTITY_AHEAD_BYTES, IDENTITY_BYTES_MAX, SECTOR_BYTES},
     rng::Stream,
 };
@@ -38,11 +44,14 @@ pub struct Identity {
     pub cluster: Option<ClusterId>,
     /// What the cluster was formed with; opaque here. Empty until then.
     pub formation: Bytes,
-    pub incarnation: Incarnation,
+    /// `previous/` may hold files. They are removed when other nodes have refilled this one.
+    pub has_previous_files: bool,
+    /// While this is set, the directories may hold files of two incarnations.
+    pub moving: Option<Move>,
     pub trust: DirectoryState,
     /// Some replica here has no majority of others: the directory is not given up by itself.
     pub is_needed: bool,
-    /// The life before, as long as there is a way back to it.
+    /// The previous incarnation, while it can be restored.
     pub before: Option<PreviousIncarnation>,
 }
 
@@ -51,17 +60,26 @@ pub struct Identity {
 pub struct PreviousIncarnation {
     pub directory: DirectoryId,
     pub wal_key: WalKey,
-    pub first_file: FileSequence,
-    pub first_checkpoint: CheckpointNumber,
+    /// Its files are in `previous/<boot>/`.
+    pub boot: BootNumber,
 }
 
-/// What belongs to the present id of a directory. What lies before these was left by an earlier one.
+/// A move of all files to or from `previous/<boot>/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Incarnation {
-    pub first_file: FileSequence,
-    pub first_checkpoint: CheckpointNumber,
-    /// Files of an earlier life are still here. They go when other nodes have filled this one again.
-    pub has_earlier: bool,
+pub enum Move {
+    Aside(BootNumber),
+    Back(BootNumber),
+}
+
+impl Move {
+    pub fn actions(self) -> [DiskAction; 4] {
+        Directory::DATA.map(|directory| {
+            DiskAction::Previous(match self {
+                Self::Aside(boot) => PreviousFiles::SetAside { boot, directory },
+                Self::Back(boot) => PreviousFiles::Restore { boot, directory },
+            })
+        })
+    }
 }
 
 /// Whether the node can rely on what it finds in the directory.
@@ -71,9 +89,9 @@ pub enum DirectoryState {
     Sound,
     /// The last start found damage that it could not explain. Perhaps it was misread: the next one looks again.
     Suspect,
-    /// So did the one after it: the next start begins another life.
+    /// So did the one after it: the next start begins a new incarnation.
     Unexplained,
-    /// Others know of promises that are missing here, although nothing looks damaged. The next start begins another life,
+    /// Others know of promises that are missing here, although nothing looks damaged. The next start begins a new incarnation,
     /// and nothing leads back.
     AcksLost,
     /// As [`DirectoryState::AcksLost`], of a directory that is needed: no start goes on until somebody decides.
@@ -82,42 +100,21 @@ pub enum DirectoryState {
 
 impl Identity {
     fn as_before(&self) -> PreviousIncarnation {
-        let Incarnation { first_file, first_checkpoint, .. } = self.incarnation;
-        PreviousIncarnation { directory: self.directory, wal_key: self.wal_key, first_file, first_checkpoint }
+        PreviousIncarnation { directory: self.directory, wal_key: self.wal_key, boot: self.boot }
     }
 
-    /// The directory as it was in the life before. It is to be read again as it is, by a build that may explain it.
+    /// The identity of the previous incarnation, with the move that restores its files.
     pub fn taken_back(&self) -> Option<Self> {
-        let PreviousIncarnation { directory, wal_key, first_file, first_checkpoint } = self.before?;
-        let incarnation = Incarnation { first_file, first_checkpoint, has_earlier: false };
+        let PreviousIncarnation { directory, wal_key, boot } = self.before?;
         Some(Self {
             directory,
             wal_key,
             has_wal: true,
-            incarnation,
+            moving: Some(Move::Back(boot)),
             trust: DirectoryState::Sound,
             before: None,
             ..self.clone()
         })
-    }
-}
-
-impl Incarnation {
-    /// Whether a file belongs to this life. Segments do not tell: their bytes are the same in all of them.
-    pub fn has(&self, file: FileName) -> bool {
-        match file {
-            FileName::Wal(sequence) => sequence >= self.first_file,
-            FileName::Checkpoint(number) | FileName::Image { checkpoint: number, .. } => {
-                number >= self.first_checkpoint
-            }
-            FileName::Identity | FileName::IdentityNew | FileName::Segment { .. } | FileName::Compacted { .. } => true,
-        }
-    }
-}
-
-impl Default for Incarnation {
-    fn default() -> Self {
-        Self { first_file: FileSequence(1), first_checkpoint: CheckpointNumber(1), has_earlier: false }
     }
 }
 
@@ -161,6 +158,8 @@ enum Step {
     /// Room for the next change. Without it, that needs free room.
     MakeAhead,
     SyncAhead,
+    /// The remaining actions of a [`Move`].
+    Move(VecDeque<DiskAction>),
 }
 
 impl IdentityKeeper {
@@ -177,7 +176,7 @@ impl IdentityKeeper {
     }
 
     /// After the start was counted: the directory goes on as a new one in the cluster it belongs to.
-    pub fn begin_life(&mut self, incarnation: Incarnation) {
+    pub fn begin_incarnation(&mut self) {
         let known = self.wanted.clone().expect("the start is counted first");
         let before = match known.trust {
             DirectoryState::Sound | DirectoryState::Suspect | DirectoryState::Unexplained => {
@@ -191,7 +190,8 @@ impl IdentityKeeper {
             directory,
             wal_key,
             has_wal: false,
-            incarnation,
+            has_previous_files: true,
+            moving: Some(Move::Aside(known.boot)),
             trust: DirectoryState::Sound,
             is_needed: false,
             before,
@@ -199,7 +199,7 @@ impl IdentityKeeper {
         });
     }
 
-    /// The cluster gave this directory replicas of its own: the life before has no place in it any more.
+    /// The cluster gave this directory replicas of its own: the previous incarnation cannot return.
     pub fn forget_before(&mut self) {
         self.wanted.as_mut().expect("the start is counted first").before = None;
     }
@@ -214,10 +214,10 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").trust = trust;
     }
 
-    /// Nothing of earlier lives is left.
-    pub fn forget_earlier(&mut self) {
+    /// `previous/` was removed.
+    pub fn forget_previous_files(&mut self) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
-        (wanted.incarnation.has_earlier, wanted.before) = (false, None);
+        (wanted.has_previous_files, wanted.before) = (false, None);
     }
 
     fn new_identity(&self) -> Identity {
@@ -229,7 +229,8 @@ impl IdentityKeeper {
             has_wal: false,
             cluster: None,
             formation: Bytes::new(),
-            incarnation: Incarnation::default(),
+            has_previous_files: false,
+            moving: None,
             trust: DirectoryState::Sound,
             is_needed: false,
             before: None,
@@ -243,7 +244,7 @@ impl IdentityKeeper {
 
     /// Everything that was set is durable.
     pub fn is_durable(&self) -> bool {
-        self.wanted.is_some() && self.durable == self.wanted
+        self.wanted.as_ref().is_some_and(|wanted| wanted.moving.is_none()) && self.durable == self.wanted
     }
 
     /// The cluster has formed. Durable once [`IdentityKeeper::is_durable`] says so. Only after the start was counted.
@@ -267,7 +268,11 @@ impl IdentityKeeper {
         if matches!(self.step, Step::Idle) && self.durable != self.wanted {
             self.step = Step::Write(self.wanted.clone().expect("something is to be written"));
         }
+        if let (Step::Idle, Some(Identity { moving: Some(moving), .. })) = (&self.step, &self.durable) {
+            self.step = Step::Move(moving.actions().into());
+        }
         let action = match &self.step {
+            Step::Move(actions) => actions[0].clone(),
             Step::Idle => return,
             Step::Read => {
                 if let Fetched::Wait = self.window.bytes(FileName::Identity, 0, IDENTITY_BYTES_MAX + 1) {
@@ -348,6 +353,18 @@ impl IdentityKeeper {
             Step::SyncAhead => {
                 result.as_ref().map_err(failed("sync", FileName::IdentityNew))?;
                 Step::Idle
+            }
+            Step::Move(mut actions) => {
+                if let Err(error) = *result {
+                    return Err(Exit::DiskFailed { operation: "rename", file: PreviousFiles::PATH.to_owned(), error });
+                }
+                actions.pop_front();
+                if actions.is_empty() {
+                    self.wanted.as_mut().expect("the start is counted first").moving = None;
+                    Step::Idle
+                } else {
+                    Step::Move(actions)
+                }
             }
             Step::Read | Step::Idle => panic!("no operation is under way"),
         };

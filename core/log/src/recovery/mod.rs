@@ -220,7 +220,7 @@ impl Recovery {
                 self.files = list
                     .iter()
                     .filter_map(|(file, size)| match file {
-                        FileName::Wal(sequence) => (*sequence >= self.config.first_file).then_some((*sequence, *size)),
+                        FileName::Wal(sequence) => Some((*sequence, *size)),
                         FileName::Identity
                         | FileName::IdentityNew
                         | FileName::Checkpoint(_)

@@ -82,8 +82,7 @@ impl Opening {
         needed_from: Option<FileSequence>,
         end: End,
     ) -> Self {
-        let before = FileSequence(config.first_file.0 - 1);
-        let newest = sizes.last_key_value().map_or(before, |(file, _)| *file);
+        let newest = sizes.last_key_value().map_or(FileSequence(0), |(file, _)| *file);
         let mut pool = Pool::new(config.file_bytes);
         end.unreadable.iter().for_each(|file| pool.avoid(*file));
         let mut adopted = None;

@@ -32,6 +32,7 @@ impl Operations {
             DiskAction::Truncate { file, .. } => ("truncation", Place::File(*file)),
             DiskAction::Rename { from, .. } => ("rename", Place::File(*from)),
             DiskAction::Remove { file } => ("removal", Place::File(*file)),
+            DiskAction::Previous(_) => unreachable!("a log has no previous incarnation"),
             DiskAction::List { directory } => ("listing", Place::Directory(*directory)),
         };
         let id = ids.next_id();

@@ -118,6 +118,7 @@ impl Disk {
                 self.unsynced.push(Unsynced::Truncate { node, length });
                 Ok(DiskOutput::Done)
             }
+            DiskAction::Previous(_) => unreachable!("these tests begin no new incarnation"),
             DiskAction::Rename { from, to } => {
                 let node = self.names.remove(&from).ok_or(DiskError::NotFound)?;
                 self.names.insert(to, node);

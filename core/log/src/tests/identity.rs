@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{BootNumber, CheckpointNumber, ClusterId, DirectoryId, FileSequence, NodeId, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, FileSequence, NodeId, Uuid},
     io::{Effects, Exit, FileName, OperationIds},
     rng::Stream,
 };
 
 use super::disk::{Disk, MODES, Mode};
 use crate::{
-    identity::{DirectoryState, Identity, IdentityKeeper, Incarnation, PreviousIncarnation},
+    identity::{DirectoryState, Identity, IdentityKeeper, Move, PreviousIncarnation},
     wal::WalKey,
 };
 
@@ -194,7 +194,8 @@ fn the_format_is_what_it_was() {
         has_wal: true,
         cluster: Some(ClusterId(Uuid(*b"cluster id, 16 B"))),
         formation: Bytes::from_static(b"formation"),
-        incarnation: Incarnation::default(),
+        has_previous_files: false,
+        moving: None,
         trust: DirectoryState::Sound,
         is_needed: false,
         before: None,
@@ -203,19 +204,16 @@ fn the_format_is_what_it_was() {
     older.resize(4096, 0);
     assert!(matches!(Identity::decode(&older.repeat(2).into()), Err(Exit::Refused(_))), "it is not taken for damage");
 
-    let incarnation =
-        Incarnation { first_file: FileSequence(7), first_checkpoint: CheckpointNumber(9), has_earlier: true };
+    let identity = Identity { has_previous_files: true, moving: Some(Move::Aside(BootNumber(7))), ..identity };
     let before = PreviousIncarnation {
         directory: DirectoryId(Uuid(*b"the one before..")),
         wal_key: WalKey(4),
-        first_file: FileSequence(2),
-        first_checkpoint: CheckpointNumber(3),
+        boot: BootNumber(2),
     };
-    let identity =
-        Identity { incarnation, trust: DirectoryState::AcksLost, is_needed: true, before: Some(before), ..identity };
-    let mut copy = golden(include_str!("identity-v3.hex"));
+    let identity = Identity { trust: DirectoryState::AcksLost, is_needed: true, before: Some(before), ..identity };
+    let mut copy = golden(include_str!("identity-v4.hex"));
     copy.resize(4096, 0);
     let file = [&copy[..], &copy].concat();
-    assert_eq!(identity.encode(), file, "the format of version 3 never changes");
+    assert_eq!(identity.encode(), file, "the format of version 4 never changes");
     assert_eq!(Identity::decode(&file.into()).unwrap(), identity);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{FileSequence, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, WriteNumber},
+    ids::{GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, WriteNumber},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
     rng::Stream,
     time::{Monotonic, Now},
@@ -20,12 +20,8 @@ use crate::{
 };
 
 pub(super) const FILE_BYTES: u64 = 64 << 10;
-pub(super) const CONFIG: WalConfig = WalConfig {
-    file_bytes: FILE_BYTES,
-    budget_bytes: 16 * FILE_BYTES,
-    key: WalKey(0x5eed_5eed_5eed_5eed),
-    first_file: FileSequence(1),
-};
+pub(super) const CONFIG: WalConfig =
+    WalConfig { file_bytes: FILE_BYTES, budget_bytes: 16 * FILE_BYTES, key: WalKey(0x5eed_5eed_5eed_5eed) };
 
 #[derive(Clone, Debug)]
 pub(super) struct Machine {

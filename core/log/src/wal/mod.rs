@@ -48,8 +48,6 @@ pub struct WalConfig {
     /// What all files together may take; at least [`kauri_base::limits::WAL_FILES_MIN`] of them.
     pub budget_bytes: u64,
     pub key: WalKey,
-    /// Files before this one belong to an earlier life of the directory, and are left alone.
-    pub first_file: FileSequence,
 }
 
 /// Where the first write of a [`Wal`] goes, and what it follows.

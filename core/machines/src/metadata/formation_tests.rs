@@ -6,10 +6,7 @@ use kauri_base::{
     config::{Endpoint, PeerConfig},
     ids::BootNumber,
 };
-use kauri_log::{
-    identity::{DirectoryState, Incarnation},
-    wal::WalKey,
-};
+use kauri_log::{identity::DirectoryState, wal::WalKey};
 use proptest::prelude::*;
 
 use super::*;
@@ -47,7 +44,8 @@ fn identity(node: i32, directory: u8) -> Identity {
         has_wal: false,
         cluster: None,
         formation: Bytes::new(),
-        incarnation: Incarnation::default(),
+        has_previous_files: false,
+        moving: None,
         trust: DirectoryState::Sound,
         is_needed: false,
         before: None,

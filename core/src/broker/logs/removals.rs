@@ -41,14 +41,6 @@ impl Removals {
         assert!(before.is_none(), "a group ends once");
     }
 
-    /// For files that no record vouches for: they go at once.
-    pub(in crate::broker) fn add_now(&mut self, removal: Removal) {
-        let group = removal.group();
-        self.waiting.push_front((WriteNumber(0), group));
-        let before = self.all.insert(group, removal);
-        assert!(before.is_none(), "nothing else removes these files");
-    }
-
     /// Whether files of the group are still to be removed.
     pub(in crate::broker) fn contains(&self, group: GroupId) -> bool {
         self.all.contains_key(&group)

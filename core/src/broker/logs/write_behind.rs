@@ -54,6 +54,7 @@ fn is_other_sync(action: &DiskAction) -> bool {
         | DiskAction::Read { .. }
         | DiskAction::Truncate { .. }
         | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
         | DiskAction::Remove { .. }
         | DiskAction::List { .. } => false,
     }

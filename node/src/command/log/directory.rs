@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_core::{
-    io::{Directory, FileName},
+    io::{Directory, Exit, FileName},
     log::identity::Identity,
 };
 
@@ -35,6 +35,10 @@ impl NodeDirectory {
         let bytes = read(&path.join(FileName::Identity.path()))?;
         let identity =
             Identity::decode(&bytes).map_err(|exit| Failure::NodeEnded { node: None, end: NodeEnd::Exit(exit) })?;
+        if identity.moving.is_some() {
+            let reason = format!("a move of the files in {} was interrupted: start its node once", path.display());
+            return Err(Failure::NodeEnded { node: None, end: NodeEnd::Exit(Exit::Refused(reason)) });
+        }
         Ok(Self { locked, identity })
     }
 
@@ -42,12 +46,11 @@ impl NodeDirectory {
         self.locked.path()
     }
 
-    /// Files of a directory, sorted by name, that the log knows; none that an earlier life of the data directory left.
+    /// Files of a directory, sorted by name, that the log knows.
     pub(super) fn list(&self, directory: Directory) -> Result<Vec<FileName>, Failure> {
         let path = self.path().join(directory.path());
         let mut files: Vec<FileName> =
             names(&path)?.iter().filter_map(|name| FileName::parse(directory, name)).collect();
-        files.retain(|file| self.identity.incarnation.has(*file));
         files.sort();
         Ok(files)
     }

@@ -165,6 +165,7 @@ fn written_bytes(action: &DiskAction) -> usize {
         | DiskAction::Read { .. }
         | DiskAction::Truncate { .. }
         | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
         | DiskAction::Remove { .. }
         | DiskAction::List { .. } => 0,
     }

@@ -246,7 +246,9 @@ impl Disk {
                 let sizes = files.map(|(&file, &inode)| (file, self.inodes[inode].current.len() as u64));
                 return Ok(DiskOutput::List(sizes.collect()));
             }
-            DiskAction::Create { .. } | DiskAction::Rename { .. } => unreachable!("segments never need this"),
+            DiskAction::Create { .. } | DiskAction::Rename { .. } | DiskAction::Previous(_) => {
+                unreachable!("segments never need this")
+            }
         }
         Ok(DiskOutput::Done)
     }

@@ -258,6 +258,7 @@ fn a_restoration_reads_one_side_file_however_many_segments_there_are() {
             | DiskAction::Write { .. }
             | DiskAction::SyncDirectory { .. }
             | DiskAction::Rename { .. }
+            | DiskAction::Previous(_)
             | DiskAction::Remove { .. } => panic!("{action:?}"),
         }
     }
