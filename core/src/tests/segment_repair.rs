@@ -136,11 +136,11 @@ fn a_reader_waits_until_what_it_reads_is_repaired() {
     world.assert_nothing_waits();
 }
 
-/// No replica has the chunk as it was, and yet everything of it is sound somewhere.
+/// No replica has the chunk as it was, but each of its two batches is intact somewhere.
 #[test]
 fn a_chunk_that_is_damaged_everywhere_is_put_together_of_what_is_sound() {
     let mut world = written(small);
-    for (node, bytes) in [(1, [173, 3_133]), (2, [1_876, 65_535]), (3, [173, 30_000])] {
+    for (node, bytes) in [(1, [173, 3_133]), (2, [50_000, 65_535]), (3, [173, 60_000])] {
         bytes.into_iter().for_each(|byte| world.flip(NodeId(node), 0, byte));
     }
     world.run_until("everything is found and repaired", |world| {
@@ -187,7 +187,7 @@ fn two_unreadable_sectors(one: usize, other: usize) {
 #[test]
 fn who_helps_with_a_damaged_copy_is_repaired_too() {
     let mut world = written(unwatched);
-    for (node, byte) in [(1, 173), (2, 1_876), (3, 30_000)] {
+    for (node, byte) in [(1, 173), (2, 50_000), (3, 30_000)] {
         world.flip(NodeId(node), 0, byte);
     }
     assert!(world.read_patiently() > 0);

@@ -1,6 +1,6 @@
 //! The segment files of a partition are byte for byte the same on all replicas, as far as each has written them. One that a
-//! log let go may never have been written to its end. Of deleted records that a replica lost, and that nobody who answered had
-//! any more, something else takes the place: there the checksums of the chunks are the same.
+//! log let go may never have been written to its end. A replica may discard the start of a segment, if that holds
+//! only deleted records.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kauri_core::{
     ids::{GroupId, Offset},
     io::{FileName, SegmentFile},
-    limits::SEGMENT_CHUNK_BYTES,
+    log::segment::first_batch,
 };
 
 use super::kept_segments::{IsGone, kept_segments};
@@ -23,7 +23,7 @@ struct Copy {
     /// The part of the file that holds whole batches in order: behind it lies what was allocated and not yet written, or was
     /// not synced before a crash and is written again.
     batches: Bytes,
-    /// Where the first batch begins that is not deleted as a whole.
+    /// Where the first batch begins that is not discarded.
     kept_from: usize,
 }
 
@@ -34,7 +34,14 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
         for (group, base) in kept_segments(node, disk, is_gone) {
             let file = FileName::Segment { group, base, kind: SegmentFile::Log };
             let content = disk.content(file).expect("a file with a name has a content");
-            let copy = Copy::new(node, &content, base, |offset| is_gone(node, group, Some(offset)));
+            let side = disk.content(FileName::Segment { group, base, kind: SegmentFile::Checksums });
+            let (first, kept_from) = first_batch(group, base, &side.unwrap_or_default());
+            if kept_from > 0 && !is_gone(node, group, Some(first)) {
+                let explanation =
+                    format!("node {node} discarded records before {first} of group {group} that are not deleted");
+                return Err(Failure::new("equal_segment_bytes", explanation));
+            }
+            let copy = Copy::new(node, &content, first, kept_from);
             let Some(before) = longest.get(&(group, base)) else {
                 longest.insert((group, base), copy);
                 continue;
@@ -55,17 +62,15 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
 }
 
 impl Copy {
-    fn new(node: usize, content: &Bytes, base: Offset, is_deleted_before: impl Fn(Offset) -> bool) -> Self {
-        let (mut position, mut kept_from) = (0, 0);
-        let mut next = base.0;
+    fn new(node: usize, content: &Bytes, first: Offset, kept_from: usize) -> Self {
+        let mut position = kept_from.min(content.len());
+        let mut next = first.0;
         while let Some(header) = content.get(position..position + HEADER_BYTES) {
             let offset = i64::from_be_bytes(header[..8].try_into().expect("eight bytes"));
             let length = i32::from_be_bytes(header[8..].try_into().expect("four bytes"));
             let end = usize::try_from(length).ok().and_then(|length| position.checked_add(HEADER_BYTES + length));
             let Some(end) = end.filter(|end| length > 0 && *end <= content.len() && offset >= next) else { break };
-            if is_deleted_before(Offset(offset)) {
-                kept_from = position;
-            }
+
             position = end;
             next = offset + 1;
         }
@@ -76,21 +81,8 @@ impl Copy {
     fn differs_from(&self, other: &Self) -> Option<usize> {
         let common = self.batches.len().min(other.batches.len());
         let kept_from = self.kept_from.max(other.kept_from);
-        (0..common).step_by(SEGMENT_CHUNK_BYTES).find_map(|start| {
-            let whole = start + SEGMENT_CHUNK_BYTES;
-            let chunk = start..whole.min(common);
-            let (one, another) = (&self.batches[chunk.clone()], &other.batches[chunk.clone()]);
-            if one == another {
-                return None;
-            }
-            let deleted = kept_from.clamp(chunk.start, chunk.end) - chunk.start;
-            // Where one copy ends before the first record that is kept, nobody can tell what its checksum will be.
-            let is_cut = common < kept_from.min(whole);
-            let is_replaced =
-                one[deleted..] == another[deleted..] && (is_cut || crc32c::crc32c(one) == crc32c::crc32c(another));
-            let first = one.iter().zip(another).position(|(one, another)| one != another);
-            first.filter(|_| !is_replaced).map(|at| start + at)
-        })
+        let (one, another) = (self.batches.get(kept_from..common)?, &other.batches[kept_from..common]);
+        one.iter().zip(another).position(|(one, another)| one != another).map(|at| kept_from + at)
     }
 }
 
@@ -134,20 +126,22 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_the_place_of_deleted_records_has_the_checksum_of_the_chunk() {
-        // So many deleted bytes, then one record that is not.
-        let segment = |deleted: &[u8]| disk(&[batch(10, deleted), batch(11, b"kept")]);
-        let lost = vec![7; 100];
-        let mut replaced = lost.clone();
-        // The polynomial of CRC-32C, the lowest bit of a byte first: added anywhere, it changes no checksum.
-        let polynomial = (0x82f6_3b78_u64 << 1) | 1;
-        replaced[20..28].iter_mut().zip(polynomial.to_le_bytes()).for_each(|(byte, change)| *byte ^= change);
-        let mut damaged = lost.clone();
-        damaged[20] ^= 1;
-        let [lost, replaced, damaged] = [lost, replaced, damaged].map(|bytes| segment(&bytes));
+    fn only_deleted_records_may_be_discarded() {
+        let whole = disk(&[batch(10, b"lost"), batch(11, b"kept")]);
+        let discarding = |kept: &[u8]| {
+            let mut disk = disk(&[vec![0; 16], batch(11, kept)]);
+            let owner = crc32c::crc32c(&[&4u64.to_le_bytes()[..], &10u64.to_le_bytes(), &[0; 4]].concat());
+            let mut header = b"KCRC\x02\0\x01\0".to_vec();
+            header.extend([16, 1, 16, 0, owner].map(u32::to_le_bytes).concat());
+            header.extend(crc32c::crc32c(&header).to_le_bytes());
+            let file = FileName::Segment { group: GroupId(4), base: Offset(10), kind: SegmentFile::Checksums };
+            disk.perform(DiskAction::Write { file, offset: 0, slices: vec![header.into()] }, 0).unwrap();
+            disk
+        };
+        let (intact, damaged) = (discarding(b"kept"), discarding(b"KEPT"));
         let is_deleted = |_, _, before: Option<Offset>| before.is_some_and(|before| before <= Offset(11));
-        assert_eq!(check([(0, &lost), (1, &replaced)].into_iter(), &is_deleted), Ok(()));
-        assert!(check([(0, &lost), (1, &replaced)].into_iter(), &|_, _, _| false).is_err(), "it can be read");
-        assert!(check([(0, &lost), (1, &damaged)].into_iter(), &is_deleted).is_err(), "it is still damaged");
+        assert_eq!(check([(0, &whole), (1, &intact)].into_iter(), &is_deleted), Ok(()));
+        assert!(check([(0, &whole), (1, &intact)].into_iter(), &|_, _, _| false).is_err(), "it can be read");
+        assert!(check([(0, &whole), (1, &damaged)].into_iter(), &is_deleted).is_err(), "the rest is compared");
     }
 }

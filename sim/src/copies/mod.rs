@@ -1,6 +1,6 @@
 //! The fault budget: which damage leaves an intact copy of everything, and which partitions may stop because one did not.
 //!
-//! A cluster must serve everything after the chaos as long as (1) of every entry and every byte of a segment that
+//! A cluster must serve everything after the chaos as long as (1) of every entry and every batch of a segment that
 //! damage hit, another node holds an intact durable copy, unless it is an entry that can never be committed, and (2) no
 //! more than `disks` nodes of the plan had damage that leaves unknown how far they got: hard states, identities, wiped,
 //! rolled back and lying disks. Such nodes are *spent*: they count for nothing from then on. What would break one of the
@@ -31,6 +31,7 @@ use kauri_core::{
     ids::{GroupId, LogIndex, Offset},
     io::{Directory, FileName, SegmentFile},
 };
+use kauri_protocol::records::Batches;
 
 pub(crate) use self::follower::Follower;
 use self::wal::{Entry, Item, KnownFiles, Log, Write};
@@ -47,10 +48,6 @@ pub(crate) const HEADER_BYTES: u64 = 128;
 const CHUNK_BYTES: u64 = 64 << 10;
 const SIDE_HEADER_BYTES: u64 = 32;
 const SIDE_ENTRY_BYTES: u64 = 32;
-/// What a disk writes at least, and so what copies of a chunk are put together from.
-const SECTOR_BYTES: u64 = 512;
-/// Ways to put a chunk together that replicas try, as the page about damaged segments promises.
-const CHOICES_MAX: usize = 1024;
 /// So many of a log's newest payloads are new.
 const NEW_PAYLOADS: usize = 12;
 
@@ -339,6 +336,27 @@ impl<'a> Platters<'a> {
         }
     }
 
+    /// Replicas repair a chunk batch by batch, so damage costs a batch's whole share of the chunk. Where earlier damage hides
+    /// the batch boundaries, the piece extends to the chunk's edges.
+    fn widen_to_batches(&self, node: usize, piece: &mut Piece) {
+        let Piece::Segment { file, offset, bytes, .. } = piece else { return };
+        let content = self.disks[node].platter(*file, 0, usize::MAX).unwrap_or_default();
+        let hit = *offset..*offset + bytes.len() as u64;
+        let (mut start, mut end) = (hit.start / CHUNK_BYTES * CHUNK_BYTES, hit.end.next_multiple_of(CHUNK_BYTES));
+        let mut boundary = 0;
+        for batch in Batches::new(content).map_while(Result::ok) {
+            boundary += batch.header().batch_bytes as u64;
+            if boundary <= hit.start {
+                start = start.max(boundary);
+            } else if boundary >= hit.end {
+                end = end.min(boundary);
+                break;
+            }
+        }
+        let length = usize::try_from(end - start).expect("simulated files fit into memory");
+        (*offset, *bytes) = (start, self.disks[node].platter(*file, start, length).unwrap_or_default());
+    }
+
     /// Whether a node has a copy of the group that it could go on from alone.
     pub(crate) fn has_whole_group(&self, node: usize, group: GroupId) -> bool {
         self.logs[node].is_whole(group)
@@ -476,10 +494,13 @@ impl Copies {
         harm: Harm,
     ) -> Result<(), Excess> {
         let mut hit = platters.hit(node, file, at);
-        if harm == Harm::Unreadable
-            && let Hit::Pieces(pieces) = &mut hit
-        {
-            pieces.iter_mut().for_each(|piece| platters.widen(node, piece));
+        if let Hit::Pieces(pieces) = &mut hit {
+            for piece in pieces {
+                if harm == Harm::Unreadable {
+                    platters.widen(node, piece);
+                }
+                platters.widen_to_batches(node, piece);
+            }
         }
         let is_settled = matches!(hit, Hit::Node(_) | Hit::Traceless(_));
         if harm == Harm::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
@@ -490,9 +511,7 @@ impl Copies {
             Hit::Nothing => Ok(()),
             Hit::Pieces(pieces) => {
                 self.settle(self.missing(platters, node, &pieces))?;
-                if harm == Harm::Flipped {
-                    self.settle(self.scattered(platters, (file, at)))?;
-                }
+
                 self.hurt.insert(node);
                 self.pieces.extend(pieces.into_iter().map(|piece| (node, piece)));
                 Ok(())
@@ -548,30 +567,6 @@ impl Copies {
         Some(Excess {
             groups: missing.iter().map(|piece| piece.group()).collect(),
             reason: format!("no other node has an intact copy of {first}"),
-        })
-    }
-
-    /// Every sector of a chunk may be intact somewhere, and yet more of them differ between copies than can be put together.
-    /// A page that cannot be read takes no part in that: nobody takes it for what was there.
-    fn scattered(&self, platters: &Platters<'_>, (file, at): (FileName, u64)) -> Option<Excess> {
-        let FileName::Segment { group, kind: SegmentFile::Log, .. } = file else { return None };
-        let chunk = at / CHUNK_BYTES * CHUNK_BYTES..(at / CHUNK_BYTES + 1) * CHUNK_BYTES;
-        let hit = at / SECTOR_BYTES * SECTOR_BYTES;
-        let was_hit = self.pieces.iter().filter_map(|(_, piece)| match piece {
-            Piece::Segment { file: of, offset, .. } if *of == file && chunk.contains(offset) => Some(*offset),
-            _ => None,
-        });
-        let sectors: BTreeSet<u64> = was_hit.chain([hit]).collect();
-        // Damage that was repaired makes no difference any more.
-        let contents = |sector: u64| {
-            let copies = (0..platters.disks.len()).filter(|node| !self.spent.contains(node));
-            let read = copies.filter_map(|node| platters.disks[node].readable(file, sector, SECTOR_BYTES as usize));
-            read.collect::<BTreeSet<Bytes>>().len().max(1)
-        };
-        let choices = sectors.into_iter().map(|sector| contents(sector) + usize::from(sector == hit));
-        (choices.fold(1, usize::saturating_mul) > CHOICES_MAX).then(|| Excess {
-            groups: [group].into(),
-            reason: format!("copies of {} would differ in too many sectors behind byte {}", file.path(), chunk.start),
         })
     }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kauri_core::{
     ids::{GroupId, LogIndex, Term},
     io::{FileName, SegmentFile},
+    log::segment::first_batch,
 };
 use kauri_protocol::records::{BatchView, Batches};
 
@@ -36,11 +37,13 @@ impl Platters<'_> {
         let ends: BTreeMap<GroupId, _> =
             views[node].groups.iter().filter_map(|view| Some((view.group, view.partition?.next_offset))).collect();
         for (file, size) in disk.durable_files(Place::Log) {
-            if let FileName::Segment { group, kind: SegmentFile::Log, .. } = file
+            if let FileName::Segment { group, base, kind: SegmentFile::Log } = file
                 && let Some(end) = ends.get(&group)
             {
                 let size = usize::try_from(size).expect("simulated files fit into memory");
-                let batches = whole(disk.readable(file, 0, size).unwrap_or_default());
+                let side = disk.platter(FileName::Segment { group, base, kind: SegmentFile::Checksums }, 0, usize::MAX);
+                let (_, first) = first_batch(group, base, &side.unwrap_or_default());
+                let batches = whole(disk.readable(file, first as u64, size.saturating_sub(first)).unwrap_or_default());
                 // Batches of a state transfer lie ahead of the state that they belong to, and without it are nothing.
                 let applied = batches.take_while(|batch| batch.header().base_offset < end.0);
                 records.extend(applied.flat_map(|batch| values_of(&batch)));

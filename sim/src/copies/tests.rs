@@ -136,10 +136,8 @@ fn the_last_intact_copy_of_an_entry_is_not_damaged() {
     assert_eq!(copies.deal_node(&platters(&disks), 2, "gone"), Ok(()));
 }
 
-/// Each sector is intact in two copies: it is the number of those that are not in the third that is too much for the two
-/// that are left when a disk is lost.
 #[test]
-fn copies_of_a_chunk_differ_in_no_more_sectors_than_can_be_put_together() {
+fn the_last_intact_copy_of_a_batch_is_not_damaged() {
     // Records come to lie in segments when a checkpoint is due and shall not carry them.
     let mut disks = disks_of(|plan| {
         plan.configuration.checkpoint_interval = Span::seconds(1);
@@ -151,21 +149,17 @@ fn copies_of_a_chunk_differ_in_no_more_sectors_than_can_be_put_together() {
     });
     let is_long = |(file, _): &(FileName, u64)| {
         let is_log = matches!(file, FileName::Segment { kind: SegmentFile::Log, .. });
-        is_log
-            && disks
-                .iter()
-                .all(|disk| disk.readable(*file, 11 * SECTOR_BYTES - 1, 1).is_some_and(|byte| !byte.is_empty()))
+        is_log && disks.iter().all(|disk| disk.readable(*file, 5_000, 1).is_some_and(|byte| !byte.is_empty()))
     };
     let (file, _) = disks[0].durable_files(Place::Log).into_iter().find(is_long).expect("all have the same records");
     let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
-    for sector in 0..10 {
-        let (node, at) = ((sector % 2) as usize, sector * SECTOR_BYTES + 7);
+    // Three sectors of the first batch.
+    for (node, at) in [(0, 100), (1, 600)] {
         assert_eq!(copies.deal_place(&platters(&disks), node, (file, at), Harm::Flipped), Ok(()));
         flip(&mut disks[node], file, at);
     }
-    let at = 10 * SECTOR_BYTES + 7;
-    let excess = copies.deal_place(&platters(&disks), 0, (file, at), Harm::Flipped).unwrap_err();
-    assert!(excess.reason.contains("too many sectors"), "{excess}");
+    let excess = copies.deal_place(&platters(&disks), 2, (file, 1_100), Harm::Flipped).unwrap_err();
+    assert!(excess.reason.contains("no other node has an intact copy"), "{excess}");
 }
 
 #[test]

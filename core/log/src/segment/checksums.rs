@@ -12,7 +12,7 @@ use kauri_base::{
     limits::{SEGMENT_BYTES_MAX, SEGMENT_CHUNK_BYTES},
 };
 
-use super::{damage::DamageKind, index::Stretch};
+use super::{damage::DamageKind, discarded::Discarded, index::Stretch};
 
 pub(super) const HEADER_BYTES: usize = 32;
 pub(super) const ENTRY_BYTES: usize = 32;
@@ -24,6 +24,8 @@ pub(super) const FILE_BYTES_MAX: u64 =
 
 const MAGIC: [u8; 4] = *b"KCRC";
 const VERSION: u16 = 2;
+/// A flag of the header: it describes the discarded start of the segment.
+const HAS_DISCARDED: u16 = 1;
 /// In place of a position: no batch begins in the chunk.
 const NO_BATCH: u32 = u32::MAX;
 /// A bit beside the position: a control batch begins in the chunk.
@@ -49,6 +51,7 @@ pub(super) struct ChunkEntry {
 /// What a side file proves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Proof {
+    pub(super) discarded: Discarded,
     /// The full chunks, from the first on.
     pub(super) chunks: Vec<ChunkEntry>,
     /// Present if the segment was closed.
@@ -126,14 +129,22 @@ pub(super) fn entry_offset(number: usize) -> u64 {
     (HEADER_BYTES + number * ENTRY_BYTES) as u64
 }
 
-pub(super) fn encode_header(group: GroupId, base: Offset) -> Bytes {
+pub(super) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) -> Bytes {
     let mut header = BytesMut::with_capacity(HEADER_BYTES);
     header.put_slice(&MAGIC);
     header.put_u16_le(VERSION);
-    header.put_u16_le(0);
-    header.put_u32_le(u32::try_from(SEGMENT_CHUNK_BYTES).expect("a chunk is small"));
-    header.put_u64_le(group.0);
-    header.put_i64_le(base.0);
+    if discarded == Discarded::default() {
+        header.put_u16_le(0);
+        header.put_u32_le(u32::try_from(SEGMENT_CHUNK_BYTES).expect("a chunk is small"));
+        header.put_u64_le(group.0);
+        header.put_i64_le(base.0);
+    } else {
+        header.put_u16_le(HAS_DISCARDED);
+        let Discarded { place, offset_delta, verified_from, crc } = discarded;
+        for field in [place, offset_delta, verified_from, crc, entry_check(group, base, 0, &[])] {
+            header.put_u32_le(field);
+        }
+    }
     header.put_u32_le(crc32c::crc32c(&header));
     header.freeze()
 }
@@ -155,6 +166,7 @@ pub(super) fn encode_entries(group: GroupId, base: Offset, first: usize, entries
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Salvaged {
     pub(super) has_header: bool,
+    pub(super) discarded: Discarded,
     /// By number.
     pub(super) entries: Vec<Option<ChunkEntry>>,
 }
@@ -163,7 +175,7 @@ impl Salvaged {
     /// The entries of a side file of which so many are known to have been synced, with gaps filled by entries that say
     /// nothing; `rest`: the bytes that a closing entry among them is for. Also the numbers of those gaps.
     pub(super) fn fill(&self, recorded: usize, rest: Option<u32>) -> (Proof, Vec<usize>) {
-        let (mut proof, mut lost) = (Proof::default(), Vec::new());
+        let (mut proof, mut lost) = (Proof { discarded: self.discarded, ..Proof::default() }, Vec::new());
         let closing = rest.map(|_| recorded - 1);
         for number in 0..recorded.max(self.entries.len()) {
             let bytes = rest.filter(|_| closing == Some(number)).unwrap_or(SEGMENT_CHUNK_BYTES as u32);
@@ -189,13 +201,13 @@ impl Salvaged {
 
 /// Reads a side file that may be damaged. An error says that it is one of a version that is not known.
 pub(super) fn salvage(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Salvaged, DamageKind> {
-    let header = check_header(group, base, bytes);
+    let header = decode_header(group, base, bytes);
     if let Err(kind @ DamageKind::ChecksumVersion { .. }) = header {
         return Err(kind);
     }
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES).enumerate();
     let entries = entries.map(|(number, entry)| Some(Entry::decode(group, base, number, entry)?.chunk)).collect();
-    Ok(Salvaged { has_header: header.is_ok(), entries })
+    Ok(Salvaged { has_header: header.is_ok(), discarded: header.unwrap_or_default(), entries })
 }
 
 /// Reads a whole side file. An error says what is wrong, and with which entry if it is one.
@@ -203,12 +215,13 @@ pub(super) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Proof
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
     let mut valid =
         entries.enumerate().filter_map(|(number, entry)| Entry::decode(group, base, number, entry)).peekable();
-    if let Err(kind) = check_header(group, base, bytes) {
+    let header = decode_header(group, base, bytes);
+    if let Err(kind) = header {
         // The header is synced before the first entry is written: without any entry it is merely torn.
         let torn = kind == DamageKind::ChecksumHeader && valid.peek().is_none();
         return if torn { Ok(Proof::default()) } else { Err((None, kind)) };
     }
-    let mut proof = Proof::default();
+    let mut proof = Proof { discarded: header.unwrap_or_default(), ..Proof::default() };
     while let Some(entry) = valid.next_if(|entry| entry.number == proof.entries()) {
         if proof.closing.is_some() {
             return Err((Some(entry.number), DamageKind::ChecksumBehindClosing));
@@ -245,7 +258,7 @@ impl Entry {
     }
 }
 
-fn check_header(group: GroupId, base: Offset, bytes: &[u8]) -> Result<(), DamageKind> {
+pub(super) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Discarded, DamageKind> {
     let header = bytes.get(..HEADER_BYTES).ok_or(DamageKind::ChecksumHeader)?;
     let (fields, check) = header.split_at(HEADER_BYTES - 4);
     if fields[..4] != MAGIC || crc32c::crc32c(fields).to_le_bytes() != check {
@@ -255,8 +268,14 @@ fn check_header(group: GroupId, base: Offset, bytes: &[u8]) -> Result<(), Damage
     if version != VERSION {
         return Err(DamageKind::ChecksumVersion { version });
     }
+    let mut discarded = Discarded::default();
+    if fields[6..8] == HAS_DISCARDED.to_le_bytes() {
+        let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
+        discarded =
+            Discarded { place: u32_at(8), offset_delta: u32_at(12), verified_from: u32_at(16), crc: u32_at(20) };
+    }
     // A sound header that names another group, segment or chunk size is a misplaced file, not a torn one.
-    if header != encode_header(group, base) { Err(DamageKind::ChecksumOwner) } else { Ok(()) }
+    if header != encode_header(group, base, discarded) { Err(DamageKind::ChecksumOwner) } else { Ok(discarded) }
 }
 
 fn entry_check(group: GroupId, base: Offset, number: usize, fields: &[u8]) -> u32 {

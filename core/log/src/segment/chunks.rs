@@ -229,7 +229,9 @@ impl PartitionLog {
                 continue;
             }
             match (found, checksum) {
-                (Some(found), Some(checksum)) if crc32c::crc32c(found) == checksum => segment.marks.is_sound(chunk),
+                (Some(found), Some(checksum)) if segment.discarded.verifies(chunk, found, checksum) => {
+                    segment.marks.is_sound(chunk)
+                }
                 (Some(_), None) => {}
                 (found, _) => {
                     segment.marks.damage(chunk);
@@ -321,7 +323,8 @@ impl PartitionLog {
                 let start = segment.start + read.chunks.start as u64 * CHUNK;
                 let skip = usize::try_from(Position(position) - start).expect("inside the first chunk");
                 let is_refused = read.damage.is_some() && care == Care::Verified && repair::is_verified();
-                if is_refused || read.bytes.len() <= skip {
+                let is_discarded = Position(position) - segment.start < u64::from(segment.discarded.verified_from);
+                if is_refused || is_discarded || read.bytes.len() <= skip {
                     return Serving::Unavailable;
                 }
                 let bytes = read.bytes.slice(skip..read.bytes.len().min(skip + length));

@@ -16,6 +16,7 @@ use super::{
     checksums::{self, ChunkEntry, Closing, Proof, Salvaged},
     content::ContentCrc,
     damage::{Damage, DamageKind},
+    discarded::Discarded,
     image::SegmentImage,
     index::Index,
     marks::Marks,
@@ -58,6 +59,7 @@ pub(super) struct Segment {
     pub(super) created: bool,
     /// What of it is damaged.
     pub(super) marks: Marks,
+    pub(super) discarded: Discarded,
     /// CRC of all its bytes, when it is closed and the last walk over it found them whole.
     pub(super) digest: Option<u32>,
     /// Plans for reads of it that were not given back.
@@ -85,6 +87,7 @@ impl Segment {
             proven_closing: None,
             created: false,
             marks: Marks::default(),
+            discarded: Discarded::default(),
             digest: None,
             reads: 0,
         }
@@ -92,6 +95,8 @@ impl Segment {
 
     /// A segment whose bytes, as far as proven, are on disk and will be appended again.
     pub(super) fn proven(group: GroupId, base: Offset, start: Position, proof: Proof) -> Self {
+        let mut segment = Self::new(group, base, start);
+        segment.discard(proof.discarded);
         Self {
             disk_bytes: proof.segment_bytes(),
             disk_rest_crc: proof.closing.map_or(0, |closing| closing.crc),
@@ -99,7 +104,7 @@ impl Segment {
             proven_closing: proof.closing.map(|closing| closing.closing()),
             crcs: proof.chunks.iter().map(|chunk| chunk.crc).collect(),
             created: true,
-            ..Self::new(group, base, start)
+            ..segment
         }
     }
 
@@ -173,6 +178,7 @@ impl Segment {
         self.disk_rest_crc = closing.crc;
         self.proven_closing = Some(closing.closing());
         self.known = true;
+        self.discard(proof.discarded);
         self.lose(&lost, found.has_header);
     }
 

@@ -18,6 +18,8 @@ pub(super) struct Marks {
     header: bool,
     /// The side file is not what it should be, and was not read yet.
     suspect: bool,
+    /// Earlier chunks are discarded, so their damage does not matter.
+    first: usize,
 }
 
 impl Marks {
@@ -52,7 +54,15 @@ impl Marks {
     }
 
     pub(super) fn damage(&mut self, chunk: usize) {
-        self.data.insert(chunk);
+        if chunk >= self.first {
+            self.data.insert(chunk);
+        }
+    }
+
+    pub(super) fn ignore_before(&mut self, first: usize) {
+        self.first = first;
+        self.data.retain(|chunk| *chunk >= first);
+        self.unknown.retain(|chunk| *chunk >= first);
     }
 
     /// The bytes of a chunk are what they should be.
@@ -61,7 +71,9 @@ impl Marks {
     }
 
     pub(super) fn forget_checksum(&mut self, chunk: usize) {
-        self.unknown.insert(chunk);
+        if chunk >= self.first {
+            self.unknown.insert(chunk);
+        }
     }
 
     pub(super) fn knows_checksum(&self, chunk: usize) -> bool {

@@ -205,7 +205,7 @@ fn entries_of(number: usize, segment: &Segment) -> Option<(Mend, Bytes)> {
     let end = (lost..entries).take_while(beside).last().map_or(lost, |last| last + 1);
     let mut slice = Vec::new();
     if first == 0 {
-        slice.extend_from_slice(&checksums::encode_header(segment.group, segment.base));
+        slice.extend_from_slice(&checksums::encode_header(segment.group, segment.base, segment.discarded));
     }
     // Each counts as a write of its own: the bytes that it proves are on disk, whatever becomes of the others.
     for entry in first..end {

@@ -16,7 +16,7 @@ mod chunks;
 mod compacted;
 mod content;
 mod damage;
-mod deleted;
+mod discarded;
 mod edge;
 mod file;
 mod image;
@@ -57,7 +57,7 @@ pub use self::{
     compacted::{CompactedCheck, Compaction, Dirt, NotTheFile, Offer, PartPlan, PassStep},
     content::Content,
     damage::{Damage, DamageKind, ReadError, RecoveryError},
-    deleted::Kept,
+    discarded::first_batch,
     image::{LogImage, LogImageError},
     pressure::{SyncPace, Unwritten, Writes, fewest_to_write, writes_due},
     read::ReadPlan,

@@ -18,6 +18,7 @@ use super::{
     batch::BatchHeader,
     checksums::{self, Salvaged},
     damage::{Damage, DamageKind, ReadError},
+    discarded::Discarded,
     file::{CHUNK, Segment, chunks_in},
     selection::{Allowance, Batches, Selection},
 };
@@ -42,6 +43,7 @@ pub struct ReadPlan {
 enum Content {
     Batches {
         checksums: Vec<u32>,
+        discarded: Discarded,
         /// Place of a batch in the file, at or before the one that is looked for.
         scan_from: u64,
     },
@@ -79,6 +81,10 @@ pub(super) enum Scan {
 impl ReadPlan {
     /// A read of `segment` from the batch at `place` on; at least `needed` bytes of it. `None` if these are damaged.
     pub(super) fn new(segment: &Segment, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<Self> {
+        if segment.discarded.place > 0 && from < segment.first_offset() {
+            return None;
+        }
+        let place = place.max(segment.discarded.place.into());
         let wanted = match goal {
             Goal::Batches(allowance) => allowance.max_bytes.min(FETCH_BYTES_MAX).max(needed),
             Goal::Timestamp { .. } => needed,
@@ -96,7 +102,11 @@ impl ReadPlan {
             base: segment.base,
             offset,
             length: usize::try_from(end - offset).expect("a read is bounded"),
-            content: Content::Batches { checksums: segment.checksums(offset, end), scan_from: place },
+            content: Content::Batches {
+                checksums: segment.checksums(offset, end),
+                discarded: segment.discarded,
+                scan_from: place,
+            },
             from,
             goal,
         })
@@ -113,7 +123,7 @@ impl ReadPlan {
         goal: Goal,
     ) -> Self {
         let length = usize::try_from(span.end - span.start).expect("a read is bounded");
-        let content = Content::Batches { checksums, scan_from: place };
+        let content = Content::Batches { checksums, discarded: Discarded::default(), scan_from: place };
         Self { file, group, base: from, offset: span.start, length, content, from, goal }
     }
 
@@ -176,11 +186,11 @@ impl ReadPlan {
             let missing = (self.length - bytes.len()) as u64;
             return Err(Damage { bytes: missing, ..self.damage(bytes.len(), DamageKind::ReadShort) }.into());
         }
-        let (checksums, scan_from) = match &self.content {
-            Content::Batches { checksums, scan_from } => (checksums, scan_from),
+        let (checksums, discarded, scan_from) = match &self.content {
+            Content::Batches { checksums, discarded, scan_from } => (checksums, discarded, scan_from),
             Content::SideFile => unreachable!("told apart above"),
         };
-        self.verify(&bytes, checksums)?;
+        self.verify(&bytes, checksums, *discarded)?;
         let first = usize::try_from(scan_from - self.offset).expect("inside the first chunk");
         let scan = match self.goal {
             Goal::Batches(allowance) => self.scan_batches(&bytes, first, allowance),
@@ -189,10 +199,13 @@ impl ReadPlan {
         Ok(scan?)
     }
 
-    fn verify(&self, bytes: &[u8], checksums: &[u32]) -> Result<(), Damage> {
+    fn verify(&self, bytes: &[u8], checksums: &[u32], discarded: Discarded) -> Result<(), Damage> {
         let chunks = bytes.chunks(SEGMENT_CHUNK_BYTES);
         assert_eq!(chunks.len(), checksums.len(), "a plan has a checksum for each chunk");
-        let mut sound = chunks.zip(checksums).map(|(chunk, &crc)| crc32c::crc32c(chunk) == crc);
+        let mut sound = chunks
+            .zip(checksums)
+            .zip(self.chunks())
+            .map(|((bytes, &crc), chunk)| discarded.verifies(chunk, bytes, crc));
         let Some(first) = sound.position(|sound| !sound) else { return Ok(()) };
         let more = sound.take_while(|sound| !sound).count();
         let first = chunks_in(self.offset) + first;
@@ -229,8 +242,7 @@ impl ReadPlan {
             selection.take(bytes.slice(start..at));
             selection.hold(bytes.len());
         }
-        let place = taken_from.map(|start| self.offset + start as u64);
-        Ok(Scan::Found(Batches { place, ..selection.finish() }))
+        Ok(Scan::Found(selection.finish()))
     }
 
     fn scan_timestamps(&self, bytes: &Bytes, mut at: usize, timestamp: i64, upper: Offset) -> Result<Scan, Damage> {

@@ -69,9 +69,10 @@ impl Rebuild {
         let first = segment.marks.first_unknown()?;
         let end = (first..).find(|chunk| segment.marks.knows_checksum(*chunk)).expect("a segment ends");
         // A batch that begins in the first of them is known only by the one before.
-        let known = segment.index.before_chunk(first);
-        let (place, next) = known
-            .map_or((0, segment.base), |stretch| (u64::from(stretch.place), segment.base.plus(stretch.offset_delta)));
+        let known = segment.index.before_chunk(first).filter(|stretch| stretch.place >= segment.discarded.place);
+        let (place, next) = known.map_or((segment.discarded.place.into(), segment.first_offset()), |stretch| {
+            (u64::from(stretch.place), segment.base.plus(stretch.offset_delta))
+        });
         Some(Self {
             segment: number,
             chunk: chunks_in(place),
@@ -135,8 +136,11 @@ impl Rebuild {
                 self.place = at;
             }
         }
-        let fields =
-            ChunkEntry { bytes: u32::try_from(bytes.len()).expect("a chunk"), crc: crc32c::crc32c(bytes), stretch };
+        let fields = ChunkEntry {
+            bytes: u32::try_from(bytes.len()).expect("a chunk"),
+            crc: segment.discarded.checksum(self.chunk, bytes),
+            stretch,
+        };
         self.made.push((self.chunk, fields));
         self.chunk += 1;
         self.arrive(segment, end)

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kauri_base::{
+    ids::Offset,
     io::{DiskError, DiskOutput, FileName, SegmentFile},
     limits::{SEGMENT_CHUNK_BYTES, SEGMENT_REPAIR_CHUNKS_MAX},
 };
@@ -16,8 +17,9 @@ use super::{
     PartitionLog, ReadPlan,
     chunks::{ChunkPlan, ChunkRead},
     damage::{DamageKind, ReadError},
-    deleted::with_checksum,
+    discarded::Discarded,
     file::{CHUNK, chunks_in},
+    index::Stretch,
     merge::merge,
     rebuild::{Rebuild, Step},
 };
@@ -53,14 +55,16 @@ pub struct Want {
     /// What could be read, here first, of bytes whose checksums are known: each of these copies is damaged somewhere, and
     /// may end early.
     pub copies: Vec<Bytes>,
-    /// Their beginning was deleted and is replaced, see [`deleted`](super::deleted): where it may be anything.
-    pub(super) free: Option<usize>,
+    /// So many of the first bytes are [discarded](super::discarded) and need not be fetched. Zeros take their place.
+    pub skipped: usize,
+    /// What the repair will discard.
+    pub(super) discard: Option<Discarded>,
 }
 
 impl Want {
-    /// Whether something else takes the place of deleted records at the beginning.
-    pub fn has_replaced(&self) -> bool {
-        self.free.is_some()
+    /// Whether [`PartitionLog::skip_deleted`] succeeded.
+    pub fn discards(&self) -> bool {
+        self.discard.is_some()
     }
 }
 
@@ -245,7 +249,8 @@ impl PartitionLog {
         let bytes = usize::try_from(bytes).expect("a few chunks");
         let own: Vec<Bytes> = if own.len() < bytes { Vec::new() } else { vec![own.slice(..bytes)] };
         let (copies, witnesses) = if is_known { (own, Vec::new()) } else { (Vec::new(), own) };
-        Some(Want { chunks, position, bytes, witnesses, copies, free: None })
+        let skipped = segment.discarded.skipped(chunks.start, bytes);
+        Some(Want { chunks, position, bytes, witnesses, copies, skipped, discard: None })
     }
 
     /// Takes what another replica sent for what was wanted. Of bytes whose checksum is lost here, too, it takes those
@@ -262,27 +267,37 @@ impl PartitionLog {
         if !self.mending.is_idle() || !fits {
             return Mended::Moot;
         }
+        let agrees = |witness: &Bytes| witness.get(want.skipped..) == bytes.get(want.skipped..);
         let mut rest = bytes.clone();
         for (chunk, size) in want.chunks.clone().zip(sizes) {
             let found = rest.split_to(usize::try_from(size).expect("at most a chunk"));
             if !is_verified() {
                 segment.believe(chunk, crc32c::crc32c(&found));
             }
-            // The checksum of what was replaced proves nothing of what follows.
-            match segment.checksum_of(chunk).filter(|_| want.free.is_none()) {
-                Some(crc) if crc != crc32c::crc32c(&found) => return Mended::Mismatch,
+            // Without the discarded bytes, the recorded checksum cannot verify the rest.
+            match segment.checksum_of(chunk).filter(|_| !want.discards()) {
+                Some(crc) if !segment.discarded.verifies(chunk, &found, crc) => return Mended::Mismatch,
                 Some(_) => {}
-                None if only || want.witnesses.iter().any(|witness| witness == bytes) => {}
+                None if only || want.skipped == bytes.len() || want.witnesses.iter().any(agrees) => {}
                 None => return Mended::NeedsWitness,
             }
         }
-        let bytes = match (want.free, segment.checksum_of(want.chunks.start)) {
-            (Some(free), Some(crc)) => with_checksum(bytes, free, crc),
-            (Some(_), None) => return Mended::Moot,
-            (None, _) => bytes.clone(),
-        };
-        self.mending.mend_chunks(number, segment, want.chunks.clone(), vec![bytes]);
+        if let Some(discarded) = want.discard {
+            let Some(crc) = segment.checksum_of(want.chunks.start) else { return Mended::Moot };
+            segment.discard(discarded.with_rest_of(want.chunks.start, bytes, crc));
+            // A crash before the new header is durable leaves the chunk damaged, and the repair repeats.
+            segment.marks.lose_header();
+        }
+        self.mending.mend_chunks(number, segment, want.chunks.clone(), vec![bytes.clone()]);
         Mended::Accepted
+    }
+
+    /// The offsets that may be unreadable until `want` is repaired.
+    pub fn offsets_of(&self, want: &Want) -> Option<Range<Offset>> {
+        let segment = &self.segments[self.segment_at(want.position)?];
+        let offset = |stretch: Stretch| segment.base.plus(stretch.offset_delta);
+        let from = segment.index.before_chunk(want.chunks.start).map_or(segment.base, offset);
+        Some(from..segment.index.stretch_from(want.chunks.end).map_or(segment.next_offset, offset))
     }
 
     /// What was wanted, put together of the copies that there are: each is damaged, but perhaps each elsewhere. `None` if
@@ -298,7 +313,10 @@ impl PartitionLog {
             let length = usize::try_from(segment.chunk_bytes(chunk)).expect("at most a chunk");
             let place = |copy: &Bytes| merged.len().min(copy.len())..(merged.len() + length).min(copy.len());
             let copies: Vec<&[u8]> = want.copies.iter().map(|copy| &copy[place(copy)]).collect();
-            let chunk = merge(&copies, length, crc)?;
+            let indexed = segment.index.of_chunk(chunk).map(|first| (first.place, first.offset_delta));
+            let first = indexed.map(|first| first.max((segment.discarded.place, segment.discarded.offset_delta)));
+            let first = first.map(|(place, delta)| (place as usize % SEGMENT_CHUNK_BYTES, segment.base.plus(delta)));
+            let chunk = merge(&copies, length, first, |bytes| segment.discarded.verifies(chunk, bytes, crc))?;
             merged.extend(chunk);
         }
         Some(merged.into())

@@ -111,10 +111,11 @@ impl Segment {
         let known = (0..entries).filter(|entry| self.marks.knows_checksum(*entry));
         let lost: Vec<usize> = known.filter(is_other).collect();
         lost.iter().for_each(|entry| self.marks.lose_entry(*entry));
-        if !found.has_header {
+        let has_header = found.has_header && found.discarded == self.discarded;
+        if !has_header {
             self.marks.lose_header();
         }
-        lost.first().copied().or((!found.has_header).then_some(0))
+        lost.first().copied().or((!has_header).then_some(0))
     }
 }
 
@@ -141,6 +142,8 @@ impl PartitionLog {
             if cursor.base == Some(segment.base)
                 && let Some(known) = &cursor.checksums
             {
+                cursor.chunk = cursor.chunk.max(segment.discarded.first_chunk());
+                cursor.is_whole &= segment.discarded.place == 0;
                 let end = finished.min(known.len()).min(cursor.chunk + SEGMENT_REPAIR_CHUNKS_MAX);
                 if cursor.chunk >= end {
                     let chunks = segment.disk_chunks();
@@ -215,12 +218,12 @@ impl PartitionLog {
         } else {
             let rest = u32::try_from(segment.bytes % CHUNK).expect("less than a chunk");
             let (proof, lost) = found.fill(chunks_in(segment.bytes) + 1, Some(rest));
-            if lost.is_empty() && found.has_header {
+            if lost.is_empty() && found.has_header && found.discarded.place == 0 {
                 cursor.checksums = Some(proof.chunks.iter().chain(&proof.closing).map(|entry| entry.crc).collect());
                 None
             } else {
                 segment.learn(&found);
-                Some(lost.first().copied().unwrap_or(0))
+                lost.first().copied().or((!found.has_header).then_some(0))
             }
         };
         if segment.known && segment.marks.first_unknown().is_none() {

@@ -20,8 +20,6 @@ pub struct Batches {
     pub held_bytes: usize,
     /// The offset behind the last batch, where the next read begins; `None` without a batch.
     pub next_offset: Option<Offset>,
-    /// Where the first of them begins in the file that they were read from; `None` if they were in memory.
-    pub place: Option<u64>,
 }
 
 /// What a read may return.

@@ -13,6 +13,7 @@ use super::{
     LogImage,
     checksums::{self, ChunkEntry},
     damage::DamageKind,
+    discarded::Discarded,
 };
 use crate::offline::Finding;
 
@@ -21,6 +22,7 @@ use crate::offline::Finding;
 pub struct SegmentCheck {
     log_file: FileName,
     chunks: Vec<ChunkEntry>,
+    discarded: Discarded,
     checked: usize,
     findings: Vec<Finding>,
 }
@@ -36,7 +38,9 @@ impl SegmentCheck {
         named: Option<&LogImage>,
     ) -> Self {
         let file = |kind| FileName::Segment { group, base, kind };
-        let mut check = Self { log_file: file(SegmentFile::Log), chunks: Vec::new(), checked: 0, findings: Vec::new() };
+        let discarded = checksums::decode_header(group, base, side.unwrap_or_default()).unwrap_or_default();
+        let mut check =
+            Self { log_file: file(SegmentFile::Log), chunks: Vec::new(), discarded, checked: 0, findings: Vec::new() };
         let side_file = file(SegmentFile::Checksums);
         let damage =
             |offset, kind: DamageKind| Finding { file: side_file, offset, what: kind.to_string(), entry: None };
@@ -77,7 +81,7 @@ impl SegmentCheck {
     /// What [`SegmentCheck::wanted`] asked for, or fewer bytes if the file ends before.
     pub fn chunk(&mut self, bytes: &[u8]) {
         let chunk = self.chunks[self.checked];
-        if bytes.len() != chunk.bytes as usize || crc32c::crc32c(bytes) != chunk.crc {
+        if bytes.len() != chunk.bytes as usize || !self.discarded.verifies(self.checked, bytes, chunk.crc) {
             self.findings.push(Finding {
                 file: self.log_file,
                 offset: (self.checked * SEGMENT_CHUNK_BYTES) as u64,

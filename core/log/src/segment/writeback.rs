@@ -232,7 +232,7 @@ impl Writeback {
         self.next_edge = edge(&slices, job.target - segment.start);
         start(DiskAction::Write { file: segment.log_file(), offset, slices });
         if job.new_file {
-            let header = checksums::encode_header(self.group, segment.base);
+            let header = checksums::encode_header(self.group, segment.base, segment.discarded);
             start(DiskAction::Write { file: segment.checksum_file(), offset: 0, slices: vec![header] });
         }
         self.data = Data::Writing { job, full: false };

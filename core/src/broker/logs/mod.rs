@@ -45,7 +45,7 @@ use crate::{
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Exit, OperationIds},
     log::{
         read::EntryRead,
-        segment::{Kept, PartitionLog, ReadError, SyncPace},
+        segment::{PartitionLog, ReadError, SyncPace},
         wal::Wal,
     },
     metadata::MetadataImage,
@@ -106,7 +106,7 @@ pub(super) enum LogEvent {
     EntriesRead(GroupId, LogIndex, Vec<Option<Payload>>),
     EntryDamaged(EntryRead),
     EntryReadForPeer(EntryRead, Box<AskedFor>, Option<Payload>),
-    TransferRead(Box<PendingResponse>, Result<Kept, Option<ReadError>>),
+    TransferRead(Box<PendingResponse>, Result<Vec<Bytes>, Option<ReadError>>),
     /// It is time to check the cache of Raft entries, and to free at least so many bytes of it.
     EvictEntries(usize),
     /// Applied batches are within their memory budget again.

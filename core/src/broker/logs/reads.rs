@@ -20,7 +20,7 @@ use crate::{
     log::{
         read::EntryRead,
         record::EntryFile,
-        segment::{Batches, ChunkPlan, Kept, PartPlan, Read, ReadError, ReadPlan, ReadResult, ScrubPlan, ServePlan},
+        segment::{Batches, ChunkPlan, PartPlan, Read, ReadError, ReadPlan, ReadResult, ScrubPlan, ServePlan},
     },
     replication::{
         compacted,
@@ -445,12 +445,11 @@ impl PartitionLogs {
                 };
                 match partition.log.complete_read(plan, result) {
                     Ok(ReadResult::Ready(batches)) => {
-                        let kept = partition.log.without_replaced(batches);
-                        self.events.push(LogEvent::TransferRead(pending, Ok(kept)));
+                        self.events.push(LogEvent::TransferRead(pending, Ok(batches.slices)));
                     }
                     Ok(ReadResult::NeedsDisk(plan)) => self.start_transfer_read(host, group, plan, pending),
                     Ok(ReadResult::Empty | ReadResult::OutOfRange) => {
-                        self.events.push(LogEvent::TransferRead(pending, Ok(Kept::Batches(Vec::new()))));
+                        self.events.push(LogEvent::TransferRead(pending, Ok(Vec::new())));
                     }
                     Ok(ReadResult::Damaged) => {
                         self.damage_met(group);

@@ -1,12 +1,10 @@
-//! Repair of damaged segments: which replica is asked for what was lost, and what others are told.
+//! Repairs damaged segments from other replicas, and serves their repair requests.
 //!
-//! One run of chunks at a time for the whole shard, so memory is bounded whatever is damaged: look at it once more, ask
-//! one member after the other until one sends bytes that have the recorded checksum, write them where they were. If
-//! nobody has them, all are asked for what they can read, and it is put together of what is sound in each. What only deleted
-//! records are lost of is made up.
-//! Invariant: nothing is installed that [`PartitionLog::mend`](crate::log::segment::PartitionLog::mend) did not accept,
-//! and bytes that were not verified are sent only to whoever asks for such. Identities, votes and positions are not
-//! touched by any of this.
+//! A shard repairs one chunk at a time. It reads the chunk again, then asks one member after another for a verified copy.
+//! If none has one, it discards deleted records at the chunk's start, or assembles the chunk from the damaged copies.
+//!
+//! Invariant: it installs only what [`PartitionLog::mend`](crate::log::segment::PartitionLog::mend) accepts, and sends
+//! unverified bytes only on request. Does not change identities, votes or positions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -108,9 +106,8 @@ struct Asked {
 
 impl Fetching {
     fn drop_received(&mut self) {
-        // What takes the place of deleted records did not come from anybody.
-        self.got.truncate(usize::from(self.want.has_replaced()));
-        self.got_bytes = self.got.iter().map(Bytes::len).sum();
+        self.got = vec![vec![0; self.want.skipped].into()];
+        self.got_bytes = self.want.skipped;
     }
 
     /// The member that was asked does not help.
@@ -283,8 +280,9 @@ impl PartitionLogs {
         match want {
             Some(want) => {
                 let (got, tried, lacking, begin) = Default::default();
-                let fetching =
+                let mut fetching =
                     Fetching { want, got, got_bytes: 0, as_it_is: false, tried, lacking, begin, sent: 0, asked: None };
+                fetching.drop_received();
                 job.stage = Stage::Fetching(fetching);
             }
             // The read had gone wrong, not the bytes.
@@ -319,6 +317,17 @@ impl PartitionLogs {
     fn ask_next(&mut self, host: &mut Host<'_>, now: Now) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.segment_repairs.job else { return };
         let group = *group;
+        if fetching.want.skipped == fetching.want.bytes {
+            let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
+            return match partition.expect("only segments are repaired").log.mend(
+                &fetching.want,
+                &fetching.got[0],
+                false,
+            ) {
+                Mended::Accepted => self.mending(group),
+                Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => self.segment_repairs.give_up(now.monotonic),
+            };
+        }
         let replica = &host.replicas[&group];
         let own = replica.group.replica();
         let members = replica.group.membership().members();
@@ -353,15 +362,16 @@ impl PartitionLogs {
             fetching.tried.insert(to);
         }
         let log = &replica.partition().expect("only segments are repaired").log;
-        if !fetching.as_it_is
-            && !fetching.want.has_replaced()
-            && let Some(replaced) = log.replace_deleted(&mut fetching.want, fetching.begin)
-        {
-            debug!(host.logger, "only deleted records are lost at the beginning of a chunk"; "group" => group.0,
-                "position" => fetching.want.position, "bytes" => replaced.len());
-            return self.replace_deleted(host, now, replaced);
+        if !fetching.as_it_is && !fetching.want.discards() && log.skip_deleted(&mut fetching.want, fetching.begin) {
+            debug!(host.logger, "discarding deleted records at the start of a damaged chunk"; "group" => group.0,
+                "position" => fetching.want.position, "bytes" => fetching.want.skipped);
+            fetching.drop_received();
+            fetching.tried.clear();
+            fetching.lacking.clear();
+            return self.ask_next(host, now);
         }
-        if !fetching.as_it_is && !fetching.want.has_replaced() && fetching.want.witnesses.is_empty() {
+        let offsets = log.offsets_of(&fetching.want);
+        if !fetching.as_it_is && !fetching.want.discards() && fetching.want.witnesses.is_empty() {
             debug!(host.logger, "no replica has what is lost of a segment as it was"; "group" => group.0,
                 "position" => fetching.want.position);
             fetching.as_it_is = true;
@@ -383,25 +393,8 @@ impl PartitionLogs {
             }
         }
         warn!(host.logger, "no replica could help to repair a segment"; "group" => group.0,
-            "position" => fetching.want.position);
+            "position" => fetching.want.position, "offsets" => offsets.map(|range| format!("{}..{}", range.start, range.end)));
         self.segment_repairs.give_up(now.monotonic);
-    }
-
-    /// Something stands for the first bytes that are wanted; the others come from whoever has them.
-    fn replace_deleted(&mut self, host: &mut Host<'_>, now: Now, replaced: Bytes) {
-        let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.segment_repairs.job else { return };
-        let group = *group;
-        (fetching.got, fetching.got_bytes) = (vec![replaced.clone()], replaced.len());
-        fetching.tried.clear();
-        fetching.lacking.clear();
-        if replaced.len() < fetching.want.bytes {
-            return self.ask_next(host, now);
-        }
-        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
-        match partition.expect("only segments are repaired").log.mend(&fetching.want, &replaced, false) {
-            Mended::Accepted => self.mending(group),
-            Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => self.segment_repairs.give_up(now.monotonic),
-        }
     }
 
     /// What was wanted is on its way to the disk.
@@ -457,7 +450,7 @@ impl PartitionLogs {
         let slices = match answer.reply {
             Reply::Bytes(slices) => slices,
             // Its log ends before.
-            Reply::Unavailable if fetching.as_it_is && fetching.got_bytes > 0 => Vec::new(),
+            Reply::Unavailable if fetching.as_it_is && fetching.got_bytes > fetching.want.skipped => Vec::new(),
             reply @ (Reply::Digest(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. }) => {
                 if reply == Reply::Unavailable {
                     fetching.lacking.insert(answer.from);
@@ -541,7 +534,7 @@ impl PartitionLogs {
         }
         let is_member = membership.contains(question.from);
         let Some(partition) = replica.partition_mut().filter(|_| is_member) else { return };
-        let (offset, position) = partition.log.begins();
+        let (offset, position) = partition.log.served_from();
         let serving = match question.ask.kind {
             Ask::Bytes | Ask::BytesAsTheyAre if question.ask.position < position => {
                 return self.answer_segment_question(from, &question, Reply::Begins { offset, position });

@@ -8,7 +8,7 @@ use crate::{
     broker::{Broker, Replica},
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
-    log::segment::{Kept, Read, ReadError, ReadResult},
+    log::segment::{Read, ReadError, ReadResult},
     replication::{
         group::{SnapshotOutcome, SnapshotPosition},
         transfer::{
@@ -162,7 +162,7 @@ impl Broker {
             return Some(Reply::Batches { from, end, batches: Vec::new() });
         }
         let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
-        let (begins, position) = partition.log.begins();
+        let (begins, position) = partition.log.served_from();
         if from < begins && partition.log.lacks_before().is_some() {
             // Whoever asks may have what is lacking here.
             return Some(Reply::Refused(Refusal::Unreadable));
@@ -192,13 +192,12 @@ impl Broker {
     pub(in crate::broker) fn transfer_read_ended(
         &mut self,
         pending: &PendingResponse,
-        result: Result<Kept, Option<ReadError>>,
+        result: Result<Vec<Bytes>, Option<ReadError>>,
     ) {
         self.transfers.reads -= 1;
         let PendingResponse { node, question, from, end } = pending;
         let reply = match result {
-            Ok(Kept::Batches(batches)) => Reply::Batches { from: *from, end: *end, batches },
-            Ok(Kept::Begins(next_offset, bytes)) => Reply::Begins(LogEnd { next_offset, bytes }),
+            Ok(batches) => Reply::Batches { from: *from, end: *end, batches },
             Err(error) => {
                 if let Some(error) = error {
                     warn!(self.logger, "a read for a snapshot failed"; "group" => question.group.0,

@@ -19,7 +19,7 @@ fn full(crcs: &[u32]) -> Vec<ChunkEntry> {
 }
 
 fn file(entries: &[ChunkEntry]) -> Vec<u8> {
-    [encode_header(GROUP, BASE), encode_entries(GROUP, BASE, 0, entries)].concat()
+    [encode_header(GROUP, BASE, Default::default()), encode_entries(GROUP, BASE, 0, entries)].concat()
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn the_bytes_of_version_two() {
 
 #[test]
 fn another_version_is_not_guessed_at() {
-    let mut header = encode_header(GROUP, BASE).to_vec();
+    let mut header = encode_header(GROUP, BASE, Default::default()).to_vec();
     header[4] = 3;
     let check = crc32c::crc32c(&header[..28]).to_le_bytes();
     header[28..].copy_from_slice(&check);
@@ -59,7 +59,13 @@ fn nothing_follows_the_closing_entry() {
 
 #[test]
 fn a_file_that_was_never_synced_proves_nothing() {
-    for bytes in [Vec::new(), vec![0; 10], vec![0; 32], vec![0xab; 500], encode_header(GROUP, BASE)[..20].to_vec()] {
+    for bytes in [
+        Vec::new(),
+        vec![0; 10],
+        vec![0; 32],
+        vec![0xab; 500],
+        encode_header(GROUP, BASE, Default::default())[..20].to_vec(),
+    ] {
         assert_eq!(decode(GROUP, BASE, &bytes), Ok(Proof::default()));
     }
 }
@@ -72,7 +78,7 @@ proptest! {
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..20),
         length in any::<prop::sample::Index>(),
     ) {
-        let mut bytes = encode_header(GROUP, BASE).to_vec();
+        let mut bytes = encode_header(GROUP, BASE, Default::default()).to_vec();
         let mut chunks = Vec::new();
         let mut synced = bytes.len();
         for write in &writes {
@@ -93,7 +99,7 @@ proptest! {
 
     #[test]
     fn any_bytes_are_looked_at_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), sound_header in any::<bool>()) {
-        let file = if sound_header { [&encode_header(GROUP, BASE)[..], &bytes[..]].concat() } else { bytes };
+        let file = if sound_header { [&encode_header(GROUP, BASE, Default::default())[..], &bytes[..]].concat() } else { bytes };
         prop_assert_eq!(decode(GROUP, BASE, &file).map(|proof| proof.entries()), Ok(0));
     }
 }

@@ -114,7 +114,7 @@ fn an_image_that_was_cut_or_extended_is_refused() {
 #[test]
 fn a_segment_that_an_image_must_know_and_does_not_is_damage() {
     let (mut world, _, image) = written();
-    let header = checksums::encode_header(GROUP, Offset(3));
+    let header = checksums::encode_header(GROUP, Offset(3), Default::default());
     let entry = checksums::ChunkEntry { bytes: 100, crc: 5, stretch: None };
     let entries = checksums::encode_entries(GROUP, Offset(3), 0, &[entry]);
     let mut ids = OperationIds::default();

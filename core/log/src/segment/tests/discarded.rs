@@ -1,4 +1,4 @@
-//! What is lost of deleted records is replaced, and nobody who reads the others notices.
+//! Damaged bytes of deleted records are discarded, and the records after them stay readable.
 
 use super::{ahead::sealed, repair::part, restoring::image, *};
 
@@ -7,7 +7,7 @@ const SEGMENT_BYTES: u64 = 1 << 30;
 impl World {
     /// Everything from the first batch on that is here, deleted or not, as another replica gets it.
     fn read_kept(&mut self) -> Vec<u8> {
-        let (mut from, _) = self.log.begins();
+        let (mut from, _) = self.log.served_from();
         let mut all = Vec::new();
         while from < self.log.next_offset() {
             let read = self.read_from(from);
@@ -19,48 +19,52 @@ impl World {
         all
     }
 
+    fn scrub_finds_damage(&mut self) -> bool {
+        let mut cursor = ScrubCursor::default();
+        while let Some(plan) = self.log.scrub(&mut cursor) {
+            let result = self.disk.read(plan.action());
+            self.log.complete_scrub(&mut cursor, plan, result);
+        }
+        self.log.is_damaged()
+    }
+
     /// A state transfer to a replica that has nothing.
     fn transfer(&mut self, seed: u64) -> Self {
         let mut other = Self::new(SEGMENT_BYTES, seed);
+        let (offset, position) = self.log.served_from();
+        other.log.begin_at(offset, position);
         while other.log.next_offset() < self.log.next_offset() {
             let from = other.log.next_offset();
             let read = Read { max_bytes: 100_000, ..self.read_from(from) };
             let result = self.log.read_kept(read);
             let batches = self.finish(result).expect("no damage").expect("it goes on");
-            match self.log.without_replaced(batches) {
-                Kept::Batches(batches) => {
-                    other.log.append_ahead(Monotonic(0), &batches.concat().into()).expect("each can be verified");
-                }
-                Kept::Begins(offset, position) => other.log.begin_at(offset, position),
-            }
+            other.log.append_ahead(Monotonic(0), &bytes_of(&batches).into()).expect("each can be verified");
             other.flush();
         }
         other
     }
 
-    /// Repairs everything with the bytes of a replica whose log begins there; whether all of it could be.
-    fn repair_from(&mut self, reference: &[u8], begin: (Offset, u64)) -> bool {
+    /// Repairs everything with the bytes of a replica whose log begins there.
+    fn repair_from(&mut self, reference: &[u8], begin: (Offset, u64)) {
         while self.log.is_damaged() {
             let Look::Chunks { plan, .. } = self.log.look_again(0) else { panic!("no side file is damaged") };
             let result = self.disk.read(plan.action());
             let read = self.log.complete_chunks(plan, result);
             let mut want = self.log.want(&read).expect("it is damaged");
             let mut bytes = part(reference, &want);
-            if want.position < begin.1 {
-                let Some(replaced) = self.log.replace_deleted(&mut want, Some(begin)) else { return false };
-                bytes[..replaced.len()].copy_from_slice(&replaced);
+            if want.position + (want.skipped as u64) < begin.1 {
+                assert!(self.log.skip_deleted(&mut want, Some(begin)));
             }
+            bytes[..want.skipped].fill(0);
             assert_eq!(self.log.mend(&want, &bytes.into(), false), Mended::Accepted);
             self.poll(0);
             while self.step().expect("the disk works") {}
         }
-        true
     }
 }
 
 #[test]
 fn what_is_behind_deleted_records_can_be_read_again() {
-    let mut refused = 0;
     for seed in 0..200 {
         let mut random = rng(seed);
         let sizes: Vec<usize> =
@@ -85,13 +89,15 @@ fn what_is_behind_deleted_records_can_be_read_again() {
         assert!(world.log.complete_chunks(plan, result).damage.is_some());
 
         let reference = concatenated(&batches);
-        if !world.repair_from(&reference, (batches[begin].base_offset, position(begin) as u64)) {
-            refused += 1;
-            continue;
-        }
+        world.repair_from(&reference, (batches[begin].base_offset, position(begin) as u64));
         assert_eq!(world.log.content(), content, "all checksums are what they were");
         assert_eq!(world.read_all().expect("no damage"), reference[position(start)..position(written.len())]);
-        assert_eq!(world.read_kept()[position(start)..], reference[position(start)..position(written.len())]);
+        let Serving::NeedsDisk(plan) = world.log.serve(hit as u64, 1, Care::Verified) else { panic!("it is on disk") };
+        let result = world.disk.read(plan.action());
+        assert!(
+            matches!(world.log.complete_serve(plan, result), Serving::Unavailable),
+            "discarded bytes are not served"
+        );
 
         let mut other = world.transfer(seed);
         let (_, begins) = other.log.begins();
@@ -105,13 +111,19 @@ fn what_is_behind_deleted_records_can_be_read_again() {
         world.flush();
         world.log.release(0);
         assert_eq!(world.read_all().expect("no damage"), reference[position(start)..]);
-        assert_eq!(world.read_kept()[position(start)..], reference[position(start)..]);
+        assert_eq!(world.read_kept(), reference[begins as usize..]);
+        assert!(!world.scrub_finds_damage());
+
+        // The rest of the chunk is still verified, and can be repaired.
+        world.disk.corrupt(log_file(0), |bytes| bytes[begins as usize] ^= 4);
+        assert!(world.scrub_finds_damage());
+        world.repair_from(&reference, (Offset(0), 0));
+        assert_eq!(world.read_kept(), reference[begins as usize..]);
     }
-    assert!(refused < 10, "{refused}");
 }
 
 #[test]
-fn what_may_be_read_is_never_replaced() {
+fn what_may_be_read_is_never_discarded() {
     let batches = batches_of(&[700; 200], 1);
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches);
@@ -123,18 +135,17 @@ fn what_may_be_read_is_never_replaced() {
     let result = world.disk.read(plan.action());
     let read = world.log.complete_chunks(plan, result);
     let mut want = world.log.want(&read).expect("it is damaged");
-    assert_eq!(world.log.replace_deleted(&mut want, None), None, "what follows cannot be told from it");
-    assert_eq!(world.log.replace_deleted(&mut want, Some((batches[51].base_offset, 51 * 700))), None);
+    assert!(!world.log.skip_deleted(&mut want, None), "what follows cannot be told from it");
+    assert!(!world.log.skip_deleted(&mut want, Some((batches[51].base_offset, 51 * 700))));
     for nonsense in
         [(Offset(i64::MIN), 35_000), (Offset(0), 35_000), (batches[50].base_offset, 7), (Offset(-1), u64::MAX)]
     {
-        assert_eq!(world.log.replace_deleted(&mut want, Some(nonsense)), None);
+        assert!(!world.log.skip_deleted(&mut want, Some(nonsense)));
     }
-    let replaced = world.log.replace_deleted(&mut want, Some((batches[50].base_offset, 50 * 700)));
-    assert_eq!(replaced.map(|bytes| bytes.len()), Some(50 * 700));
+    assert!(world.log.skip_deleted(&mut want, Some((batches[50].base_offset, 50 * 700))));
+    assert_eq!(want.skipped, 50 * 700);
     // Who sends something else than what is here needs another one to confirm it.
     let mut bytes = part(&concatenated(&batches), &want);
-    bytes[..35_000].copy_from_slice(&want.witnesses[0][..35_000]);
     bytes[40_000] ^= 1;
     assert_eq!(world.log.mend(&want, &bytes.into(), false), Mended::NeedsWitness);
 }

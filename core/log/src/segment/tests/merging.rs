@@ -1,0 +1,58 @@
+//! Chunks that are damaged in every copy.
+
+use super::{ahead::sealed, *};
+use crate::segment::merge::merge;
+
+const BATCH: usize = 1_000;
+/// Where the first batch starts in the second chunk.
+const FIRST: usize = 66 * BATCH - CHUNK_BYTES;
+
+/// Whether the second chunk of a segment is restored from `N` damaged copies.
+fn is_restored<const N: usize>(damage: impl FnOnce(&mut [Vec<u8>; N])) -> bool {
+    let batches = sealed(batches_of(&[BATCH; 140], 1));
+    let chunk = concatenated(&batches)[CHUNK_BYTES..2 * CHUNK_BYTES].to_vec();
+    let mut copies = std::array::from_fn(|_| chunk.clone());
+    damage(&mut copies);
+    let (first, crc) = (Some((FIRST, batches[66].base_offset)), crc32c::crc32c(&chunk));
+    let merged = merge(&copies.each_ref().map(Vec::as_slice), CHUNK_BYTES, first, |bytes| crc32c::crc32c(bytes) == crc);
+    merged.inspect(|merged| assert!(*merged == chunk)).is_some()
+}
+
+#[test]
+fn one_intact_copy_of_each_batch_is_enough() {
+    assert!(is_restored::<3>(|copies| {
+        for (batch, at) in (100..CHUNK_BYTES).step_by(BATCH).chain([CHUNK_BYTES - 1]).enumerate() {
+            copies[batch % 3][at] ^= 1;
+            copies[(batch + 1) % 3][at] ^= 1;
+        }
+    }));
+}
+
+#[test]
+fn any_byte_of_a_header_may_be_damaged() {
+    for byte in 0..HEADER_BYTES {
+        let damage = |[one, other]: &mut [Vec<u8>; 2]| {
+            one[FIRST + BATCH + byte] ^= 0x10;
+            other[0] ^= 1;
+            other[30_000] ^= 1;
+        };
+        assert!(is_restored(damage), "byte {byte}");
+    }
+}
+
+#[test]
+fn unreadable_pages_and_a_missing_end_come_from_another_copy() {
+    assert!(is_restored(|[one, other]| {
+        one[4096..8192].fill(0);
+        other[8192..12_288].fill(0);
+        other.truncate(50_000);
+    }));
+}
+
+#[test]
+fn a_batch_that_is_damaged_in_every_copy_is_not_guessed() {
+    assert!(!is_restored(|[one, other]| {
+        one[FIRST + 100] ^= 1;
+        other[FIRST + 900] ^= 1;
+    }));
+}
