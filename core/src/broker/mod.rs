@@ -81,7 +81,7 @@ use self::{
     fetch_sessions::FetchSessions,
     full_disks::FullDisks,
     leadership::{Campaigns, Liveness},
-    logs::PartitionLogs,
+    logs::{LogWriter, PartitionLogs},
     lost_majority::LostMajority,
     new_partitions::NewPartitions,
     outbox::Outbox,
@@ -134,8 +134,7 @@ pub(crate) struct Start {
     pub(crate) replicas: BTreeMap<GroupId, Replica>,
     /// Replicas that were removed; a crash may have interrupted that.
     pub(crate) destroyed: BTreeSet<(GroupId, ReplicaId)>,
-    /// Operations of partitions' files under way.
-    pub(crate) segment_operations: BTreeMap<OperationId, GroupId>,
+    pub(crate) writer: LogWriter,
     pub(crate) checkpoints: CheckpointStart,
     pub(crate) ids: OperationIds,
 }
@@ -228,8 +227,7 @@ impl Broker {
     ///
     /// [`Exit::Damaged`] if the record of the cluster's formation cannot be read.
     pub(crate) fn new(now: Now, start: Start) -> Result<Self, Exit> {
-        let Start { config, logger, keeper, wal, recovered, replicas, destroyed, segment_operations, checkpoints, ids } =
-            start;
+        let Start { config, logger, keeper, wal, recovered, replicas, destroyed, writer, checkpoints, ids } = start;
         let identity = keeper.identity().expect("a start ends with its identity durable").clone();
         let own = peer::Identity {
             node: config.node,
@@ -270,7 +268,7 @@ impl Broker {
             peer_events: Vec::new(),
             dirty: replicas.keys().copied().collect(),
             group_output: GroupOutput::default(),
-            logs: PartitionLogs::new(now.monotonic, &config, &replicas, segment_operations, removed, stream("scrub")),
+            logs: PartitionLogs::new(now.monotonic, &config, &replicas, writer, removed, stream("scrub")),
             last_read_token: 0,
             creations: Creations::default(),
             leftovers: Leftovers::default(),

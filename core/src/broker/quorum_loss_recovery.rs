@@ -143,13 +143,7 @@ impl QuorumLossRecovery {
             }
             return Ok(());
         }
-        if let Some(group) = self.start.segment_operations.remove(&operation)
-            && let Some(Machine::Partition(partition)) =
-                self.start.replicas.get_mut(&group).map(|replica| &mut replica.machine)
-        {
-            partition.log.handle(operation, result)?;
-        }
-        Ok(())
+        self.start.writer.handle(&mut self.start.replicas, operation, result)
     }
 
     /// What lies where [`RecoveryStep::Elsewhere`] said.
@@ -180,7 +174,7 @@ impl QuorumLossRecovery {
                     };
                     false
                 }
-                Stage::Applying { order, applied } => self.advance(order, applied, effects)?,
+                Stage::Applying { order, applied } => self.advance(now, order, applied, effects)?,
                 Stage::Reading { order, read, operation: None } => {
                     let (directory, _) = order.fills[&read.index];
                     self.stage = Stage::Reading { order, read, operation: None };
@@ -229,16 +223,20 @@ impl QuorumLossRecovery {
     }
 
     /// Applies what needs no read, and begins the next read, or ends. Whether it has to wait for the disk.
-    fn advance(&mut self, order: RecoveryOrder, mut applied: LogIndex, effects: &mut Effects) -> Result<bool, Exit> {
-        let Start { replicas, ids, segment_operations, .. } = &mut self.start;
+    fn advance(
+        &mut self,
+        now: Now,
+        order: RecoveryOrder,
+        mut applied: LogIndex,
+        effects: &mut Effects,
+    ) -> Result<bool, Exit> {
+        let Start { replicas, ids, writer, .. } = &mut self.start;
         let replica = replicas.get_mut(&order.group).expect("it was looked up when its turn began");
         let is_end = applied == order.end.0;
         if let Machine::Partition(partition) = &mut replica.machine {
             let log = &mut partition.log;
             if log.unsynced_bytes() > if is_end { 0 } else { UNSYNCED_MAX } {
-                let first = effects.disk.len();
-                log.poll(SEGMENT_WRITE_BYTES_MAX, effects, ids);
-                segment_operations.extend(effects.disk[first..].iter().map(|operation| (operation.id, order.group)));
+                writer.write(now.monotonic, log, SEGMENT_WRITE_BYTES_MAX, effects, ids);
                 log.release(0);
                 if log.disk_full() {
                     return Err(full(format!("a segment of group {}", order.group)));

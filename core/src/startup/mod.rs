@@ -10,7 +10,6 @@
 mod checkpoints;
 mod damaged_directory;
 mod found;
-mod logs;
 mod replay;
 mod survey;
 
@@ -19,7 +18,6 @@ use slog::{Logger, error, info, warn};
 use self::{
     checkpoints::{Candidate, Candidates},
     found::Found,
-    logs::OpeningLogs,
     replay::{Replayed, Replaying},
 };
 pub(crate) use self::{
@@ -28,7 +26,7 @@ pub(crate) use self::{
     survey::{Survey, SurveyedGroup},
 };
 use crate::{
-    broker::{CheckpointStart, Start},
+    broker::{CheckpointStart, Start, logs::OpeningLogs},
     config::NodeConfig,
     ids::OperationId,
     io::{DiskError, DiskOutput, Effects, Exit, Notice, OperationIds},
@@ -359,7 +357,7 @@ impl Startup {
         checkpoints: CheckpointStart,
     ) -> Start {
         let unused = IdentityKeeper::start(self.config.node, &mut Stream::new(0, self.config.node, "unused", 0));
-        let Replayed { wal, replicas, destroyed, segment_operations } = replayed;
+        let Replayed { wal, replicas, destroyed, writer } = replayed;
         self.keeper.set_trust(DirectoryState::Sound);
         info!(self.logger, "recovered"; "groups" => replicas.len());
         Start {
@@ -370,7 +368,7 @@ impl Startup {
             recovered,
             replicas,
             destroyed,
-            segment_operations,
+            writer,
             checkpoints,
             ids: std::mem::take(&mut self.ids),
         }

@@ -11,16 +11,18 @@ use slog::Logger;
 
 use super::found::FoundGroup;
 use crate::{
-    broker::{ApplyFailure, Hold, Machine, Met, Partition, Replica, State, entry_of},
+    broker::{
+        ApplyFailure, Hold, Machine, Met, Partition, Replica, State, entry_of,
+        logs::{HasLog, LogWriter},
+    },
     command::ImageError,
     config::NodeConfig,
     ids::{GroupId, OperationId, ReplicaId},
     io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
-    limits::{SEGMENT_FILES_MAX, SEGMENT_FULL_RETRY, SEGMENT_WRITE_BYTES_MAX, STARTUP_TAIL_BYTES_MAX},
     log::{
         record::{EntryKind, EntryLocation, EntryRecord, PayloadState, WalRecord},
         recovery::{Progress, Recovered, Replay},
-        segment::{PartitionLog, fewest_to_write},
+        segment::PartitionLog,
         wal::Wal,
     },
     replication::group::{Group, InlineEntry, Payload},
@@ -39,16 +41,13 @@ pub(super) struct Replaying {
     /// Everything was read; what remains is nothing.
     done: bool,
     removed: BTreeSet<(GroupId, ReplicaId)>,
-    /// Operations of partitions' files.
-    writing: BTreeMap<OperationId, GroupId>,
-    /// Partitions whose logs changed since they were looked at: what a turn costs depends on what it changed, not on how
-    /// many partitions there are.
-    touched: BTreeSet<GroupId>,
-    /// What logs held in memory when they were looked at; those that held nothing are not here.
-    held: BTreeMap<GroupId, usize>,
-    memory: usize,
-    /// The disk was full: nothing is written before.
-    full_until: Option<Monotonic>,
+    writer: LogWriter,
+}
+
+impl HasLog for (FoundGroup, Machine) {
+    fn log(&mut self) -> Option<&mut PartitionLog> {
+        if let Machine::Partition(partition) = &mut self.1 { Some(&mut partition.log) } else { None }
+    }
 }
 
 /// What a node runs with.
@@ -57,7 +56,7 @@ pub(super) struct Replayed {
     pub(super) replicas: BTreeMap<GroupId, Replica>,
     /// Replicas that were removed; files of them may be left.
     pub(super) destroyed: BTreeSet<(GroupId, ReplicaId)>,
-    pub(super) segment_operations: BTreeMap<OperationId, GroupId>,
+    pub(super) writer: LogWriter,
 }
 
 impl Replaying {
@@ -70,7 +69,7 @@ impl Replaying {
         // One that was transferred may start later than the log that it came to.
         log.advance_log_start(state.log_start());
         let machine = Machine::Partition(Box::new(Partition { state, log }));
-        self.touched.insert(group.creation.group);
+        self.writer.wake(group.creation.group);
         self.groups.insert(group.creation.group, (group, machine));
         Ok(())
     }
@@ -127,24 +126,13 @@ impl Replaying {
         if replay.handle(operation, &result)? {
             return Ok(());
         }
-        if let Some(group) = self.writing.remove(&operation)
-            && let Some((_, Machine::Partition(partition))) = self.groups.get_mut(&group)
-        {
-            if matches!(result, Err(DiskError::Full)) {
-                self.full_until = Some(now.monotonic + SEGMENT_FULL_RETRY);
-            }
-            partition.log.handle(operation, result)?;
-            self.touched.insert(group);
-        }
-        Ok(())
+        self.writer.handle(&mut self.groups, operation, result)
     }
 
     pub(super) fn poll(&mut self, now: Now, effects: &mut Effects, ids: &mut OperationIds) -> Result<Progress, Exit> {
         let wal = self.wal.as_mut().expect("the replay has begun");
         wal.poll(now, effects, ids, &mut Vec::new());
-        self.full_until.take_if(|until| now.monotonic >= *until);
-        let memory = self.write_behind(effects, ids);
-        if memory > STARTUP_TAIL_BYTES_MAX && (!self.writing.is_empty() || self.full_until.is_some()) {
+        if !self.writer.poll_replay(now.monotonic, &mut self.groups, effects, ids) {
             return Ok(Progress::Waiting);
         }
         if self.done {
@@ -159,7 +147,7 @@ impl Replaying {
             let Some((found, machine)) = self.groups.get_mut(&record.group) else { continue };
             let is_here = recovered.payload == PayloadState::Intact;
             if is_here && recovered.write > found.write {
-                self.touched.insert(record.group);
+                self.writer.wake(record.group);
                 let build = (self.build.as_str(), self.poison.as_ref());
                 apply(now, build, found, machine, record, location)?;
             }
@@ -174,45 +162,7 @@ impl Replaying {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
-        earliest(self.wal.as_ref().and_then(Wal::next_deadline), self.full_until)
-    }
-
-    /// Writes what is enough to be worth it; returns the bytes held in memory.
-    fn write_behind(&mut self, effects: &mut Effects, ids: &mut OperationIds) -> usize {
-        for id in std::mem::take(&mut self.touched) {
-            let wants_flush = self.full_until.is_none() && self.log(id).is_some_and(|log| log.wants_flush());
-            self.look_at(id, if wants_flush { SEGMENT_WRITE_BYTES_MAX } else { 0 }, effects, ids);
-        }
-        // What is on its way frees room when it has arrived: until then nobody needs to look for more.
-        let has_room = self.full_until.is_none();
-        if has_room && self.memory > STARTUP_TAIL_BYTES_MAX / 2 && self.writing.len() < SEGMENT_FILES_MAX {
-            let excess = (self.memory - STARTUP_TAIL_BYTES_MAX / 2) as u64;
-            let candidates = self.held.keys().filter_map(|id| Some((*id, self.log(*id)?.unwritten_bytes())));
-            for id in fewest_to_write(candidates, excess) {
-                self.look_at(id, SEGMENT_WRITE_BYTES_MAX, effects, ids);
-            }
-        }
-        self.memory
-    }
-
-    /// Goes on with what a log writes, begins a write if there is a budget, and forgets what is on disk.
-    fn look_at(&mut self, id: GroupId, budget: usize, effects: &mut Effects, ids: &mut OperationIds) {
-        let Some((_, Machine::Partition(partition))) = self.groups.get_mut(&id) else { return };
-        let log = &mut partition.log;
-        let first = effects.disk.len();
-        log.poll(budget, effects, ids);
-        self.writing.extend(effects.disk[first..].iter().map(|operation| (operation.id, id)));
-        log.release(0);
-        let bytes = log.memory_bytes();
-        let before = if bytes > 0 { self.held.insert(id, bytes) } else { self.held.remove(&id) };
-        self.memory = self.memory - before.unwrap_or(0) + bytes;
-    }
-
-    fn log(&self, id: GroupId) -> Option<&PartitionLog> {
-        match self.groups.get(&id) {
-            Some((_, Machine::Partition(partition))) => Some(&partition.log),
-            Some((_, Machine::Metadata(_) | Machine::Coordinator(_))) | None => None,
-        }
+        earliest(self.wal.as_ref().and_then(Wal::next_deadline), self.writer.retry_at())
     }
 
     /// The replicas of this node, ready to run.
@@ -234,7 +184,7 @@ impl Replaying {
             wal: self.wal.expect("the replay has begun"),
             replicas,
             destroyed: self.removed,
-            segment_operations: self.writing,
+            writer: self.writer,
         })
     }
 }

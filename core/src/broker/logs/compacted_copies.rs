@@ -168,7 +168,7 @@ impl PartitionLogs {
             None if log.is_compacting() => {
                 copy.waits = true;
                 log.abandon_compaction();
-                return self.flush_scheduler.wake(group);
+                return self.writer.scheduler.wake(group);
             }
             None => None,
         };
@@ -274,7 +274,7 @@ impl PartitionLogs {
                 copy.source = None;
             }
         }
-        self.flush_scheduler.wake(group);
+        self.writer.scheduler.wake(group);
     }
 
     /// The replica has everything now, or does not need it any more.
@@ -285,7 +285,7 @@ impl PartitionLogs {
         let Some(log) = partition.map(|partition| &mut partition.log) else { return };
         if log.is_compacting() {
             log.abandon_compaction();
-            return self.flush_scheduler.wake(group);
+            return self.writer.scheduler.wake(group);
         }
         sometimes!(CompactedCopied);
         info!(host.logger, "copied a compacted file from another replica"; "group" => group.0, "from" => source.0,
@@ -346,7 +346,7 @@ impl PartitionLogs {
             return self.removals.read_ended(question.group, |removal| removal.part_ended(plan));
         };
         let bytes = partition.log.complete_offered(plan, result);
-        self.flush_scheduler.wake(question.group);
+        self.writer.scheduler.wake(question.group);
         self.answer_compacted_question(node, question, bytes.map_or(Reply::Unavailable, Reply::Bytes));
     }
 

@@ -125,7 +125,7 @@ impl PartitionLogs {
         let mut decided = Vec::new();
         for (id, replica) in host.replicas.iter_mut() {
             if replica.partition_mut().is_some_and(|partition| partition.log.forget_offers(now.monotonic)) {
-                self.flush_scheduler.wake(*id);
+                self.writer.scheduler.wake(*id);
             }
             let Machine::Partition(partition) = &replica.machine else { continue };
             if partition.log.lacks_before().is_some() {
@@ -172,7 +172,7 @@ impl PartitionLogs {
         if target <= Some(partition.log.log_start()) {
             // Nothing is left of what was to be compacted.
             partition.log.abandon_compaction();
-            self.flush_scheduler.wake(group);
+            self.writer.scheduler.wake(group);
         }
         match partition.log.advance_pass() {
             PassStep::Read(result) => self.pass_read(host, now, group, result),
@@ -200,13 +200,13 @@ impl PartitionLogs {
                 partition.log.abandon_damaged_pass(target);
                 self.damage_met(group);
                 self.compacted_copies.want(group);
-                return self.flush_scheduler.wake(group);
+                return self.writer.scheduler.wake(group);
             }
         };
         let bytes = partition.log.feed_pass(&batches) as u64;
         let cost = Duration::from_nanos(bytes * 1_000_000_000 / COMPACTION_RATE);
         self.compactions.begin_at = self.compactions.begin_at.max(now.monotonic) + cost;
-        self.flush_scheduler.wake(group);
+        self.writer.scheduler.wake(group);
     }
 
     /// A read for a pass is over.
@@ -259,7 +259,7 @@ impl PartitionLogs {
             self.compactions.due.insert(group);
         }
         // What is compacted may leave the segments.
-        self.flush_scheduler.wake(group);
+        self.writer.scheduler.wake(group);
     }
 }
 

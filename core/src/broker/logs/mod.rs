@@ -4,18 +4,22 @@
 //! them. It reaches the rest of the node through a [`Host`] and reports [`LogEvent`]s. The bytes of one log are a
 //! [`PartitionLog`], which lies beside the partition's state so that apply changes both at once.
 //!
+//! Start-up and `kauri recover` have no peers or clients. They use the parts that need none: [`OpeningLogs`] and [`LogWriter`].
+//!
 //! Invariant: whoever changes a [`PartitionLog`] says so here in the same turn. Knows no Kafka API and proposes nothing.
 
 mod compacted_copies;
 mod compaction;
 mod flush_scheduler;
 mod frames;
+mod opening;
 mod reads;
 mod removals;
 mod retention;
 mod scrub;
 mod segment_repair;
 mod write_behind;
+mod writer;
 
 use std::collections::BTreeMap;
 
@@ -33,6 +37,10 @@ use self::{
     scrub::Scrub,
     segment_repair::SegmentRepairs,
 };
+pub(crate) use self::{
+    opening::OpeningLogs,
+    writer::{HasLog, LogWriter},
+};
 pub use self::{
     reads::{Found, ReadOutcome, ReadStart, SearchStart, TimeQuery},
     scrub::ScrubCounts,
@@ -45,7 +53,7 @@ use crate::{
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Exit, OperationIds},
     log::{
         read::EntryRead,
-        segment::{PartitionLog, ReadError, SyncPace},
+        segment::{PartitionLog, ReadError},
         wal::Wal,
     },
     metadata::MetadataImage,
@@ -60,9 +68,7 @@ use crate::{
 
 /// See the module head.
 pub(super) struct PartitionLogs {
-    flush_scheduler: FlushScheduler,
-    segment_operations: BTreeMap<OperationId, GroupId>,
-    sync_pace: SyncPace,
+    writer: LogWriter,
     frames: Frames,
     /// Frames that batches keep alive hold as much memory as they may.
     frames_held: bool,
@@ -123,21 +129,19 @@ pub(super) struct LogCounts {
 }
 
 impl PartitionLogs {
-    /// Takes over from start-up: the operations that it has left open, and the groups whose files are to be removed.
+    /// Takes over from start-up: its writer, and the groups whose files are to be removed.
     pub(super) fn new(
         now: Monotonic,
         config: &NodeConfig,
         replicas: &BTreeMap<GroupId, Replica>,
-        segment_operations: BTreeMap<OperationId, GroupId>,
+        writer: LogWriter,
         removed: impl Iterator<Item = GroupId>,
         random: Stream,
     ) -> Self {
         let is_damaged = |replica: &Replica| replica.partition().is_some_and(|partition| partition.log.is_damaged());
         let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica)).map(|(group, _)| *group).collect();
         Self {
-            flush_scheduler: FlushScheduler::new(now, replicas.keys().copied()),
-            segment_operations,
-            sync_pace: SyncPace::default(),
+            writer: writer.for_broker(now, replicas.keys().copied()),
             frames: Frames::default(),
             frames_held: false,
             tails_full: false,
@@ -222,12 +226,12 @@ impl PartitionLogs {
 
     /// The log got batches.
     pub(super) fn appended(&mut self, now: Monotonic, group: GroupId) {
-        self.flush_scheduler.appended(group, now);
+        self.writer.scheduler.appended(group, now);
     }
 
     /// The log has work to do that is not a new batch.
     pub(super) fn wake(&mut self, group: GroupId) {
-        self.flush_scheduler.wake(group);
+        self.writer.scheduler.wake(group);
     }
 
     /// The log now starts where those of other replicas do. They may have compacted what lies before.
@@ -238,7 +242,7 @@ impl PartitionLogs {
 
     /// Writes the log ahead of others. To be called in every turn while something waits for it.
     pub(super) fn flush(&mut self, group: GroupId) {
-        self.flush_scheduler.want(group);
+        self.writer.scheduler.want(group);
     }
 
     /// Releases the segments before the log start offset.
@@ -248,7 +252,7 @@ impl PartitionLogs {
 
     /// The replica is gone.
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.flush_scheduler.touch(group);
+        self.writer.scheduler.touch(group);
         self.segment_repairs.forget(group);
         self.compactions.forget(group);
         self.compacted_copies.forget(group);
@@ -278,7 +282,7 @@ impl PartitionLogs {
     }
 
     pub(super) fn tails(&self) -> &FlushScheduler {
-        &self.flush_scheduler
+        &self.writer.scheduler
     }
 
     pub(super) fn is_memory_full(&self) -> bool {

@@ -69,7 +69,7 @@ impl PartitionLogs {
             let Machine::Partition(partition) = &replica.machine else { continue };
             if partition.log.holds_old_segments() {
                 // Somebody read them when they were to go.
-                self.flush_scheduler.touch(*id);
+                self.writer.scheduler.touch(*id);
             }
             let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
             let start = partition.log.start_to_keep(retention(&topic.configs, agreed));
@@ -106,7 +106,7 @@ impl PartitionLogs {
             let replica = host.replicas.get_mut(&group).filter(|replica| replica.group.replica() == of);
             if let Some(partition) = replica.and_then(|replica| replica.partition_mut()) {
                 partition.log.begin_recorded(begin);
-                self.flush_scheduler.wake(group);
+                self.writer.scheduler.wake(group);
             }
         }
     }

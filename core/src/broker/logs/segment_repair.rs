@@ -260,7 +260,7 @@ impl PartitionLogs {
             }
             Look::Nothing => {
                 // What is known and was lost of side files is written with the next look at the logs.
-                self.flush_scheduler.wake(group);
+                self.writer.scheduler.wake(group);
                 self.segment_repairs.begin_at = now + SEGMENT_REPAIR_PAUSE_MIN;
                 self.segment_repairs.cursor = Some((GroupId(group.0 + 1), 0));
             }
@@ -308,7 +308,7 @@ impl PartitionLogs {
                 info!(host.logger, "rebuilt a damaged checksum file"; "group" => group.0,
                     "entries" => entries);
                 self.segment_repairs.counts.rebuilt += entries as u64;
-                self.flush_scheduler.wake(group);
+                self.writer.scheduler.wake(group);
             }
         }
     }
@@ -403,7 +403,7 @@ impl PartitionLogs {
         let Stage::Fetching(fetching) = &job.stage else { unreachable!("the bytes were just fetched") };
         job.stage = Stage::Mending(fetching.want.chunks.len() as u64);
         self.segment_repairs.pause = Duration::ZERO;
-        self.flush_scheduler.wake(group);
+        self.writer.scheduler.wake(group);
     }
 
     /// Reads what can be read here of what nobody has.

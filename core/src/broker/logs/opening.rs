@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[derive(Default)]
-pub(super) struct OpeningLogs {
+pub(crate) struct OpeningLogs {
     /// Not begun yet.
     waiting: BTreeMap<GroupId, LogRecovery>,
     open: BTreeMap<GroupId, LogRecovery>,
@@ -24,16 +24,16 @@ pub(super) struct OpeningLogs {
 }
 
 impl OpeningLogs {
-    pub(super) fn add(&mut self, group: GroupId, recovery: LogRecovery) {
+    pub(crate) fn add(&mut self, group: GroupId, recovery: LogRecovery) {
         self.waiting.insert(group, recovery);
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.waiting.is_empty() && self.open.is_empty()
     }
 
     /// What is not the operation of one of these logs is passed over.
-    pub(super) fn handle(&mut self, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(crate) fn handle(&mut self, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         let Some(group) = self.operations.remove(&operation) else { return Ok(()) };
         let log = self.open.get_mut(&group).expect("a log stays open while an operation of it is under way");
         let is_its_own = log.handle(operation, result)?;
@@ -43,7 +43,7 @@ impl OpeningLogs {
     }
 
     /// Begins and goes on; hands out the logs that are open now.
-    pub(super) fn poll(
+    pub(crate) fn poll(
         &mut self,
         at: Monotonic,
         effects: &mut Effects,
