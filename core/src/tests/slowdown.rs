@@ -93,6 +93,16 @@ fn a_node_with_a_full_disk_leads_nothing_and_takes_no_more() {
 /// would have it append at once, and each has to take some of it for anything to go on.
 #[test]
 fn logs_that_are_full_of_what_others_lack_come_together() {
+    full_logs_come_together(Duration::ZERO);
+}
+
+/// By then the leaders have stepped down, and checkpoints carry their entries.
+#[test]
+fn logs_that_were_full_of_what_others_lack_come_together_later_too() {
+    full_logs_come_together(Duration::from_secs(4));
+}
+
+fn full_logs_come_together(after: Duration) {
     let mut world = World::formed_with(3, small);
     let connection = world.connect(NodeId(1));
     let created = world.call(connection, &create_request(&[TOPIC], 3, 3), 7);
@@ -111,12 +121,14 @@ fn logs_that_are_full_of_what_others_lack_come_together() {
             world.send(connection, &produce_parts(-1, vec![(index as i32, batch_of_bytes(48_000, fill))]), 9);
         }
     }
-    world.run_for(Duration::from_secs(5));
+    world.run_for(Duration::from_millis(900));
     for leader in led {
         let bytes = world.nodes[&leader].disk.wal_bytes();
         assert!(bytes > 4 * FILE_BYTES, "the log of node {leader} has {bytes} bytes only");
     }
+    world.run_for(after);
     world.cuts.clear();
+    groups.into_iter().for_each(|group| world.run_until_equal(group));
     for (index, group) in groups.into_iter().enumerate() {
         let leader = world.run_until_led(group);
         let connection = world.connect(leader);
