@@ -72,7 +72,7 @@ impl Broker {
         let is_busy = self.controller_client.start_due(
             now.monotonic,
             self.identity.cluster.is_some(),
-            self.formation.is_replacement(),
+            self.joining.is_replacement(),
         );
         let controller = if is_busy { self.metadata_leader() } else { None };
         for action in self.controller_client.poll(now.monotonic, controller, self.image.version()) {

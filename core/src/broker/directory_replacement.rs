@@ -8,57 +8,19 @@
 //! Invariant: a directory that was replaced does not run: it ends when its own metadata, or a node that saw newer ones,
 //! say so.
 
-use bytes::Bytes;
 use slog::{info, warn};
 
-use super::{Broker, replica_assignment::ReplicaAssignment};
+use super::{
+    Broker,
+    controller_client::joining::{MEMBERS, REPLACED, decode_replaced, encode_replaced},
+    replica_assignment::ReplicaAssignment,
+};
 use crate::{
-    codec::{CodecError, Decoder, Encode},
     ids::{DirectoryId, GroupId, ImageVersion, NodeId, ReplicaId},
     io::Exit,
     metadata::GroupMember,
-    replication::peer::ControlKind,
     time::Now,
 };
-
-/// Control messages of this module.
-pub(super) const MEMBERS: ControlKind = ControlKind(3);
-pub(super) const REPLACED: ControlKind = ControlKind(4);
-
-const VERSION: u8 = 1;
-
-fn encode_members(version: ImageVersion, members: &[GroupMember]) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_u64(version.0);
-    out.put_count(members.len());
-    for member in members {
-        member.encode(&mut out);
-    }
-    out.into()
-}
-
-fn decode_members(bytes: &[u8]) -> Result<(ImageVersion, Vec<GroupMember>), CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("the members of the metadata group", VERSION)?;
-    let version = ImageVersion(from.u64()?);
-    let members = from.list(GroupMember::BYTES, GroupMember::decode)?;
-    from.finish()?;
-    Ok((version, members))
-}
-
-fn encode_replaced(directory: DirectoryId) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_uuid(directory.0);
-    out.into()
-}
-
-fn decode_replaced(bytes: &[u8]) -> Result<DirectoryId, CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a message about a directory", VERSION)?;
-    let directory = DirectoryId(from.uuid()?);
-    from.finish()?;
-    Ok(directory)
-}
 
 impl Broker {
     /// The nodes of the cluster, or what is known of them, changed.
@@ -90,33 +52,26 @@ impl Broker {
 
     /// Where the replicas of the metadata group are by metadata of this version.
     fn learn_metadata_members(&mut self, version: ImageVersion, members: Vec<GroupMember>) {
-        if version < self.metadata_members.0 {
-            return;
+        if self.joining.set_members(version, members) {
+            self.place_metadata_members();
         }
-        self.metadata_members = (version, members);
+    }
+
+    fn place_metadata_members(&mut self) {
         if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
-            replica.place(ReplicaAssignment::of_members(&self.metadata_members.1), replica.has_moved);
+            replica.place(ReplicaAssignment::of_members(self.joining.members()), replica.has_moved);
         }
     }
 
     pub(super) fn tell_metadata_members(&mut self, now: Now, node: NodeId) {
-        let (version, members) = &self.metadata_members;
-        if !members.is_empty() {
-            let bytes = encode_members(*version, members);
+        if let Some(bytes) = self.joining.members_message() {
             self.outbox.send(now, &mut self.peers, node, MEMBERS, bytes);
         }
     }
 
     pub(super) fn heard_metadata_members(&mut self, from: NodeId, bytes: &[u8]) {
-        match decode_members(bytes) {
-            Ok((version, members)) if version > self.metadata_members.0 => {
-                self.learn_metadata_members(version, members);
-            }
-            Ok(_) => {}
-            Err(error) => {
-                warn!(self.logger, "malformed metadata membership message"; "from" => from.0,
-                    "reason" => %error);
-            }
+        if self.joining.on_members(from, bytes) {
+            self.place_metadata_members();
         }
     }
 
@@ -131,7 +86,7 @@ impl Broker {
         {
             return;
         }
-        let Some(creation) = self.formation.record().map(|record| record.creation()) else { return };
+        let Some(creation) = self.joining.creation() else { return };
         sometimes!(DirectoryReplaced);
         info!(self.logger, "this directory replaces a lost one: copying its replicas from other nodes";
             "metadata_replica" => own.0);
@@ -139,7 +94,7 @@ impl Broker {
         self.keeper.forget_before();
         self.learn_metadata_members(version, members);
         if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
-            replica.place(ReplicaAssignment::of_members(&self.metadata_members.1), true);
+            replica.place(ReplicaAssignment::of_members(self.joining.members()), true);
         }
     }
 
@@ -166,37 +121,5 @@ impl Broker {
              remove this directory, or start the node with the one that replaced it",
             self.identity.directory, self.config.node
         )));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ids::Uuid;
-
-    /// Nodes of other builds read these bytes: a change of the format needs a new version.
-    #[test]
-    fn golden_bytes() {
-        let directory = DirectoryId(Uuid([7; 16]));
-        let member = GroupMember { replica: ReplicaId(9), node: NodeId(3), directory, voter: true };
-        let golden = [
-            &[1][..],
-            &[0, 0, 0, 0, 0, 0, 0, 5],
-            &[0, 0, 0, 1],
-            &[0, 0, 0, 0, 0, 0, 0, 9],
-            &[0, 0, 0, 3],
-            &[7; 16],
-            &[1],
-        ]
-        .concat();
-        assert_eq!(encode_members(ImageVersion(5), &[member]), golden);
-        assert_eq!(decode_members(&golden), Ok((ImageVersion(5), vec![member])));
-        let replaced = [&[1][..], &[7; 16]].concat();
-        assert_eq!(encode_replaced(directory), replaced);
-        assert_eq!(decode_replaced(&replaced), Ok(directory));
-        for end in 0..golden.len() {
-            assert!(decode_members(&golden[..end]).is_err());
-            assert!(decode_replaced(&golden[..end.min(replaced.len() - 1)]).is_err());
-        }
     }
 }

@@ -75,7 +75,7 @@ pub use views::{Leader, View};
 use self::{
     checkpoint::Checkpoints,
     controller::Controller,
-    controller_client::ControllerClient,
+    controller_client::{ControllerClient, joining::Joining},
     deadlines::Deadlines,
     decompression_budget::DecompressionBudget,
     fetch_sessions::FetchSessions,
@@ -100,9 +100,7 @@ use self::{
 use crate::{
     config::NodeConfig,
     coordinator::runtime::Runtime,
-    ids::{
-        ClusterId, ConnectionId, GroupId, ImageVersion, NodeId, OperationId, ReplicaId, RequestId, Uuid, WriteNumber,
-    },
+    ids::{ClusterId, ConnectionId, GroupId, NodeId, OperationId, ReplicaId, RequestId, Uuid, WriteNumber},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, Input, Notice, OperationIds, Urgency},
     limits,
     log::{
@@ -110,9 +108,7 @@ use crate::{
         record::WalEvent,
         wal::Wal,
     },
-    metadata::{
-        GroupMember, MetadataImage, Registration, commands::RegisterNode, formation::Formation, leaders::Leaders,
-    },
+    metadata::{MetadataImage, Registration, commands::RegisterNode, formation::Formation, leaders::Leaders},
     replication::{
         RaftMessage,
         group::GroupOutput,
@@ -169,12 +165,8 @@ pub struct Broker {
     full_disks: FullDisks,
     image: MetadataImage,
     image_moved: bool,
-    /// Where the replicas of the metadata group are, by the newest metadata that anybody spoke of.
-    metadata_members: (ImageVersion, Vec<GroupMember>),
-    formation: Formation,
+    joining: Joining,
     keeper: IdentityKeeper,
-    /// The cluster's formation is being made durable.
-    forming: bool,
     leaders: Leaders,
     new_partitions: NewPartitions,
     liveness: Liveness,
@@ -258,6 +250,7 @@ impl Broker {
             })?;
         let mut broker = Self {
             fetch_sessions: FetchSessions::new(&mut stream("fetch sessions")),
+            joining: Joining::new(logger.clone(), formation),
             logger,
             ids,
             wal,
@@ -277,10 +270,7 @@ impl Broker {
             full_disks: FullDisks::default(),
             image: MetadataImage::empty(),
             image_moved: true,
-            metadata_members: Default::default(),
-            formation,
             keeper,
-            forming: false,
             leaders: Leaders::new(config.node),
             new_partitions: NewPartitions::default(),
             liveness: Liveness::default(),
@@ -530,7 +520,7 @@ impl Broker {
             self.controller_client.next_deadline(),
             self.campaigns.at,
             self.lost_majority.check_at,
-            self.formation.next_deadline(),
+            self.joining.next_deadline(),
             self.logs.next_deadline(),
             checkpoint,
         ];

@@ -4,8 +4,8 @@ use slog::{info, warn};
 
 use super::{
     Broker,
-    controller_client::{calls, read_index},
-    directory_replacement, full_disks,
+    controller_client::{calls, joining, read_index},
+    full_disks,
     logs::PartitionLogs,
     preferred_leader, repair, transfer,
 };
@@ -57,10 +57,10 @@ impl Broker {
                     // A call may have been lost with the link; what became of it is unknown.
                     self.controller_client.on_peer_lost(node);
                 }
-                PeerEvent::Hello { from, boot: _, cluster: _, hello } => self.heard_hello(from, &hello),
+                PeerEvent::Hello { from, boot: _, cluster: _, hello } => self.joining.on_hello(from, &hello),
                 PeerEvent::Raft { from, envelope, message } => self.step(from, envelope, message),
                 PeerEvent::Control { from, kind, bytes } => match kind {
-                    FORMATION => self.heard_formation(from, &bytes),
+                    FORMATION => self.joining.on_formation(from, &bytes),
                     GOSSIP => {
                         match self.leaders.merge(from, &bytes, &self.image) {
                             // Whoever created a topic waits for its leaders.
@@ -82,8 +82,8 @@ impl Broker {
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),
                     read_index::REQUEST => self.on_read_index_request(from, &bytes),
                     read_index::RESPONSE => self.on_read_index_response(now, from, &bytes),
-                    directory_replacement::MEMBERS => self.heard_metadata_members(from, &bytes),
-                    directory_replacement::REPLACED => self.told_replaced(from, &bytes),
+                    joining::MEMBERS => self.heard_metadata_members(from, &bytes),
+                    joining::REPLACED => self.told_replaced(from, &bytes),
                     preferred_leader::ELECT_PREFERRED => self.heard_election(from, &bytes),
                     full_disks::FULL_DISK => self.heard_full_disk(from, &bytes),
                     unknown => {

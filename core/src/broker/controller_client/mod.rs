@@ -2,13 +2,14 @@
 //!
 //! Owns everything that the node asks of the controller: commands of Kafka clients ([`calls`]), linearizable reads
 //! ([`read_index`]), blocks of producer ids and its own registration. It sends nothing itself: [`ControllerClient::poll`]
-//! returns actions. The controller's side is in [`super::controller`].
+//! returns actions. The controller's side is in [`super::controller`]. [`joining`] finds the metadata group first.
 //!
 //! Invariant: a node that starts serves no metadata before it is registered, because a client that hears that its topic does
 //! not exist may drop its records. If the controller cannot be reached, the node serves the metadata from its disk after a
 //! timeout: the partitions that it leads need no controller.
 
 pub(super) mod calls;
+pub(super) mod joining;
 mod producer_ids;
 pub(super) mod read_index;
 

@@ -1,0 +1,210 @@
+//! How a node finds the metadata group before it can call the controller: cluster formation, and the group's members.
+//!
+//! Carries out what [`Formation`] decides. Invariants: the formation is durable before another node hears of it, and the
+//! known members never go back to an older metadata version. Creates no replica.
+
+use bytes::Bytes;
+use slog::{Logger, warn};
+
+use crate::{
+    broker::peer_messages::FORMATION,
+    codec::{CodecError, Decoder, Encode},
+    config::NodeConfig,
+    ids::{DirectoryId, ImageVersion, NodeId},
+    io::Exit,
+    log::identity::IdentityKeeper,
+    metadata::{
+        GroupCreation, GroupMember,
+        formation::{Formation, Step},
+    },
+    replication::peer::{ControlKind, Hello, Peers},
+    time::{Monotonic, Now},
+};
+
+/// Control messages of this module.
+pub(in crate::broker) const MEMBERS: ControlKind = ControlKind(3);
+pub(in crate::broker) const REPLACED: ControlKind = ControlKind(4);
+
+const VERSION: u8 = 1;
+
+fn encode_members(version: ImageVersion, members: &[GroupMember]) -> Bytes {
+    let mut out = vec![VERSION];
+    out.put_u64(version.0);
+    out.put_count(members.len());
+    for member in members {
+        member.encode(&mut out);
+    }
+    out.into()
+}
+
+fn decode_members(bytes: &[u8]) -> Result<(ImageVersion, Vec<GroupMember>), CodecError> {
+    let mut from = Decoder::new(bytes);
+    from.version("the members of the metadata group", VERSION)?;
+    let version = ImageVersion(from.u64()?);
+    let members = from.list(GroupMember::BYTES, GroupMember::decode)?;
+    from.finish()?;
+    Ok((version, members))
+}
+
+pub(in crate::broker) fn encode_replaced(directory: DirectoryId) -> Bytes {
+    let mut out = vec![VERSION];
+    out.put_uuid(directory.0);
+    out.into()
+}
+
+pub(in crate::broker) fn decode_replaced(bytes: &[u8]) -> Result<DirectoryId, CodecError> {
+    let mut from = Decoder::new(bytes);
+    from.version("a message about a directory", VERSION)?;
+    let directory = DirectoryId(from.uuid()?);
+    from.finish()?;
+    Ok(directory)
+}
+
+/// See the module head.
+pub(in crate::broker) struct Joining {
+    logger: Logger,
+    formation: Formation,
+    /// The formation is being written to the identity file.
+    is_saving: bool,
+    members: Vec<GroupMember>,
+    members_version: ImageVersion,
+}
+
+impl Joining {
+    pub(in crate::broker) fn new(logger: Logger, formation: Formation) -> Self {
+        Self { logger, formation, is_saving: false, members: Vec::new(), members_version: ImageVersion(0) }
+    }
+
+    pub(in crate::broker) fn on_hello(&mut self, from: NodeId, hello: &Hello) {
+        self.formation.hello(from, hello.configuration, hello.empty);
+    }
+
+    pub(in crate::broker) fn on_formation(&mut self, from: NodeId, bytes: &[u8]) {
+        if let Err(error) = self.formation.message(from, bytes) {
+            warn!(self.logger, "malformed cluster formation message"; "from" => from.0, "reason" => %error);
+        }
+    }
+
+    /// Returns true once, when the formation has become durable.
+    pub(in crate::broker) fn take_formed(&mut self, keeper: &IdentityKeeper) -> bool {
+        let is_formed = self.is_saving && keeper.is_durable();
+        if is_formed {
+            self.is_saving = false;
+            self.formation.durable();
+        }
+        is_formed
+    }
+
+    /// Continues the formation. Returns the reason if this node must not join.
+    pub(in crate::broker) fn poll(
+        &mut self,
+        now: Now,
+        config: &NodeConfig,
+        keeper: &mut IdentityKeeper,
+        peers: &mut Peers,
+    ) -> Option<Exit> {
+        let mut refusal = None;
+        for step in self.formation.poll(now) {
+            match step {
+                Step::MakeDurable(record) => {
+                    keeper.set_cluster(record.cluster, record.encode());
+                    self.is_saving = true;
+                }
+                Step::Send { to, bytes } => {
+                    // Lost messages are requested again.
+                    let _ = peers.send_control(now, to, FORMATION, bytes);
+                }
+                Step::Refuse(reason) => refusal = refusal.or(Some(Exit::Refused(reason))),
+                Step::Warn(warning) => warn!(self.logger, "{}", warning),
+                Step::StillWaiting => self.log_missing_nodes(config, peers),
+            }
+        }
+        refusal
+    }
+
+    /// Formation needs all nodes, and an operator who knows Raft expects a majority to be enough.
+    fn log_missing_nodes(&self, config: &NodeConfig, peers: &Peers) {
+        let others = config.peers.iter().map(|peer| peer.node).filter(|node| *node != config.node);
+        let missing: Vec<String> = others.filter(|node| !peers.is_up(*node)).map(|node| node.to_string()).collect();
+        if !missing.is_empty() {
+            warn!(self.logger, "this node is in no cluster yet: one forms when all configured nodes can be reached";
+                "missing" => missing.join(","));
+        }
+    }
+
+    pub(in crate::broker) fn next_deadline(&self) -> Option<Monotonic> {
+        self.formation.next_deadline()
+    }
+
+    /// The creation record of the metadata group, once the cluster has formed.
+    pub(in crate::broker) fn creation(&self) -> Option<GroupCreation> {
+        self.formation.record().map(|record| record.creation())
+    }
+
+    /// Whether this data directory replaces the one that the cluster was formed with.
+    pub(in crate::broker) fn is_replacement(&self) -> bool {
+        self.formation.is_replacement()
+    }
+
+    /// The newest known members of the metadata group.
+    pub(in crate::broker) fn members(&self) -> &[GroupMember] {
+        &self.members
+    }
+
+    /// Returns false if newer members are known.
+    pub(in crate::broker) fn set_members(&mut self, version: ImageVersion, members: Vec<GroupMember>) -> bool {
+        let is_current = version >= self.members_version;
+        if is_current {
+            (self.members_version, self.members) = (version, members);
+        }
+        is_current
+    }
+
+    /// The [`MEMBERS`] message for other nodes.
+    pub(in crate::broker) fn members_message(&self) -> Option<Bytes> {
+        (!self.members.is_empty()).then(|| encode_members(self.members_version, &self.members))
+    }
+
+    /// Returns whether the message had newer members.
+    pub(in crate::broker) fn on_members(&mut self, from: NodeId, bytes: &[u8]) -> bool {
+        match decode_members(bytes) {
+            Ok((version, members)) => version > self.members_version && self.set_members(version, members),
+            Err(error) => {
+                warn!(self.logger, "malformed metadata membership message"; "from" => from.0, "reason" => %error);
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{ReplicaId, Uuid};
+
+    /// Nodes of other builds read these bytes: a change of the format needs a new version.
+    #[test]
+    fn golden_bytes() {
+        let directory = DirectoryId(Uuid([7; 16]));
+        let member = GroupMember { replica: ReplicaId(9), node: NodeId(3), directory, voter: true };
+        let golden = [
+            &[1][..],
+            &[0, 0, 0, 0, 0, 0, 0, 5],
+            &[0, 0, 0, 1],
+            &[0, 0, 0, 0, 0, 0, 0, 9],
+            &[0, 0, 0, 3],
+            &[7; 16],
+            &[1],
+        ]
+        .concat();
+        assert_eq!(encode_members(ImageVersion(5), &[member]), golden);
+        assert_eq!(decode_members(&golden), Ok((ImageVersion(5), vec![member])));
+        let replaced = [&[1][..], &[7; 16]].concat();
+        assert_eq!(encode_replaced(directory), replaced);
+        assert_eq!(decode_replaced(&replaced), Ok(directory));
+        for end in 0..golden.len() {
+            assert!(decode_members(&golden[..end]).is_err());
+            assert!(decode_replaced(&golden[..end.min(replaced.len() - 1)]).is_err());
+        }
+    }
+}
