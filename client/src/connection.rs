@@ -23,7 +23,7 @@ use crate::cluster::CallId;
 pub enum ConnectionError {
     #[error("the broker answered a request that was not sent, or in another order")]
     OutOfOrder,
-    #[error("the broker's answer cannot be decoded: {0}")]
+    #[error("the broker's response cannot be decoded: {0}")]
     Malformed(String),
     #[error("the broker and this client have no version of ApiVersions in common")]
     NoCommonVersion,

@@ -172,7 +172,7 @@ impl Offsets {
                 continue;
             };
             if !cluster.prepare(leader) {
-                search.last = format!("its leader, node {leader}, is not reached: {}", cluster.last_failure());
+                search.last = format!("its leader, node {leader}, is unreachable: {}", cluster.last_failure());
                 continue;
             }
             let plan = plans.entry(leader).or_default();

@@ -628,7 +628,7 @@ impl Operation {
 }
 
 fn again(last: Option<ErrorCode>) -> Progress {
-    Progress::Again(last.map_or_else(|| "the broker's answer is not complete".to_owned(), |error| error.to_string()))
+    Progress::Again(last.map_or_else(|| "the broker's response is incomplete".to_owned(), |error| error.to_string()))
 }
 
 fn done_or_again(error: AdminError) -> Progress {

@@ -478,7 +478,7 @@ impl Consumer {
                 continue;
             }
             if !self.cluster.prepare(node) {
-                let last = format!("its leader, node {node}, is not reached: {}", self.cluster.last_failure());
+                let last = format!("its leader, node {node}, is unreachable: {}", self.cluster.last_failure());
                 for place in wants.keys() {
                     let partition = self.partitions.get_mut(place).expect("what is wanted is assigned");
                     partition.failed(now, last.clone());

@@ -34,7 +34,7 @@ pub struct CommitId(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
     /// The partitions belong to others now, who go on from the last commit before this one.
-    #[error("the group has gone on without this member")]
+    #[error("the group has rebalanced without this member")]
     Lost,
     /// Others of the same commit may be committed.
     #[error("partition {partition} of topic {topic}: {error}")]
@@ -113,7 +113,7 @@ impl Commits {
 
     fn enqueue(&mut self, now: Now, is_awaited: bool, offsets: BTreeMap<Place, i64>, timeout: Duration) -> CommitId {
         let id = self.mint();
-        let (deadline, last) = (now.monotonic + timeout, "the coordinator is not reached".to_owned());
+        let (deadline, last) = (now.monotonic + timeout, "the coordinator is unreachable".to_owned());
         let commit = Commit { id, is_awaited, offsets, refused: None, deadline, last };
         if commit.offsets.is_empty() {
             self.end(commit);

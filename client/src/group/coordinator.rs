@@ -87,7 +87,7 @@ impl Coordinator {
                 self.last = None;
                 return Some(target);
             }
-            self.last = Some(format!("node {node} is not reached: {}", cluster.last_failure()));
+            self.last = Some(format!("node {node} is unreachable: {}", cluster.last_failure()));
         }
         self.ask(now, cluster);
         None

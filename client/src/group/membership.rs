@@ -420,9 +420,8 @@ impl Membership {
                 response.error_code
             }
             Ok(Response::SyncGroup(response)) if response.error_code.is_ok() => {
-                let assignment = decode_assignment(response.assignment).map_err(|error| {
-                    GroupError::Confused(format!("the leader's assignment cannot be read: {error}"))
-                })?;
+                let assignment = decode_assignment(response.assignment)
+                    .map_err(|error| GroupError::Confused(format!("the leader's assignment is malformed: {error}")))?;
                 self.last_assignment = (assignment.clone(), self.identity.generation);
                 self.phase = Phase::Member;
                 self.last = None;
@@ -493,7 +492,7 @@ impl Membership {
         let name = self.protocol.clone().unwrap_or_default();
         let assignor = config.assignors.iter().find(|assignor| assignor.name() == name);
         let assignor =
-            *assignor.ok_or_else(|| GroupError::Confused(format!("nobody here knows the assignor {name}")))?;
+            *assignor.ok_or_else(|| GroupError::Confused(format!("this consumer has no assignor {name}")))?;
         let member = |member: JoinGroupResponseMember| {
             // One that nobody understands gets nothing, and the others go on.
             let subscription = Subscription::decode(member.metadata).unwrap_or_default();

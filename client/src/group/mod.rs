@@ -54,11 +54,11 @@ const CLOSE_MAX: Duration = Duration::from_secs(15);
 pub enum GroupError {
     #[error("another process runs as the same static member")]
     Fenced,
-    #[error("the group does not take this member: {0}")]
+    #[error("the group rejected this member: {0}")]
     Refused(ErrorCode),
     #[error(transparent)]
     Unsendable(#[from] SendError),
-    #[error("the members of the group do not understand each other: {0}")]
+    #[error("the group's members use incompatible protocols: {0}")]
     Confused(String),
 }
 

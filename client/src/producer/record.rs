@@ -29,11 +29,11 @@ pub struct SendId(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// Try again after a result was taken.
-    #[error("the producer holds as much as it may")]
+    #[error("the producer's buffer is full")]
     QueueFull,
     #[error("a record of {bytes} bytes is over the limit of {bytes_max}")]
     RecordTooLarge { bytes: usize, bytes_max: usize },
-    #[error("{0} is no partition")]
+    #[error("{0} is not a valid partition")]
     InvalidPartition(i32),
     #[error(transparent)]
     Record(#[from] BatchError),

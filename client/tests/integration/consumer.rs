@@ -377,7 +377,7 @@ fn what_does_not_pass_can_be_told_from_waiting_for_records() {
     for partition in [0, 1] {
         let failing = consumer.failing("t", partition).unwrap();
         assert!(failing.since.since(begun) < Duration::from_secs(5), "{failing:?}");
-        assert!(failing.last.contains("is not reached"), "{failing:?}");
+        assert!(failing.last.contains("is unreachable"), "{failing:?}");
     }
 }
 
