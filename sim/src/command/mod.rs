@@ -28,34 +28,34 @@ kauri-sim: deterministic simulation of complete Kauri clusters
 
 Many runs:
   kauri-sim run --seeds A..B [--jobs N] [--twice] [--against PROGRAM] [--reach-all] [--json] [--junit FILE]
-      Runs the seeds A to B-1 on all cores and judges each. --twice runs every seed twice and compares the hashes;
+      Runs the seeds A to B-1 on all cores and checks each. --twice runs every seed twice and compares the hashes;
       without it every 64th seed runs twice in this process and once in another. --against runs every seed in another
       build of kauri-sim too, and compares the hashes. The first failures are printed with the command that replays them.
-      --junit writes a report that CI systems show as tests. With --reach-all it is a failure, too, if no run came to one
-      of the states that some run should: a few hundred seeds come to all.
+      --junit writes a report that CI systems show as tests. With --reach-all the command also fails if no run
+      reaches one of the expected states; a few hundred seeds reach them all.
   kauri-sim mutants [--seeds A..B] [--only NAME[,...]] [--plans DIRECTORY] [--budget SECONDS] [--campaigns N] [--jobs N]
                     [--json]
       Plants each known bug and says which seed is the first to find it; 200 seeds and twenty minutes for all of them
-      unless told otherwise. Each of N campaigns has as many other seeds, for the mean and what nine in ten need. What
+      unless told otherwise. Each of N campaigns uses new seeds, to give a mean and a 90th percentile. A bug that
       no seed finds is looked for with the plans in DIRECTORY. Fails if one is not found.
   kauri-sim bench [--seconds N] [--jobs N] [--json]
-      How fast all this is, each figure measured for so many seconds.
+      Measures the simulator's speed, for N seconds per figure.
 
 On processes:
   kauri-sim real --seeds A..B|FILE [--nodes N] [--kauri PROGRAM] [--bootstrap HOST:PORT] [--json]
       The same clients, checks and faults, as far as real machines can have them, one seed after the other: processes are
       killed, stopped and paused, and everything they send passes paths that delay, hold back and reset. The nodes are
       `kauri server` processes, with data in a temporary directory that is kept if something fails; they end with this
-      command, whatever ends it. --bootstrap takes a cluster that runs already, of any make that speaks Kafka's protocol:
-      only what its clients send meets faults then, none of them breaks the protocol, and topics and groups get names that
-      nothing had before.
+      command, whatever ends it. --bootstrap takes any running cluster that speaks Kafka's protocol:
+      faults then affect only client traffic, no client violates the protocol, and topics and groups get names that
+      were not used before.
 
 One run, of a SEED or of a plan in a FILE:
   kauri-sim plan SEED|FILE [--json]
       Prints the plan of a seed: topology, configuration, workload and every fault. Save it, change it, run it.
   kauri-sim replay SEED [--trace] [--log] [--json]
   kauri-sim scenario FILE [--trace] [--log] [--json]
-      Runs it and judges it. --trace prints what happened, --log what the nodes log.
+      Runs the plan and checks the result. --trace prints what happened, --log what the nodes log.
   kauri-sim shrink SEED|FILE [--out FILE] [--seconds N] [--jobs N]
       Looks for the smallest plan that fails by the same property, for a minute unless N says otherwise.
   kauri-sim trace SEED|FILE [--kind KIND[,...]] [--node N] [--group G] [--from S] [--to S] [--json]
@@ -76,9 +76,9 @@ Tests of your own:
       Writes a crate with a workload, an invariant and a test. It depends on the checkout that this program was built
       from, unless you name another one or a repository.
 
-All but new, real and bench take --media KINDS, and those that run plans, but for mutants, --mutant NAME.
+All commands except new, real and bench take --media KINDS. Those that run plans, except mutants, take --mutant NAME.
   KINDS says which damage to disks seeds may draw: all, none, default, or names with commas between them (for example
-  bit-rot,wipe). With +over behind it all of them break more than the budget of the plan allows, with +within none does.
+  bit-rot,wipe). With the suffix +over every seed exceeds the plan's damage budget; with +within none does.
   NAME is a planted bug.
 
 Examples:
@@ -88,7 +88,7 @@ Examples:
   kauri-sim real --seeds 0..6 --nodes 3
   kauri-sim new my-tests && cd my-tests && cargo test
 
-Exit code: 0 if everything held, 1 if something did not, 2 if the command line was wrong. why, html and disks end with
+Exit code: 0 if all checks passed, 1 if one failed, 2 if the command line was wrong. why, html and disks exit with
 0 whatever they show, and shrink with 1 if there is nothing that fails.
 ";
 
