@@ -150,7 +150,10 @@ fn each_mistake_is_one_sentence_that_says_where() {
     let with_node = |keys: &str, sentence: &str| check(&format!("{FILE}[[nodes]]\n{keys}"), &[], &[], sentence);
     with_node("id = 9", "kauri.toml line 17: a node needs address");
     with_node("id = 9\nadress = \"x:1\"", "kauri.toml line 19: there is no key \"adress\"; did you mean address?");
-    with_node("id = 9\nrack = \"b\"", "kauri.toml line 19: rack is no key of a node: put it above the first [[nodes]]");
+    with_node(
+        "id = 9\nrack = \"b\"",
+        "kauri.toml line 19: rack is not a [[nodes]] key: put it above the first [[nodes]]",
+    );
     with_node(
         "id = 9\naddress = \"x\"",
         "kauri.toml line 17: nodes must be ID=HOST:PORT or ID=HOST:PORT/learner, and \"9=x\" is not",
@@ -195,7 +198,7 @@ fn each_mistake_is_one_sentence_that_says_where() {
          with advertised in the configuration file, KAURI_ADVERTISED, or --advertised",
     );
     let nodes = |nodes, sentence: &str| check(FILE, &[], &[(Key::Nodes, nodes)], sentence);
-    nodes("1=one:9192,2=two:0", "--nodes: node 2 cannot be reached at two:0: port 0 is none");
+    nodes("1=one:9192,2=two:0", "--nodes: node 2 cannot be reached at two:0: port 0 is not valid");
     nodes("1=one:9192,2=two:9192,3=one:9192", "--nodes: nodes 1 and 3 cannot both be at one:9192");
     with_node("id = 9\naddress = \"one:9192\"", "kauri.toml line 17: nodes 1 and 9 cannot both be at one:9192");
 

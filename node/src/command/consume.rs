@@ -24,14 +24,12 @@ const HOPE_CHECK: Duration = Duration::from_millis(250);
 
 /// Prints the records of a topic
 #[derive(Debug, Args)]
-#[command(
-    after_help = "A record is printed as its value; where there is a key it stands before, behind the value the headers, separated\n\
+#[command(after_help = "Each record is printed as its key (if any), its value and its headers, separated\n\
                         by tabs. With --json each line is an object that `kauri produce --json` can read.\n\n\
                         Examples:\n  \
                         kauri consume greetings --exit\n  \
                         kauri consume orders --partition 0 --offset 42 --count 10 --json\n  \
-                        kauri consume orders --offset @1700000000000"
-)]
+                        kauri consume orders --offset @1700000000000")]
 pub(super) struct Consume {
     topic: String,
     /// Read only this partition; may be repeated
@@ -40,10 +38,10 @@ pub(super) struct Consume {
     /// Where to start: earliest, latest, an offset, or @ and a time in milliseconds since 1970
     #[arg(long, value_name = "OFFSET", default_value = "earliest", value_parser = start)]
     offset: Start,
-    /// Stop after so many records
+    /// Stop after this many records
     #[arg(long, value_name = "N")]
     count: Option<u64>,
-    /// Stop at what is the end of the topic when this starts
+    /// Stop at the end offsets that the topic has when the command starts
     #[arg(long)]
     exit: bool,
     /// Print JSON objects

@@ -55,10 +55,10 @@ pub(super) struct Dev {
     /// Keep the data in a temporary directory and remove it at the end
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
-    /// How severe a record must be to be logged: error, warning, info or debug
+    /// The minimum log level: error, warning, info or debug
     #[arg(long, value_name = "LEVEL", default_value = "warning")]
     log_level: LogLevel,
-    /// How records are logged: human or json
+    /// The log format: human or json
     #[arg(long, value_name = "FORMAT", default_value = "human")]
     log_format: LogFormat,
 }

@@ -200,15 +200,16 @@ impl Cause {
                 "start them again; if their disks are lost for good, read docs/recover.md before you start anything"
             }
             Self::NoLeader { .. } => {
-                "look at what their logs say last, and at kauri_held_replicas and kauri_damaged_replicas in their metrics"
+                "check the end of their logs, and kauri_held_replicas and kauri_damaged_replicas in their metrics"
             }
             Self::LeaderOutOfReach { .. } => {
-                "its `advertised` must be an address that clients reach: change its configuration, or let this machine through"
+                "its `advertised` must be an address that clients reach: change its configuration, or allow \
+                 connections from this machine"
             }
             Self::DisksFull { .. } => {
                 "make room: `kauri topic configure TOPIC --set retention.bytes=...`, `kauri topic delete-records`, or a larger disk"
             }
-            Self::NotInSync { .. } => "start the nodes that are down; whoever is back catches up by itself",
+            Self::NotInSync { .. } => "start the nodes that are down; their replicas catch up automatically",
         }
     }
 }

@@ -35,7 +35,7 @@ pub(crate) enum Failure {
     Ports { first: u16, nodes: usize, last: usize },
     #[error("{flag}: {endpoint} cannot be listened on: {error}")]
     Listen { flag: &'static str, endpoint: Endpoint, error: io::Error },
-    #[error("the system refuses what a node needs: {0}")]
+    #[error("the operating system refused a resource that the node needs: {0}")]
     System(io::Error),
     #[error("standard output cannot be written: {0}")]
     Output(io::Error),
@@ -43,11 +43,9 @@ pub(crate) enum Failure {
     Write { path: PathBuf, error: io::Error },
     #[error("{}{end}", node.map_or_else(String::new, |node| format!("node {node}: ")))]
     NodeEnded { node: Option<i32>, end: NodeEnd },
-    #[error("the nodes did not stop within {seconds} s and were given up; nothing that was acknowledged is lost")]
+    #[error("the nodes did not stop within {seconds} s and were aborted; nothing that was acknowledged is lost")]
     NotStopped { seconds: u64 },
-    #[error(
-        "asked to stop once more, the nodes were given up before they had stopped; nothing that was acknowledged is lost"
-    )]
+    #[error("a second signal aborted the shutdown; nothing that was acknowledged is lost")]
     Hurried,
     #[error("--bootstrap: {0}")]
     Cluster(AdminError),
@@ -67,13 +65,13 @@ pub(crate) enum Failure {
     GroupsMissing { nodes: BTreeSet<i32> },
     #[error("group {group} could not be {action}: it has members; stop its consumers first")]
     GroupHasMembers { action: &'static str, group: String },
-    #[error("nothing was changed; give --yes to have the group go on there")]
+    #[error("nothing was changed; give --yes to reset the group's offsets")]
     NoConsentToReset,
-    #[error("nothing was deleted; give --yes to have these records gone for good")]
+    #[error("nothing was deleted; give --yes to delete these records permanently")]
     NoConsentToDelete,
     #[error(
-        "nothing was deleted: the cluster itself keeps in topic {topic} what it must know, such as what groups have read; \
-         give --yes to have it gone for good"
+        "nothing was deleted: topic {topic} holds internal cluster state, such as committed offsets; \
+         give --yes to delete it permanently"
     )]
     NoConsentToDeleteInternal { topic: String },
     #[error("--partition {partition}: topic {topic} has only the partitions 0 to {}", .partitions - 1)]
@@ -113,11 +111,11 @@ pub(crate) enum Failure {
     SameDirectory { first: PathBuf, second: PathBuf },
     #[error("--data-dir: {} and {} belong to different clusters", first.display(), second.display())]
     DirectoriesOfClusters { first: PathBuf, second: PathBuf },
-    #[error("nothing was changed; give --yes to go on with what is left, and lose what is lost")]
+    #[error("nothing was changed; give --yes to recover from the remaining replicas and accept any data loss")]
     NoConsent,
     #[error("none of these directories can be read")]
     NothingReadable,
-    #[error("{}: {exit}; groups that are not done are as they were, and the same command goes on", path.display())]
+    #[error("{}: {exit}; unfinished groups are unchanged; run the same command again to resume", path.display())]
     RecoverStopped { path: PathBuf, exit: Exit },
     #[error("{}: {why}", path.display())]
     NotTakenBack { path: PathBuf, why: NoWayBack },

@@ -48,7 +48,7 @@ enum Action {
 /// Lists all groups
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri group list\n  kauri group list --json\n\n\
-                        Ends with 1 if groups may be missing, because nodes that know them do not answer.")]
+                        Exits with 1 if groups may be missing, because nodes that know them do not answer.")]
 struct List {
     /// Print a JSON array
     #[arg(long)]
@@ -80,7 +80,7 @@ struct Describe {
                   kauri group reset-offsets billing --topic orders --to earliest --dry-run\n  \
                   kauri group reset-offsets billing --topic orders --to-time 1767225600000 --yes\n  \
                   kauri group reset-offsets billing --topic orders --partition 3 --to-offset 1200 --yes\n\n\
-                  Ends with 0 if it was done, or after --dry-run; with 1 if it failed; with 3 if\n\
+                  Exits with 0 if it was done, or after --dry-run; with 1 if it failed; with 3 if\n\
                   --yes was not given."
 )]
 struct ResetOffsets {
@@ -94,7 +94,7 @@ struct ResetOffsets {
     /// The oldest record that is kept, or the end
     #[arg(long, value_name = "PLACE", group = "where")]
     to: Option<Place>,
-    /// The first record that is as young as this, in milliseconds since 1970
+    /// The first record at or after this time, in milliseconds since 1970
     #[arg(long, value_name = "MILLISECONDS", group = "where", value_parser = clap::value_parser!(i64).range(0..))]
     to_time: Option<i64>,
     /// This offset; where a partition does not hold it, the nearest that it does

@@ -31,9 +31,9 @@ pub(crate) struct Place {
 pub(crate) enum LineError {
     #[error("no \"{0}\" separates a key from a value")]
     NoSeparator(String),
-    #[error("it is no JSON object: {0}")]
+    #[error("it is not a JSON object: {0}")]
     Syntax(String),
-    #[error("{0} is no member of a record: those are key, value, headers, partition and timestamp")]
+    #[error("{0} is not a record field: use key, value, headers, partition and timestamp")]
     UnknownMember(String),
     #[error("{member} must be {expected}")]
     Member { member: &'static str, expected: &'static str },
@@ -209,9 +209,9 @@ mod tests {
             let error = Line::from_json(line.as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with(sentence), "{line}: {error}");
         };
-        check("{", "it is no JSON object: ");
-        check("[]", "it is no JSON object: ");
-        check(r#"{"vaule":""}"#, "vaule is no member of a record");
+        check("{", "it is not a JSON object: ");
+        check("[]", "it is not a JSON object: ");
+        check(r#"{"vaule":""}"#, "vaule is not a record field");
         check(r#"{"value":1}"#, "value must be a text, {\"base64\": TEXT} or null");
         check(r#"{"value":{"base64":"?"}}"#, "value must be a text");
         check(r#"{"headers":[["a"]]}"#, "headers must be");

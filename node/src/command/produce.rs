@@ -31,16 +31,16 @@ const GROUP_BYTES_MAX: usize = 256 << 10;
 
 /// Writes each line of standard input as a record
 #[derive(Debug, Args)]
-#[command(
-    after_help = "A line is a record's value; with --key-separator the key stands before it. With --json it is an object:\n  \
+#[command(after_help = "A line is a record's value; with --key-separator the key precedes it. With --json it is an \
+                        object:\n  \
                         {\"key\": \"k\", \"value\": \"v\", \"headers\": {\"h\": \"1\"}, \"partition\": 0, \"timestamp\": 1700000000000}\n\
-                        All members are optional; bytes that are no text are written {\"base64\": \"AP8=\"}. What `kauri consume --json`\n\
+                        All members are optional; binary data is written as {\"base64\": \"AP8=\"}. What `kauri \
+                        consume --json`\n\
                         prints can be written again. Ends with the input, once every record is written, or at the first that is not.\n\n\
                         Examples:\n  \
                         echo hello | kauri produce greetings\n  \
                         printf 'k1:a\\nk2:b\\n' | kauri produce orders --key-separator : --header source=shell\n  \
-                        kauri consume orders --json --exit | kauri produce copy --json --compression zstd"
-)]
+                        kauri consume orders --json --exit | kauri produce copy --json --compression zstd")]
 pub(super) struct Produce {
     topic: String,
     /// Write to this partition instead of the one that the key chooses

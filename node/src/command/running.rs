@@ -257,7 +257,8 @@ pub(crate) fn seed() -> Result<u64, Failure> {
 fn allow_many_files(logger: &Logger) {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        info!(logger, "the limit of open files stays as it is"; "limit" => limit.current.unwrap_or(u64::MAX), "error" => %error);
+        info!(logger, "could not raise the open file limit";
+            "limit" => limit.current.unwrap_or(u64::MAX), "error" => %error);
     }
 }
 

@@ -19,8 +19,8 @@ use crate::{
 
 /// Runs one node of a cluster until it is asked to stop
 #[derive(Debug, Args)]
-#[command(after_help = "Every flag may also stand in the file (--data-dir as data_dir) or in the environment \
-                        (KAURI_DATA_DIR); flags override the environment, and that the file.\n\n\
+#[command(after_help = "Every flag can also be set in the file (--data-dir as data_dir) or in the environment \
+                        (KAURI_DATA_DIR); flags override the environment, which overrides the file.\n\n\
                         Examples:\n  \
                         kauri server --config /etc/kauri.toml\n  \
                         kauri server --config /etc/kauri.toml --check-config\n  \
@@ -29,7 +29,7 @@ pub(super) struct Server {
     /// The configuration file (TOML)
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Only check the configuration and say what it amounts to
+    /// Only check the configuration and print a summary
     #[arg(long)]
     check_config: bool,
     /// The id of this node
@@ -47,7 +47,7 @@ pub(super) struct Server {
     /// Where to listen for peers [default: this node's address in --nodes]
     #[arg(long, value_name = "HOST:PORT")]
     peer_listen: Option<String>,
-    /// The address that clients are told [default: that of --listen]
+    /// The address advertised to clients [default: that of --listen]
     #[arg(long, value_name = "HOST:PORT")]
     advertised: Option<String>,
     /// Where to serve /metrics, /healthz and /readyz by HTTP [default: nowhere]
@@ -56,7 +56,7 @@ pub(super) struct Server {
     /// Connections that clients of one address may have [default: 4096, which is all]
     #[arg(long, value_name = "N")]
     max_connections_per_address: Option<String>,
-    /// The rack this node stands in
+    /// The rack of this node
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
     /// Whether topics are created when clients first use them [default: true]
@@ -71,7 +71,7 @@ pub(super) struct Server {
     /// Size of one file of the write-ahead log [default: 67108864]
     #[arg(long, value_name = "BYTES")]
     wal_file_bytes: Option<String>,
-    /// What all files of the write-ahead log may take [default: 4294967296]
+    /// Maximum total size of the write-ahead log [default: 4294967296]
     #[arg(long, value_name = "BYTES")]
     wal_budget_bytes: Option<String>,
     /// Size of one file of a partition's log [default: 1073741824]
@@ -95,13 +95,13 @@ pub(super) struct Server {
     /// How long the offsets of a group without members are kept [default: 10080]
     #[arg(long, value_name = "MINUTES")]
     offsets_retention_minutes: Option<String>,
-    /// How often topics are looked at for records that they no longer keep [default: 300000]
+    /// How often retention checks for records to delete [default: 300000]
     #[arg(long, value_name = "MS")]
     retention_check_interval_ms: Option<String>,
     /// How long partitions remember idempotent producers that write nothing [default: 86400000]
     #[arg(long, value_name = "MS")]
     producer_id_expiration_ms: Option<String>,
-    /// How often topics are looked at for what is to be compacted [default: 15000]
+    /// How often compaction checks for work [default: 15000]
     #[arg(long, value_name = "MS")]
     compaction_check_interval_ms: Option<String>,
     /// human or json [default: human]
@@ -135,7 +135,7 @@ impl Server {
         info!(logger, "starting"; "version" => super::version(), "clients" => %listen, "peers" => %peer_listen,
             "data_dir" => %data_directory.path().display());
         if peer_listener.local_addr().is_ok_and(|address| !address.ip().is_loopback()) {
-            warn!(logger, "peers are not asked who they are: keep their address on a network that only the nodes reach";
+            warn!(logger, "peers are not authenticated: keep their address on a network that only the nodes reach";
                 "peers" => %peer_listen);
         }
         let mut running = Running::new(logger.clone());

@@ -51,9 +51,9 @@ enum Action {
                         kauri cluster status --bootstrap one.example.com:9092\n  \
                         kauri cluster status --watch 5\n  \
                         kauri cluster status --json\n\n\
-                        Ends with 0 whatever it shows; `kauri doctor` ends with 1 if something cannot be written.")]
+                        Exits with 0 whatever it shows; `kauri doctor` exits with 1 if something cannot be written.")]
 struct Show {
-    /// Look again every so many seconds, until Ctrl-C
+    /// Refresh at this interval in seconds, until Ctrl-C
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
         value_parser = clap::value_parser!(u32).range(1..))]
     watch: Option<u32>,
@@ -83,7 +83,7 @@ impl Show {
                 (Err(error), _, None) => return Err(Failure::Cluster(error)),
                 // Whoever watches wants to see it come back.
                 (Err(error), true, Some(_)) => format!("{}\n", json!({ "error": error.to_string() })),
-                (Err(error), false, Some(_)) => format!("the cluster does not say how it is: {error}\n"),
+                (Err(error), false, Some(_)) => format!("could not get the cluster status: {error}\n"),
             };
             say(&if clears { format!("{CLEAR}{text}") } else { text })?;
             let Some(seconds) = self.watch else { return Ok(()) };
@@ -215,7 +215,7 @@ impl Status {
             }
         }
         if self.nodes.values().any(|node| node.is_silent) {
-            text.push_str("nodes do not answer: what is said of them may be old; `kauri doctor` says more\n");
+            text.push_str("nodes do not answer: their status may be stale; `kauri doctor` says more\n");
         } else if self.leaderless.is_empty() && self.under_replicated.is_empty() {
             text.push_str("all partitions are led, and all replicas are in sync\n");
         }
@@ -291,7 +291,7 @@ mod tests {
         let text = status.text();
         assert!(text.contains("  node 1  n1:9092  leads 1  replicas 1\n"), "{text}");
         assert!(text.contains("  node 2  n2:9092  DOES NOT ANSWER  leads 0  replicas 1\n"), "{text}");
-        assert!(text.contains("may be old") && !text.contains("all partitions are led"), "{text}");
+        assert!(text.contains("may be stale") && !text.contains("all partitions are led"), "{text}");
         assert_eq!((&status.json()["nodes"][0]["up"], &status.json()["nodes"][1]["up"]), (&true.into(), &false.into()));
     }
 

@@ -110,7 +110,7 @@ struct Configure {
                         Examples:\n  kauri topic add-partitions orders --to 12")]
 struct AddPartitions {
     name: String,
-    /// How many partitions there shall be, with those that exist
+    /// The new total number of partitions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     to: i32,
     #[command(flatten)]
@@ -125,7 +125,7 @@ struct AddPartitions {
                   Examples:\n  \
                   kauri topic delete-records orders --all\n  \
                   kauri topic delete-records orders --partition 3 --before 1200 --yes\n\n\
-                  Ends with 0 if it was done; with 1 if it failed; with 3 if --yes was not given."
+                  Exits with 0 if it was done; with 1 if it failed; with 3 if --yes was not given."
 )]
 struct DeleteRecords {
     name: String,
@@ -149,7 +149,7 @@ struct DeleteRecords {
 #[derive(Debug, Args)]
 #[command(after_help = "An internal topic, such as __consumer_offsets, is deleted only with --yes.\n\n\
                         Examples:\n  kauri topic delete orders\n  kauri topic delete orders payments\n\n\
-                        Ends with 0 if it was done; with 1 if it failed; with 3 if --yes was not given and is needed.")]
+                        Exits with 0 if it was done; with 1 if it failed; with 3 if --yes is needed but missing.")]
 struct Delete {
     #[arg(required = true)]
     names: Vec<String>,

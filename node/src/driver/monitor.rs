@@ -87,7 +87,7 @@ impl Monitor {
 
     async fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if !matches!(*method, Method::GET | Method::HEAD) {
-            return say(StatusCode::METHOD_NOT_ALLOWED, "only GET is understood\n");
+            return say(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
         }
         match path {
             "/metrics" => match self.metrics().await {
@@ -107,7 +107,8 @@ impl Monitor {
                 Some(true) => say(StatusCode::OK, "ok\n"),
                 Some(false) => say(
                     StatusCode::SERVICE_UNAVAILABLE,
-                    "clients are not served: the node starts or ends, or does not reach a majority of the voters; a new \
+                    "clients are not served: the node is starting or stopping, or does not reach a majority of \
+                     the voters; a new \
                      cluster begins when all its nodes are there, and the log names those that are missing\n",
                 ),
                 None => hangs(),
@@ -138,7 +139,7 @@ impl Monitor {
 }
 
 fn hangs() -> Response<Full<Bytes>> {
-    say(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer: it hangs or ends\n")
+    say(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer: it is stuck or shutting down\n")
 }
 
 fn say(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {

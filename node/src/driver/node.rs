@@ -69,7 +69,7 @@ pub struct NodeState {
 pub enum NodeEnd {
     #[error("{0}")]
     Exit(Exit),
-    #[error("thread {thread} panicked; what it said is above")]
+    #[error("thread {thread} panicked; see the panic message above")]
     Panicked { thread: String },
     #[error("the end was not waited for")]
     Abandoned,

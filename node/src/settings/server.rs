@@ -46,7 +46,7 @@ pub enum SettingsError {
     Syntax { origin: Origin, message: String },
     #[error("{origin}: there is no key \"{key}\"{}", meant(.nearest.as_deref()))]
     UnknownKey { origin: Origin, key: String, nearest: Option<String> },
-    #[error("{origin}: {key} is no key of a node: put it above the first [[nodes]]")]
+    #[error("{origin}: {key} is not a [[nodes]] key: put it above the first [[nodes]]")]
     KeyBelowNodes { origin: Origin, key: String },
     #[error("there is no environment variable {name}{}", meant(.nearest.as_deref()))]
     UnknownVariable { name: String, nearest: Option<String> },
@@ -65,7 +65,7 @@ pub enum SettingsError {
     AdvertisedMissing { listen: Endpoint },
     #[error("{origin}: clients cannot connect to {endpoint}, so they cannot be told that address")]
     AdvertisedUnreachable { origin: Origin, endpoint: Endpoint },
-    #[error("{origin}: node {node} cannot be reached at {address}: port 0 is none")]
+    #[error("{origin}: node {node} cannot be reached at {address}: port 0 is not valid")]
     PeerPort { origin: Origin, node: NodeId, address: String },
     #[error("{origin}: nodes {first} and {second} cannot both be at {address}")]
     PeersAtOnePlace { origin: Origin, first: NodeId, second: NodeId, address: String },

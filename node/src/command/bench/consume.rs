@@ -27,7 +27,7 @@ use crate::command::{
 pub(super) struct Consume {
     #[arg(long, value_name = "NAME", default_value = "kauri-bench")]
     topic: String,
-    /// Stop after so many records, if the topic has as many
+    /// Read at most this many records
     #[arg(long, value_name = "N")]
     records: Option<u64>,
     /// Stop after this time

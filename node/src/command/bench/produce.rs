@@ -43,13 +43,13 @@ pub(super) struct Produce {
     /// How long to write
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Write so many records instead
+    /// Write this many records instead
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
     records: Option<u64>,
     /// How large each record's value is
     #[arg(long, value_name = "BYTES", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
     size: u32,
-    /// Write so many records per second, not as many as possible
+    /// Write this many records per second, not as many as possible
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Print the result as a JSON object

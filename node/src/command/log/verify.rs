@@ -30,7 +30,7 @@ use crate::command::{failure::Failure, say};
 #[command(after_help = "Examples:\n  \
                         kauri log verify --data-dir /var/lib/kauri\n  \
                         kauri log verify --data-dir /var/lib/kauri --json\n\n\
-                        Ends with 0 if everything is intact and with 1 if something is damaged.")]
+                        Exits with 0 if everything is intact and with 1 if something is damaged.")]
 pub(super) struct Verify {
     /// The data directory of a node that is not running, or of a `kauri dev`
     #[arg(long, value_name = "DIR")]

@@ -31,14 +31,14 @@ use crate::driver::{Clock, DataDirectory, DataDirectoryError, Disk, NodeEnd};
                         kauri recover --data-dir /mnt/node1 --data-dir /mnt/node4 --json --dry-run\n  \
                         kauri recover --data-dir /mnt/node1 --data-dir /mnt/node4 --yes\n  \
                         kauri recover --data-dir /var/lib/kauri --take-back\n\n\
-                        Ends with 0 if there was nothing to do, if it was done, or after --dry-run;\n\
+                        Exits with 0 if there was nothing to do, if it was done, or after --dry-run;\n\
                         with 1 if it failed; with 3 if there is something to do and --yes was not\n\
                         given, or if a node runs on a directory.")]
 pub(super) struct Recover {
     /// A data directory that is left; once for each
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Vec<PathBuf>,
-    /// Do it: what the plan calls lost is lost from then on
+    /// Apply the plan; data that it reports as lost is lost permanently
     #[arg(long)]
     yes: bool,
     /// Only say what would be done
@@ -47,7 +47,7 @@ pub(super) struct Recover {
     /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// Make directories again what they were before their nodes gave them up, if no other node has filled them since
+    /// Restore directories to their state before their nodes abandoned them, if no other node has filled them since
     #[arg(long, conflicts_with_all = ["yes", "dry_run", "json"])]
     take_back: bool,
 }
@@ -84,7 +84,7 @@ impl Recover {
                 let path = paths[number];
                 let taken = take_back(directory, number, &mut disks);
                 let identity = taken.map_err(|why| Failure::NotTakenBack { path: path.to_owned(), why })?;
-                say(&format!("{}: node {} has it back as it was\n", path.display(), identity.node))?;
+                say(&format!("{}: node {} is restored to its previous state\n", path.display(), identity.node))?;
             }
             return Ok(());
         }

@@ -54,7 +54,7 @@ fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
             write!(out, "; NOT USABLE: {reason}")?;
         }
         if let Some(cut) = &directory.cut {
-            write!(out, "; ITS LOG IS DAMAGED and was read up to there, what stands behind is lost: {}", cut.reason)?;
+            write!(out, "; ITS LOG IS DAMAGED and was read up to the damage; the rest is lost: {}", cut.reason)?;
         }
         if directory.replaced {
             write!(out, "; another directory took its place in the cluster, so it can only lend payloads")?;
@@ -68,7 +68,7 @@ fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
             Verdict::Sound => {}
             Verdict::NoCopy => {
                 write_members(plan, group, paths, out)?;
-                writeln!(out, "  LOST: no copy that could go on is in these directories")?;
+                writeln!(out, "  LOST: these directories hold no usable copy")?;
             }
             Verdict::Alone(alone) => {
                 write_members(plan, group, paths, out)?;
@@ -101,7 +101,7 @@ fn write_held(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
             replica(plan, held.group, held.replica),
             paths[held.directory].display(),
             held.index,
-            if held.is_paused { ", and THE GROUP STANDS STILL" } else { "" },
+            if held.is_paused { ", and THE GROUP IS PAUSED" } else { "" },
         )?;
     }
     Ok(())
@@ -175,7 +175,7 @@ fn write_members(plan: &Plan, group: &GroupPlan, paths: &[&Path], out: &mut Stri
                     write!(out, "; damaged: {}", ranges(&copy.damaged))?;
                 }
                 if !copy.lost.is_empty() {
-                    write!(out, ", of which nobody here has {}", ranges(&copy.lost))?;
+                    write!(out, ", of which no directory has {}", ranges(&copy.lost))?;
                 }
                 writeln!(out)?;
             }
@@ -190,7 +190,7 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
     let sound = whole.iter().filter(|member| member.copy.as_ref().is_some_and(|copy| copy.lost.is_empty())).count();
     writeln!(
         out,
-        "  {sound} of {} voters can go on. {} goes on alone, in {}, in term {}.",
+        "  {sound} of {} voters are usable. {} goes on alone, in {}, in term {}.",
         whole.len(),
         capital(&replica(plan, group.group, alone.replica)),
         paths[alone.directory].display(),
@@ -222,7 +222,7 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
         writeln!(
             out,
             "  given up: entries {first} to {last} of this copy, with {} records beside those whose payload is damaged: \
-             nothing can be applied behind the first one",
+             nothing can be applied after the first one",
             offsets.map_or(0, |offsets| offsets.given_up)
         )?;
     }
@@ -233,7 +233,7 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
             let is_cut = plan.directories.iter().any(|directory| directory.cut.is_some());
             let who =
                 if is_cut { "members that are not here or have a damaged log" } else { "members that are not here" };
-            write!(out, "  MAY BE LOST: whatever {who} acknowledged behind entry {end}")?;
+            write!(out, "  MAY BE LOST: whatever {who} acknowledged after entry {end}")?;
             match offsets {
                 Some(offsets) => writeln!(out, ", records from offset {} on", offsets.end)?,
                 None => writeln!(out)?,
@@ -249,9 +249,9 @@ pub(super) fn outcomes(plan: &Plan, outcomes: &Outcomes) -> String {
         let name = name(plan, *group);
         match outcome {
             Ok(Rebuilt { end, next_offset: Some(next) }) => {
-                out.push_str(&format!("  {name}: goes on behind entry {end}; its next offset is {next}\n"));
+                out.push_str(&format!("  {name}: continues after entry {end}; its next offset is {next}\n"));
             }
-            Ok(Rebuilt { end, next_offset: None }) => out.push_str(&format!("  {name}: goes on behind entry {end}\n")),
+            Ok(Rebuilt { end, next_offset: None }) => out.push_str(&format!("  {name}: continues after entry {end}\n")),
             Err(reason) => out.push_str(&format!("  {name}: NOT RECOVERED, nothing was changed: {reason}\n")),
         }
     }
