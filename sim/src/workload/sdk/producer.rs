@@ -74,6 +74,8 @@ impl Writer {
             batch_bytes: *dice.pick(&[500, 4 << 10, 128 << 10]),
             in_flight_max: usize::try_from(dice.range(1, 5)).expect("few"),
             delivery_timeout: duration(*dice.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
+            // Real brokers would create the topic with their defaults before the plan's admin client does.
+            create_topics: false,
             ..ProducerConfig::default()
         };
         let name = format!("producer-{number}");
