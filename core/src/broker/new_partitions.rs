@@ -23,10 +23,17 @@ const HIDDEN_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default)]
 pub(super) struct NewPartitions {
-    /// Until when each is hidden if no leader is heard of.
-    hidden: BTreeMap<GroupId, Monotonic>,
+    hidden: BTreeMap<GroupId, Hidden>,
     /// No group of a later image is below this one.
     next: GroupId,
+}
+
+#[derive(Debug)]
+struct Hidden {
+    /// When it is shown even without a leader.
+    until: Monotonic,
+    /// How many partitions its topic had before the change that added it.
+    count_before: usize,
 }
 
 impl NewPartitions {
@@ -36,12 +43,13 @@ impl NewPartitions {
             self.hidden.remove(&group);
         }
         let known = self.next;
-        for partition in delta.created.iter().chain(&delta.changed).flat_map(|topic| &topic.partitions) {
+        for topic in delta.created.iter().chain(&delta.changed) {
             // Ids of groups only grow.
-            if partition.group >= known {
+            let count_before = topic.partitions.partition_point(|partition| partition.group < known);
+            for partition in &topic.partitions[count_before..] {
                 self.next = self.next.max(GroupId(partition.group.0 + 1));
                 if !is_starting {
-                    self.hidden.insert(partition.group, now.monotonic + HIDDEN_MAX);
+                    self.hidden.insert(partition.group, Hidden { until: now.monotonic + HIDDEN_MAX, count_before });
                 }
             }
         }
@@ -51,21 +59,22 @@ impl NewPartitions {
         !self.hidden.contains_key(&group) || planted!(LeaderAnnouncedEarly)
     }
 
-    /// How many partitions of a topic clients are told of: those before the first that is hidden. None: there is no such
-    /// topic yet.
+    /// How many partitions of a topic clients see; 0 hides the topic. Partitions that were added together appear together:
+    /// with any other count, producers would hash keys to the wrong partitions until their next metadata refresh.
     pub(super) fn shown_of(&self, topic: &Topic) -> usize {
         let partitions = &topic.partitions;
         if self.hidden.is_empty() {
             return partitions.len();
         }
-        partitions.iter().position(|one| !self.is_shown(one.group)).unwrap_or(partitions.len())
+        let first_hidden = partitions.iter().find(|one| !self.is_shown(one.group));
+        first_hidden.map_or(partitions.len(), |partition| self.hidden[&partition.group].count_before)
     }
 }
 
 impl Broker {
     /// Shows a hidden partition if clients can be sent to its leader now, or if it has been hidden for too long.
     pub(super) fn reveal_partition(&mut self, now: Now, group: GroupId) {
-        let Some(until) = self.new_partitions.hidden.get(&group) else { return };
+        let Some(Hidden { until, .. }) = self.new_partitions.hidden.get(&group) else { return };
         if now.monotonic >= *until || self.leaders.record(group).is_some() && self.reachable_leader(group).is_some() {
             self.new_partitions.hidden.remove(&group);
             self.watch.wake(group);

@@ -471,3 +471,22 @@ fn a_creation_whose_partitions_get_no_leader_in_time_does_not_succeed() {
     assert_eq!(topics.iter().map(|topic| topic.partitions.len()).collect::<Vec<_>>(), [3, 6]);
     world.assert_nothing_waits();
 }
+
+#[test]
+fn clients_never_see_a_partition_count_that_the_topic_did_not_have() {
+    // One of the two nodes does not get the first new partition.
+    for distance in [0, 1] {
+        let mut world = World::formed(3);
+        let controller = world.run_until_led(GroupId::METADATA);
+        assert_eq!(world.create_topics(controller, &["grown"], 3, 1).topics[0].error_code, ErrorCode::None);
+        world.kill(NodeId((controller.0 + distance) % 3 + 1));
+        let (creating, growing) = (world.connect(controller), world.connect(controller));
+        world.send(creating, &create_request(&[TOPIC], 3, 1), 7);
+        world.send(growing, &more_partitions_request(&[("grown", 6)]), 3);
+        for (seconds, counts) in [(2, [0, 3]), (20, [3, 6])] {
+            world.run_for(Duration::from_secs(seconds));
+            let topics = world.metadata(controller, &[TOPIC, "grown"]).topics;
+            assert_eq!(topics.iter().map(|topic| topic.partitions.len()).collect::<Vec<_>>(), counts);
+        }
+    }
+}
