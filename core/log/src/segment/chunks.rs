@@ -230,7 +230,7 @@ impl PartitionLog {
             }
             match (found, checksum) {
                 (Some(found), Some(checksum)) if segment.discarded.verifies(chunk, found, checksum) => {
-                    segment.marks.is_sound(chunk)
+                    segment.marks.is_sound(chunk);
                 }
                 (Some(_), None) => {}
                 (found, _) => {
