@@ -10,6 +10,8 @@ pub(super) struct Partitions {
     /// Name of the topic, and the number of its first partition.
     topics: Vec<(Str, u32)>,
     count: u32,
+    /// For each topic, its partition count at creation and after it has grown.
+    sizes: Vec<[u32; 2]>,
 }
 
 impl Partitions {
@@ -20,7 +22,7 @@ impl Partitions {
             topics.push((Str::from(topic.name.clone()), count));
             count += topic.partitions;
         }
-        Self { topics, count }
+        Self { topics, count, sizes: workload.topics.iter().map(|topic| [topic.first, topic.partitions]).collect() }
     }
 
     pub(super) fn count(&self) -> u32 {
@@ -33,6 +35,12 @@ impl Partitions {
 
     pub(super) fn topics(&self) -> impl Iterator<Item = &Str> {
         self.topics.iter().map(|(name, _)| name)
+    }
+
+    /// Whether the topic has so many partitions at some time. Topics of others may have any number.
+    pub(super) fn may_have(&self, topic: &str, count: usize) -> bool {
+        let place = self.topics().position(|name| name.as_str() == topic);
+        place.is_none_or(|place| self.sizes[place].iter().any(|size| *size as usize == count))
     }
 
     /// Topic and index of a partition.

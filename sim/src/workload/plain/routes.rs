@@ -119,6 +119,9 @@ impl Routes {
                 }
             }
             let Some(name) = name.as_ref().filter(|_| *error_code == ErrorCode::None) else { continue };
+            if !partitions.may_have(name, told.len()) {
+                denied = Err(format!("topic {name} is shown with {} partitions, which it never had", told.len()));
+            }
             if *topic_id != Uuid::ZERO {
                 self.ids.insert(name.clone(), *topic_id);
             }
