@@ -1,4 +1,4 @@
-//! Every bound of the core, by name.
+//! Limits and timeouts that several modules share.
 //!
 //! Invariant: no buffer, window or queue of the core grows past a constant of this file; relations between constants
 //! are checked when the core is compiled. Full means back-pressure, never growth.

@@ -1,4 +1,4 @@
-//! The one table of APIs: keys, names, versions, headers.
+//! The wire-level table of APIs (`core/src/api/table.rs` names their handlers): keys, names, versions, headers.
 //!
 //! To add an API: a line here, a file in [`crate::messages`], and the list of versions is complete everywhere:
 //! decoding, the ApiVersions answer, headers, tests and fuzzers. Kafka's rules for versions: KIP-35, KIP-482

@@ -1,7 +1,7 @@
 //! FindCoordinator: which node a group's members talk to.
 //!
-//! The topic that holds groups is created when somebody asks for the first one. The answer then waits for it, and for
-//! leaders of its partitions, so that a client which is told of a coordinator finds one.
+//! The topic that holds groups is created on the first request for a group coordinator. The answer then waits for it,
+//! and for leaders of its partitions, so that a client which is told of a coordinator finds one.
 
 use std::time::Duration;
 

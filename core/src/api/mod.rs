@@ -1,8 +1,8 @@
 //! Kafka's APIs, one file each: what a request means, and the answer.
 //!
-//! Invariant: every started request ends in exactly one [`Reply`]. A handler either responds at once, or names the function
-//! that resumes it and the events it waits for (see `wait.rs`). Handlers decide nothing that must survive: they propose it
-//! through the [`Broker`], and it is decided when it is applied.
+//! Invariant: every started request ends in exactly one [`Reply`]. A handler either responds at once, or names the
+//! function that resumes it and the events it waits for (see `wait.rs`). Handlers never change durable state directly:
+//! they propose it through the [`Broker`], and it is decided when it is applied.
 //!
 //! [`table`] is the one place where an API key meets its handler.
 

@@ -1,4 +1,4 @@
-//! The table of APIs: for each one its versions, handler, access rule, memory budget and fate after a disconnect.
+//! The table of APIs: for each one its versions, handler, access rule, memory budget and behaviour after a disconnect.
 //!
 //! Invariant: every [`ApiKey`] has a complete row, or the crate does not compile. Versions are declared with the messages in
 //! [`kauri_protocol::api`], because the client shares them. Nothing enforces access rules yet.

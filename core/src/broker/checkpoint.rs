@@ -1,9 +1,9 @@
-//! When checkpoints are taken, what goes into them, and what may go once they are done.
+//! When checkpoints are taken, what goes into them, and what can be deleted once they are done.
 //!
 //! A checkpoint is due when the WAL has grown by a part of its budget, when some time has passed and anything changed,
-//! at the end of a start, and before a clean end. Applied batches are written to segments first, so that little is
-//! carried, but not for ever. Groups are added in the order of their ids, a bounded number of bytes per turn, each as it
-//! is at that moment.
+//! after start-up, and before a clean shutdown. Applied batches are written to segments first, to keep the checkpoint
+//! small, for at most [`FLUSH_MAX`]. Groups are added in the order of their ids, a bounded number of bytes per turn,
+//! each as it is at that moment.
 //!
 //! Invariants: a checkpoint counts once the record that names it is durable, which is appended when everything it names
 //! is on disk. Then the oldest of three goes, and the WAL before the older remaining one; nothing that a log still

@@ -16,10 +16,10 @@ use super::{
     checksums::{self, ChunkEntry, Closing, Proof, Salvaged},
     content::ContentCrc,
     damage::{Damage, DamageKind},
+    damage_marks::Marks,
     discarded::Discarded,
     image::SegmentImage,
     index::Index,
-    marks::Marks,
     position::Position,
 };
 

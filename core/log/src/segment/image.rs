@@ -14,11 +14,11 @@ use kauri_base::{
 use super::{
     Content,
     batch::{BatchHeader, batches},
-    begin::Begin,
     checksums::{ChunkEntry, ENTRY_FIELDS_BYTES},
     content::{self, ContentCrc},
-    edge::BLOCK,
     file::{CHUNK, chunks_in},
+    last_block::BLOCK,
+    log_start::Begin,
     position::Position,
 };
 

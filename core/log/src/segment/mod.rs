@@ -1,40 +1,41 @@
 //! The applied batches of one partition: appended, written behind to segments, read from memory or disk.
 //!
 //! Invariant: the bytes of a partition are the concatenation of its segments, append-only, and equal on every replica.
-//! What is not synced is in memory; what a side file or an image proves is on disk and never written again. After a
-//! start a log is restored from its image, and the write-ahead log leads to the same further appends in the same order:
-//! where a side file proves the bytes they are compared, neither written nor kept.
+//! What is not synced is in memory; data whose checksum is in a segment's side file (`.crc`) or in a checkpoint's image
+//! of the log is *proven*: it is on disk and never written again. After a start a log is restored from its image, and
+//! the write-ahead log leads to the same further appends in the same order: where a side file proves the bytes they are
+//! compared, neither written nor kept.
 //!
 //! Every disk operation is an effect; the caller says by a budget when to begin a write. Does not know which offsets
 //! are committed (reads name an upper bound), decodes no records, and removes only what lies before the log start offset.
 
-mod ahead;
 mod batch;
-mod begin;
+mod checksum_rebuild;
 mod checksums;
 mod chunks;
 mod compacted;
 mod content;
 mod damage;
+mod damage_marks;
 mod discarded;
-mod edge;
 mod file;
+mod flush_policy;
 mod image;
 mod index;
-mod marks;
-mod mending;
+mod last_block;
+mod log_start;
 mod merge;
 mod operations;
 mod position;
-mod pressure;
 mod read;
-mod rebuild;
 mod recovery;
 mod removal;
 mod repair;
+mod repair_writes;
 mod retention;
 mod scrub;
 mod selection;
+mod snapshot_batches;
 mod tail;
 mod trimming;
 mod verify;
@@ -51,15 +52,31 @@ use kauri_base::{
 };
 use kauri_protocol::records::HEADER_BYTES;
 
+use self::{
+    batch::BatchHeader,
+    checksum_rebuild::Rebuild,
+    compacted::Compacted,
+    content::ContentCrc,
+    file::{Segment, chunks_in},
+    log_start::Begin,
+    position::Position,
+    read::{Goal, Scan},
+    recovery::ProvenSegment,
+    repair_writes::Mending,
+    selection::{Allowance, Selection},
+    snapshot_batches::Behind,
+    tail::{Arrival, Tail},
+    trimming::Trimming,
+    writeback::Writeback,
+};
 pub use self::{
-    ahead::AheadError,
     chunks::{Care, ChunkPlan, ChunkRead, ServePlan, Serving},
     compacted::{CompactedCheck, Compaction, Dirt, NotTheFile, Offer, PartPlan, PassStep},
     content::Content,
     damage::{Damage, DamageKind, ReadError, RecoveryError},
     discarded::first_batch,
+    flush_policy::{SyncPace, Unwritten, Writes, fewest_to_write, writes_due},
     image::{LogImage, LogImageError},
-    pressure::{SyncPace, Unwritten, Writes, fewest_to_write, writes_due},
     read::ReadPlan,
     recovery::LogRecovery,
     removal::Removal,
@@ -67,24 +84,8 @@ pub use self::{
     retention::Retention,
     scrub::{ScrubCursor, ScrubPlan, Scrubbed, SegmentDigest},
     selection::Batches,
+    snapshot_batches::AheadError,
     verify::SegmentCheck,
-};
-use self::{
-    ahead::Behind,
-    batch::BatchHeader,
-    begin::Begin,
-    compacted::Compacted,
-    content::ContentCrc,
-    file::{Segment, chunks_in},
-    mending::Mending,
-    position::Position,
-    read::{Goal, Scan},
-    rebuild::Rebuild,
-    recovery::ProvenSegment,
-    selection::{Allowance, Selection},
-    tail::{Arrival, Tail},
-    trimming::Trimming,
-    writeback::Writeback,
 };
 
 /// What is fixed while a log is open.
@@ -258,7 +259,7 @@ impl PartitionLog {
         let last = self.segments.last().map(Segment::checksum_file);
         let mut on_disk = image.overlap as usize;
         for (header, bytes) in image.tail_batches() {
-            self.append_from(at, ahead::applied(header, &bytes), std::mem::take(&mut on_disk))?;
+            self.append_from(at, snapshot_batches::applied(header, &bytes), std::mem::take(&mut on_disk))?;
             // Segments may begin elsewhere now, so only here it is known where the state machine is in them.
             if image.applied.is_some_and(|applied| applied.next_offset == self.next_offset) {
                 self.behind = Some(Behind::at_end(&self.segments, self.next_offset));
@@ -429,7 +430,7 @@ impl PartitionLog {
         } else {
             let in_header = present.min(batch.header.len());
             let (header, body) = (batch.header.slice(in_header..), batch.body.slice(present - in_header..));
-            self.replayed_edge = edge::edge(&[self.replayed_edge.clone(), header, body], segment.bytes);
+            self.replayed_edge = last_block::edge(&[self.replayed_edge.clone(), header, body], segment.bytes);
         }
         // What is proven is read from disk if anybody wants it.
         if self.end() > self.writeback.synced() || self.tail.first_offset().is_some() {

@@ -13,9 +13,9 @@ use kauri_base::{
 use super::{
     chunks::{ChunkPlan, ServePlan},
     compacted::{Compacted, PartPlan},
-    mending::Mending,
     operations::Operations,
     read::ReadPlan,
+    repair_writes::Mending,
     scrub::ScrubPlan,
     trimming::Trimming,
     writeback::Writeback,

@@ -15,13 +15,13 @@ use kauri_base::{
 
 use super::{
     PartitionLog, ReadPlan,
+    checksum_rebuild::{Rebuild, Step},
     chunks::{ChunkPlan, ChunkRead},
     damage::{DamageKind, ReadError},
     discarded::Discarded,
     file::{CHUNK, chunks_in},
     index::Stretch,
     merge::merge,
-    rebuild::{Rebuild, Step},
 };
 
 /// What to do next about damage.

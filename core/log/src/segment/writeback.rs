@@ -1,12 +1,12 @@
 //! Brings a partition's bytes from memory to its segments.
 //!
-//! Two lanes, each a fixed sequence with one step in flight. Data: write, then sync (for a new segment of both its
-//! files and their directories), then the bytes count as synced. Proof: once enough of them wait, the entries of synced
-//! chunks are written to the side file, then synced. Invariant: an entry is written only after its chunk was synced, and
-//! an entry of a segment only after every entry of the segments before it was synced.
+//! Two pipelines, each a fixed sequence with one step in flight. Data: write, then sync (for a new segment of both its
+//! files and their directories), then the bytes count as synced. Checksums: once enough are pending, the entries of
+//! synced chunks are written to the side file, then synced. Invariant: an entry is written only after its chunk was
+//! synced, and an entry of a segment only after every entry of the segments before it was synced.
 //!
 //! A process that was killed may have left a write in the page cache that began in the block in which a file ends; see
-//! [`edge`](super::edge). So the first write of a process begins with that block, too, in whichever file it is.
+//! [`edge`](super::last_block). So the first write of a process begins with that block, too, in whichever file it is.
 //!
 //! It decides the order of operations, not when to begin: that is the budget the caller gives.
 
@@ -20,8 +20,8 @@ use kauri_base::{
 use super::{
     LogSettings,
     checksums::{self, Closing},
-    edge::edge,
     file::{CHUNK, Segment},
+    last_block::edge,
     operations::Operations,
     position::Position,
     tail::Tail,

@@ -6,13 +6,14 @@
 //!
 //! Does not know connections or Kafka's messages: see `api/`.
 
+mod any_coordinator;
 pub mod batch;
 pub mod group;
-mod registry;
 pub mod runtime;
 
 use std::fmt::Debug;
 
+pub use any_coordinator::{AnyOutput, AnyReply, AnyState, Registered};
 use kauri_base::{
     config::NodeConfig,
     ids::{GroupId, MachineKind, PartitionIndex},
@@ -20,7 +21,6 @@ use kauri_base::{
 };
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::StateMachine;
-pub use registry::{AnyOutput, AnyReply, AnyState, Registered};
 
 use crate::metadata::MetadataImage;
 

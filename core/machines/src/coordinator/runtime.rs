@@ -17,8 +17,8 @@ use kauri_replication::command::WaiterToken;
 
 use super::{
     AnyOutput, AnyReply, AnyState, Coordinator, LeaderContext,
+    any_coordinator::AnyLeader,
     batch::{Batch, Command},
-    registry::AnyLeader,
 };
 
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
 //! The randomized election timeout.
 //!
 //! raft-rs draws it from the operating system's randomness whenever its term, role or leader changes. That value is
-//! overwritten after every call with one of our own stream, drawn anew under the same condition, so that a run is
-//! reproducible. raft-rs reads the value only at the start of a tick, before it could draw again.
+//! overwritten after every call with one from our seeded generator, drawn anew under the same condition, so that a run
+//! is reproducible. raft-rs reads the value only at the start of a tick, before it could draw again.
 
 use kauri_base::{limits::ELECTION_TICKS, rng::Stream};
 use raft::StateRole;

@@ -1,4 +1,4 @@
-//! Failure detection for each pair of nodes: frames heard and links lost go in, up and down per pair come out.
+//! Failure detection for each pair of nodes: it marks each peer up or down from received frames and lost connections.
 //!
 //! Both nodes of a pair send a frame at least each [`limits::PING_INTERVAL`]. A frame carries a number of its sender
 //! (its *ping*) and echoes the newest ping heard from the receiver. An echo proves both directions: our ping got

@@ -1,8 +1,8 @@
 //! Partitions whose logs hold something in memory, or have something on its way to the disk.
 //!
-//! Invariant: the sums here are those of what each log had when it was settled last, and a log that changed is settled
-//! before its turn ends. So nothing that is asked every turn costs more the more partitions there are; all of them are
-//! looked at only now and then, to choose what is written next. Does not choose: that is
+//! Invariant: the totals use each log's last recorded size, and a log that changed is recorded
+//! ([`FlushScheduler::settle`]) before its turn ends. So the cost of a turn does not depend on the partition count; all
+//! of them are looked at only now and then, to choose what is written next. Does not choose: that is
 //! [`crate::log::segment::writes_due`].
 
 use std::{

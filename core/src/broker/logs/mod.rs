@@ -6,7 +6,8 @@
 //!
 //! Start-up and `kauri recover` have no peers or clients. They use the parts that need none: [`OpeningLogs`] and [`LogWriter`].
 //!
-//! Invariant: whoever changes a [`PartitionLog`] says so here in the same turn. Knows no Kafka API and proposes nothing.
+//! Invariant: whoever changes a [`PartitionLog`] notifies [`PartitionLogs`] in the same turn. Knows no Kafka API and
+//! proposes nothing.
 
 mod compacted_copies;
 mod compaction;

@@ -1,7 +1,7 @@
-//! Writing applied batches behind, and removing the files of deleted partitions.
+//! Flushing applied batches in the background, and removing the files of deleted partitions.
 //!
 //! Invariant: few files are synced, a few per second unless memory runs short, and those with the most to write first
-//! (see [`writes_due`]). The WAL holds every batch until then and after.
+//! (see [`writes_due`]). The WAL holds every batch meanwhile, so durability does not depend on this.
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 //! Start-up creates the [`LogWriter`] for its replay, and hands it to the broker or to `kauri recover`.
 //!
 //! Invariant: every operation of a log is issued here, so its result reaches that log in whichever phase it completes.
-//! Does not choose what a running broker writes: [`super::write_behind`] does.
+//! Does not choose what a running broker writes: [`crate::log::segment::writes_due`] does.
 
 use std::collections::BTreeMap;
 

@@ -2,9 +2,10 @@
 //!
 //! Invariants: while there is room in memory, segments cost a few syncs per second and one for each
 //! [`SEGMENT_WRITE_BYTES_MAX`], and no more, whatever the number of partitions: those with the most to write go first,
-//! so a sync covers much, and small tails wait in memory (a checkpoint carries them). Only when memory runs short does
-//! room matter more than syncs. And nobody waits for ever behind those that are busier: a tail that fills a write is
-//! written at once, the oldest first. Nothing here is needed for durability: the write-ahead log holds every batch.
+//! so a sync covers much, and small tails (unflushed bytes) wait in memory (a checkpoint stores a copy). Only when
+//! memory runs short does room matter more than syncs. And nobody waits for ever behind those that are busier: a tail
+//! that fills a write is written at once, the oldest first. Nothing here is needed for durability: the write-ahead log
+//! holds every batch.
 
 use std::{cmp::Reverse, time::Duration};
 

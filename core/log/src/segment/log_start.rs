@@ -13,13 +13,13 @@ use kauri_base::{
 
 use super::{
     AppliedBatch, Content, Imaged, PartitionLog,
-    ahead::Behind,
     batch::{BatchHeader, batches},
     content::{ContentCrc, without_end},
     damage::{Damage, DamageKind},
     file::{Segment, chunks_in},
     image::{AppliedImage, LogImage},
     position::Position,
+    snapshot_batches::Behind,
     tail::Tail,
     writeback::Writeback,
 };

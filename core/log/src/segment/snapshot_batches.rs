@@ -15,10 +15,10 @@ use kauri_protocol::records::{BatchError, BatchView, HEADER_BYTES};
 use super::{
     AppliedBatch, PartitionLog,
     batch::BatchHeader,
-    begin::Begin,
     damage::{Damage, DamageKind},
     file::{CHUNK, Segment, chunks_in},
     image::AppliedImage,
+    log_start::Begin,
     position::Position,
 };
 
