@@ -175,9 +175,12 @@ impl Segment {
     /// The checksum of what is on disk of a chunk; `None` if it is lost.
     pub(super) fn checksum_of(&self, chunk: usize) -> Option<u32> {
         assert!(self.known, "the side file is read first");
-        self.marks
-            .knows_checksum(chunk)
-            .then(|| if chunk < chunks_in(self.disk_bytes) { self.chunk_crc(chunk) } else { self.disk_rest_crc() })
+        self.marks.knows_checksum(chunk).then(|| self.stored_checksum(chunk))
+    }
+
+    /// As [`Segment::checksum_of`], with a placeholder if it is lost.
+    pub(super) fn stored_checksum(&self, chunk: usize) -> u32 {
+        if chunk < chunks_in(self.disk_bytes) { self.chunk_crc(chunk) } else { self.disk_rest_crc() }
     }
 }
 

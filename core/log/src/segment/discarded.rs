@@ -96,14 +96,14 @@ impl PartitionLog {
         let Some(discarded) = self.discardable(want, peer_begin) else { return false };
         want.skipped = discarded.skipped(want.chunks.start, want.bytes);
         want.discard = Some(discarded);
-        want.witnesses = want.copies.first().filter(|own| own.len() == want.bytes).cloned().into_iter().collect();
+        want.witnesses.extend(want.copies.first().filter(|own| own.len() == want.bytes).cloned());
         true
     }
 
     fn discardable(&self, want: &Want, peer_begin: Option<(Offset, u64)>) -> Option<Discarded> {
         let segment = Some(&self.segments[self.segment_at(want.position)?]).filter(|segment| segment.known)?;
         let chunk = want.chunks.start;
-        if want.chunks.len() != 1 || !segment.marks.knows_checksum(chunk) {
+        if want.chunks.len() != 1 {
             return None;
         }
         let position_of = |place: u32| (segment.start + u64::from(place)).0;
@@ -115,10 +115,12 @@ impl PartitionLog {
             |position: u64| first.is_some_and(|first| (first + 1..first + HEADER_BYTES as u64).contains(&position));
         let peer_begin = peer_begin.filter(|(_, position)| !cuts_header(*position));
         let is_usable = |(offset, position): &(Offset, u64)| {
-            (segment.first_offset() < *offset && *offset <= self.needed_from())
+            (segment.base < *offset && segment.first_offset() <= *offset && *offset <= self.needed_from())
                 && (want.position + (want.skipped as u64) < *position && *position <= segment.end().0)
         };
-        let (offset, position) = indexed.filter(is_usable).or(peer_begin.filter(is_usable))?;
+        // The end of an earlier discard may lie in this chunk, with deleted bytes before it that are still verified.
+        let own = (segment.first_offset(), position_of(segment.discarded.place));
+        let (offset, position) = indexed.into_iter().chain(peer_begin).chain([own]).find(is_usable)?;
         let place = position - segment.start.0;
         // The recorded checksum covers only what is on disk.
         let verified_from = place.min(chunk as u64 * CHUNK + want.bytes as u64).max(place / CHUNK * CHUNK);

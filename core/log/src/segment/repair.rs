@@ -283,7 +283,7 @@ impl PartitionLog {
             }
         }
         if let Some(discarded) = want.discard {
-            let Some(crc) = segment.checksum_of(want.chunks.start) else { return Mended::Moot };
+            let crc = segment.stored_checksum(want.chunks.start);
             segment.discard(discarded.with_rest_of(want.chunks.start, bytes, crc));
             // A crash before the new header is durable leaves the chunk damaged, and the repair repeats.
             segment.marks.lose_header();

@@ -362,7 +362,8 @@ impl PartitionLogs {
             fetching.tried.insert(to);
         }
         let log = &replica.partition().expect("only segments are repaired").log;
-        if !fetching.as_it_is && !fetching.want.discards() && log.skip_deleted(&mut fetching.want, fetching.begin) {
+        let may_discard = !fetching.as_it_is && !fetching.want.discards() && fetching.sent == 0;
+        if may_discard && log.skip_deleted(&mut fetching.want, fetching.begin) {
             debug!(host.logger, "discarding deleted records at the start of a damaged chunk"; "group" => group.0,
                 "position" => fetching.want.position, "bytes" => fetching.want.skipped);
             fetching.drop_received();

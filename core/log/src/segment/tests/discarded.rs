@@ -46,8 +46,19 @@ impl World {
 
     /// Repairs everything with the bytes of a replica whose log begins there.
     fn repair_from(&mut self, reference: &[u8], begin: (Offset, u64)) {
-        while self.log.is_damaged() {
-            let Look::Chunks { plan, .. } = self.log.look_again(0) else { panic!("no side file is damaged") };
+        for _ in 0..100 {
+            self.poll(0);
+            while self.step().expect("the disk works") {}
+            let plan = match self.log.look_again(0) {
+                Look::Chunks { plan, .. } => plan,
+                Look::Rebuild(plan) => {
+                    let result = self.disk.read(plan.action());
+                    self.log.complete_rebuild(plan, result);
+                    continue;
+                }
+                Look::Learn(_) => panic!("the start has read the side file"),
+                Look::Nothing => break,
+            };
             let result = self.disk.read(plan.action());
             let read = self.log.complete_chunks(plan, result);
             let mut want = self.log.want(&read).expect("it is damaged");
@@ -57,9 +68,8 @@ impl World {
             }
             bytes[..want.skipped].fill(0);
             assert_eq!(self.log.mend(&want, &bytes.into(), false), Mended::Accepted);
-            self.poll(0);
-            while self.step().expect("the disk works") {}
         }
+        assert!(!self.log.is_damaged());
     }
 }
 
@@ -148,4 +158,33 @@ fn what_may_be_read_is_never_discarded() {
     let mut bytes = part(&concatenated(&batches), &want);
     bytes[40_000] ^= 1;
     assert_eq!(world.log.mend(&want, &bytes.into(), false), Mended::NeedsWitness);
+}
+
+#[test]
+fn a_discard_survives_further_damage() {
+    let batches = sealed(batches_of(&[100_000; 60], 1));
+    let (reference, begin) = (concatenated(&batches), (batches[1].base_offset, 100_000));
+    let mut world = World::new(SEGMENT_BYTES, 1);
+    world.append_all(&batches);
+    world.flush();
+    world.log.release(0);
+    world.log.advance_log_start(begin.0);
+    // The deleted batch ends in the second chunk.
+    for hit in [10, 70_000] {
+        world.disk.corrupt(log_file(0), |bytes| bytes[hit] ^= 4);
+        assert!(world.scrub_finds_damage());
+        world.repair_from(&reference, begin);
+        assert!(world.read_kept() == reference[100_000..]);
+    }
+
+    // This sector holds the record of the discard and the first checksums.
+    let side_file = world.log.segments[0].checksum_file();
+    world.disk.corrupt(side_file, |bytes| bytes[..512].fill(0));
+    for is_damaged in [true, false] {
+        let image = image(&mut world.log);
+        world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("the start goes on");
+        assert_eq!(world.scrub_finds_damage(), is_damaged);
+        world.repair_from(&reference, begin);
+        assert!(world.read_kept() == reference[100_000..]);
+    }
 }
