@@ -150,6 +150,12 @@ impl Client {
 
     /// Appends one batch; the offset of its first record.
     pub fn produce(&mut self, topic: &str, partition: i32, batch: &Bytes) -> i64 {
+        let result = self.try_produce(topic, partition, batch);
+        result.unwrap_or_else(|code| panic!("a batch for {topic}-{partition} is refused: {}", code.name()))
+    }
+
+    /// As [`Client::produce`], but returns an error that is not retriable.
+    pub fn try_produce(&mut self, topic: &str, partition: i32, batch: &Bytes) -> Result<i64, ErrorCode> {
         let data = PartitionProduceData { index: partition, records: Some(batch.clone()) };
         let request = ProduceRequest {
             acks: -1,
@@ -161,12 +167,12 @@ impl Client {
             let answer = self.at_leader(topic, partition, |connection| connection.call(&request, 9))?;
             let answer = &answer.responses.first()?.partition_responses.first()?;
             match answer.error_code {
-                ErrorCode::None => Some(answer.base_offset),
+                ErrorCode::None => Some(Ok(answer.base_offset)),
                 code if code.is_retriable() => {
                     self.leaders.remove(&(topic.to_owned(), partition));
                     None
                 }
-                code => panic!("a batch for {topic}-{partition} is refused: {}", code.name()),
+                code => Some(Err(code)),
             }
         })
     }

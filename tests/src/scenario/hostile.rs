@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_protocol::{
+    ErrorCode,
     header::request_frame,
     messages::{
         FetchRequest, ListOffsetsRequest, MetadataRequest, ProduceRequest,
@@ -62,24 +63,29 @@ pub(super) fn run(extent: Extent) {
     let slowest = AtomicU64::new(0);
     thread::scope(|scope| {
         let client = scope.spawn(|| behave(&bootstrap, &over, &slowest));
-        for (name, attack) in attacks {
-            let start = Instant::now();
-            for node in &cluster.nodes {
-                attack(&Target { address: node.address.clone(), bootstrap: bootstrap.clone() }, scale);
+        // On its own thread, so that a failure stops the other client too.
+        let attacks = scope.spawn(|| {
+            for (name, attack) in attacks {
+                let start = Instant::now();
+                for node in &cluster.nodes {
+                    attack(&Target { address: node.address.clone(), bootstrap: bootstrap.clone() }, scale);
+                }
+                let memory: Vec<String> =
+                    cluster.nodes.iter().map(|node| format!("{}", node.memory_bytes() >> 20)).collect();
+                println!(
+                    "{name}: {} ms; the well-behaved client waited {} ms at most; memory now {} MiB",
+                    start.elapsed().as_millis(),
+                    slowest.swap(0, Ordering::Relaxed),
+                    memory.join(", ")
+                );
+                for node in &mut cluster.nodes {
+                    assert!(node.is_running(), "node {} ended", node.id);
+                }
             }
-            let memory: Vec<String> =
-                cluster.nodes.iter().map(|node| format!("{}", node.memory_bytes() >> 20)).collect();
-            println!(
-                "{name}: {} ms; the well-behaved client waited {} ms at most; memory now {} MiB",
-                start.elapsed().as_millis(),
-                slowest.swap(0, Ordering::Relaxed),
-                memory.join(", ")
-            );
-            for node in &mut cluster.nodes {
-                assert!(node.is_running(), "node {} ended", node.id);
-            }
-        }
+        });
+        let attacked = attacks.join();
         over.store(true, Ordering::Relaxed);
+        attacked.expect("the nodes withstood every attack");
         let served = client.join().expect("the well-behaved client was served");
         println!(
             "the well-behaved client wrote and read {} batches, the slowest took {} ms",
@@ -312,20 +318,31 @@ fn bombs(target: &Target, scale: usize) {
     const TOPIC: &str = "bombs";
     let mut client = Client::new(&target.bootstrap, PATIENCE);
     client.create_topic(TOPIC, 1, 3);
-    for (time, (compression, bytes)) in (1i64..).zip([
-        (Compression::Gzip, 256),
-        (Compression::Zstd, 256),
-        (Compression::Lz4, 128),
-        (Compression::Snappy, 16),
+    for (time, (compression, too_large)) in (1i64..).zip([
+        (Compression::Gzip, Some(256)),
+        (Compression::Zstd, Some(256)),
+        (Compression::Lz4, Some(128)),
+        // Snappy cannot reach the ratio that is refused.
+        (Compression::Snappy, None),
     ]) {
-        let zeros = vec![0; bytes << 20];
-        let mut builder = BatchBuilder::new(compression);
-        builder.append(time * 10, None, Some(&zeros), &[]).expect("less than 2 GiB");
-        builder.append(time * 10 + 5, None, Some(b"behind it"), &[]).expect("less than 2 GiB");
-        drop(zeros);
-        let batch = builder.build(NO_PRODUCER).expect("it is compressed");
-        assert!(batch.len() < 1 << 20, "{compression:?} makes {} bytes of it", batch.len());
-        client.produce(TOPIC, 0, &batch);
+        let bomb = |mebibytes: usize| {
+            let zeros = vec![0; mebibytes << 20];
+            let mut builder = BatchBuilder::new(compression);
+            builder.append(time * 10, None, Some(&zeros), &[]).expect("less than 2 GiB");
+            builder.append(time * 10 + 5, None, Some(b"behind it"), &[]).expect("less than 2 GiB");
+            drop(zeros);
+            let batch = builder.build(NO_PRODUCER).expect("it is compressed");
+            assert!(batch.len() < 1 << 20, "{compression:?} makes {} bytes of it", batch.len());
+            batch
+        };
+        if let Some(mebibytes) = too_large {
+            assert_eq!(
+                client.try_produce(TOPIC, 0, &bomb(mebibytes)),
+                Err(ErrorCode::MessageTooLarge),
+                "{compression:?}"
+            );
+        }
+        client.produce(TOPIC, 0, &bomb(16));
         thread::scope(|scope| {
             for _ in 0..4 * scale.min(4) {
                 scope.spawn(|| {
