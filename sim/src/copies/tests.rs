@@ -153,12 +153,21 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
     };
     let (file, _) = disks[0].durable_files(Place::Log).into_iter().find(is_long).expect("all have the same records");
     let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
-    // Three sectors of the first batch.
-    for (node, at) in [(0, 100), (1, 600)] {
+    // A sector boundary within the records of one batch.
+    let mut end = 0;
+    let mut batches = Batches::new(disks[0].platter(file, 0, 5_000).unwrap()).map_while(Result::ok);
+    let boundary = batches
+        .find_map(|batch| {
+            let start = end;
+            end += batch.header().batch_bytes as u64;
+            Some((start + 64).next_multiple_of(512)).filter(|boundary| *boundary < end)
+        })
+        .expect("a batch crosses one");
+    for (node, at) in [(0, boundary - 2), (1, boundary - 1)] {
         assert_eq!(copies.deal_place(&platters(&disks), node, (file, at), Harm::Flipped), Ok(()));
         flip(&mut disks[node], file, at);
     }
-    let excess = copies.deal_place(&platters(&disks), 2, (file, 1_100), Harm::Flipped).unwrap_err();
+    let excess = copies.deal_place(&platters(&disks), 2, (file, boundary), Harm::Flipped).unwrap_err();
     assert!(excess.reason.contains("no other node has an intact copy"), "{excess}");
 }
 
@@ -171,8 +180,10 @@ fn an_entry_that_can_never_be_committed_needs_no_copy() {
         .find_map(|moment| {
             let at = Span::seconds(6) + Span::milliseconds(200 * moment);
             let disks = disks_after(vec![TimedFault { at, fault: cut.clone() }]);
-            // A whole sector, because one that the entry shares with another record damages that record too.
-            let place = platters(&disks).pick_fork(0, 512, &mut Dice::new(1, "test", 0, 0));
+            let platters = platters(&disks);
+            // A sector that the entry shares with a hard state costs the node.
+            let mut forks = (0..20).filter_map(|draw| platters.pick_fork(0, 1, &mut Dice::new(draw, "test", 0, 0)));
+            let place = forks.find(|(file, at)| matches!(platters.hit(0, *file, *at), Hit::Pieces(_)));
             place.map(|place| (disks, place))
         })
         .expect("it led some group, and others do now");
