@@ -312,7 +312,7 @@ pub const FETCH_BYTES_MAX: usize = 16 << 20;
 
 /// Leader epochs remembered per partition.
 pub const LEADER_EPOCHS_MAX: usize = 1024;
-/// Batches remembered per producer (Kafka's protocol allows five in flight).
+/// Batches remembered per producer and leader epoch (Kafka's protocol allows five in flight).
 pub const PRODUCER_BATCHES: usize = 5;
 /// How often a batch is refused because earlier ones of its producer may still come. Clients wait 100, 200 and 400 ms in
 /// between.

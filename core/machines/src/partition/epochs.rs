@@ -31,6 +31,11 @@ impl LeaderEpochs {
         }
     }
 
+    /// The first offset of the newest epoch.
+    pub(super) fn last_start(&self) -> Offset {
+        self.0.last().map_or(Offset(0), |&(_, start)| start)
+    }
+
     /// The log starts here now: epochs that ended before have no record in it.
     pub fn forget_before(&mut self, log_start: Offset) {
         let begun = self.0.partition_point(|&(_, start)| start <= log_start);

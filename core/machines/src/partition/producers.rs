@@ -1,7 +1,7 @@
 //! What a partition remembers of idempotent producers (KIP-98), so that a repeated batch is written once.
 //!
-//! Invariant: for each producer the newest epoch, and in it the last five batches at most, the newest last; sequence
-//! numbers follow each other without a gap, wrapping from 2^31 - 1 to 0. The number of producers is bounded: past
+//! Invariant: for each producer the newest epoch, and in it the last five batches of each recent leader epoch, the newest
+//! last; accepted sequence numbers follow each other without a gap, wrapping from 2^31 - 1 to 0. The number of producers is bounded: past
 //! [`PRODUCERS_MAX`] the one whose last batch lies furthest back in the log is forgotten (the same one on every replica,
 //! whatever clocks say). A forgotten producer may go on with any sequence number.
 //!
@@ -20,6 +20,9 @@ use kauri_base::{
     time::Wall,
 };
 use kauri_protocol::{error::ErrorCode, records::Producer};
+
+/// Per producer: enough for the current leader and three before it.
+const REMEMBERED_BATCHES_MAX: usize = 4 * PRODUCER_BATCHES;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
@@ -180,7 +183,10 @@ impl Producers {
         TOO_EARLY
     }
 
-    /// Remembers a batch that was accepted.
+    /// Remembers a batch that was accepted. `leader_start` is the first offset of the current leader epoch.
+    ///
+    /// Batches of earlier leaders stay remembered. The Java client limits its requests per connection: it goes on with the
+    /// new leader while five batches are unanswered at the old one, and repeats those later.
     pub fn wrote(
         &mut self,
         producer: Producer,
@@ -188,6 +194,7 @@ impl Producers {
         base_offset: Offset,
         stamp: Wall,
         log_append_time: Option<Wall>,
+        leader_start: Offset,
     ) {
         let id = ProducerId(producer.id);
         let epoch = ProducerEpoch(producer.epoch);
@@ -202,7 +209,10 @@ impl Producers {
             state.epoch = epoch;
             state.batches.clear();
         }
-        if state.batches.len() == PRODUCER_BATCHES {
+        let earlier = state.batches.partition_point(|batch| batch.base_offset < leader_start);
+        if state.batches.len() - earlier >= PRODUCER_BATCHES {
+            state.batches.remove(earlier);
+        } else if state.batches.len() == REMEMBERED_BATCHES_MAX {
             state.batches.pop_front();
         }
         state.batches.push_back(Batch {
@@ -245,7 +255,7 @@ impl Producers {
             out.put_i64(id.0);
             out.put_i16(state.epoch.0);
             out.put_i64(state.last.0);
-            out.put_u8(u8::try_from(state.batches.len()).expect("at most five"));
+            out.put_u8(u8::try_from(state.batches.len()).expect("their number is bounded"));
             for batch in &state.batches {
                 out.put_u32(batch.first_sequence.cast_unsigned());
                 out.put_u32(batch.last_sequence.cast_unsigned());
@@ -272,7 +282,7 @@ impl Producers {
             let epoch = ProducerEpoch(from.i16()?);
             let last = Wall(from.i64()?);
             let count = usize::from(from.u8()?);
-            if count == 0 || count > PRODUCER_BATCHES {
+            if count == 0 || count > REMEMBERED_BATCHES_MAX {
                 return Err(CodecError::Value("the batches of a producer"));
             }
             let mut batches = VecDeque::with_capacity(count);
@@ -321,7 +331,7 @@ mod tests {
     fn after(sequences: &[i32]) -> Producers {
         let mut producers = Producers::default();
         for (&sequence, offset) in sequences.iter().zip(100..) {
-            producers.wrote(producer(3, sequence), sequence, Offset(offset), Wall(offset), None);
+            producers.wrote(producer(3, sequence), sequence, Offset(offset), Wall(offset), None, Offset(0));
         }
         producers
     }
@@ -359,7 +369,7 @@ mod tests {
         }
         for sequence in [0, 4, 5] {
             assert_eq!(producers.judge_one(0, sequence), Verdict::Accept);
-            producers.wrote(producer(0, sequence), sequence.max(3), Offset(sequence.into()), Wall(0), None);
+            producers.wrote(producer(0, sequence), sequence.max(3), Offset(sequence.into()), Wall(0), None, Offset(0));
         }
         // The same with a producer that is known: 6 is missing.
         assert_eq!([7, 8, 7, 9].map(|sequence| producers.judge_one(0, sequence)), [TOO_EARLY; 4]);
@@ -411,12 +421,30 @@ mod tests {
     }
 
     #[test]
+    fn the_last_batches_of_three_earlier_leaders_are_recognised() {
+        let mut producers = Producers::default();
+        // Five leaders write ten batches each.
+        for sequence in 0..50 {
+            let offset = i64::from(sequence);
+            producers.wrote(producer(0, sequence), sequence, Offset(offset), Wall(0), None, Offset(offset / 10 * 10));
+        }
+        let mut image = Vec::new();
+        producers.encode(&mut image);
+        let mut producers = Producers::decode(&mut Decoder::new(&image)).unwrap();
+        for sequence in 0..50 {
+            let verdict =
+                if sequence >= 10 && sequence % 10 >= 5 { duplicate_at(sequence.into()) } else { OUT_OF_ORDER };
+            assert_eq!(producers.judge_one(0, sequence), verdict, "{sequence}");
+        }
+    }
+
+    #[test]
     fn sequences_wrap_from_the_largest_to_zero() {
         assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge(producer(3, 0), 4, Wall(0)), Verdict::Accept);
         assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge_one(3, 1), TOO_EARLY);
         let mut producers = Producers::default();
         // A batch that wraps inside: its last sequence is small.
-        producers.wrote(producer(0, i32::MAX), 1, Offset(0), Wall(0), None);
+        producers.wrote(producer(0, i32::MAX), 1, Offset(0), Wall(0), None, Offset(0));
         assert_eq!(producers.judge_one(0, 2), Verdict::Accept);
         assert_eq!(producers.judge(producer(0, i32::MAX), 1, Wall(0)), duplicate_at(0));
     }
@@ -473,7 +501,7 @@ mod tests {
                 let verdict = verdict.expect("nobody is refused for ever");
                 prop_assert_eq!(verdict, model.judge(epoch, first, last));
                 if verdict == Verdict::Accept {
-                    producers.wrote(producer(epoch, first), last, Offset(offset), Wall(offset), None);
+                    producers.wrote(producer(epoch, first), last, Offset(offset), Wall(offset), None, Offset(0));
                     model.0.push((epoch, first, last, offset));
                     next = i64::from(last) + 1;
                 }

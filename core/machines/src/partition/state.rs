@@ -255,7 +255,14 @@ impl PartitionState {
         self.epochs.wrote(leader_epoch, base_offset);
         if idempotent {
             let last = header.last_sequence();
-            self.producers.wrote(header.producer, last, base_offset, entry.header.stamp, log_append_time);
+            self.producers.wrote(
+                header.producer,
+                last,
+                base_offset,
+                entry.header.stamp,
+                log_append_time,
+                self.epochs.last_start(),
+            );
         }
         self.next_offset = base_offset.plus(records);
         batches.push(AppliedBatch {
