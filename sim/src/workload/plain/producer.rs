@@ -44,7 +44,12 @@ const FIRST_SEQUENCES: [i32; 3] = [0, 0, i32::MAX - 40];
 /// What a request was for; the process that sent it is the only one to hear of it.
 enum What {
     Identity,
-    Batch { partition: Partition, base_sequence: i32 },
+    /// See [`Queue::stale`].
+    Stale,
+    Batch {
+        partition: Partition,
+        base_sequence: i32,
+    },
 }
 
 struct Batch {
@@ -63,11 +68,13 @@ struct Queue {
     is_known: bool,
     /// A record sent after the chaos was acknowledged.
     healed: bool,
+    /// A batch of the previous epoch. It arrives after the first one of this epoch, as if the network had delayed it.
+    stale: Option<Bytes>,
 }
 
 impl Queue {
     fn new(first_sequence: i32) -> Self {
-        Self { batches: VecDeque::new(), next_sequence: first_sequence, is_known: false, healed: false }
+        Self { batches: VecDeque::new(), next_sequence: first_sequence, is_known: false, healed: false, stale: None }
     }
 }
 
@@ -86,6 +93,8 @@ pub(in crate::workload) struct Writer {
     /// After a batch without an answer it may give up whatever it has, and go on in a new epoch (KIP-360).
     gives_up: Chance,
     overtakes: Chance,
+    /// Partitions may forget this producer in this run.
+    may_be_unknown: bool,
     produce_version: i16,
     identity_version: i16,
     first_sequence: i32,
@@ -135,6 +144,7 @@ impl Writer {
             produce_version: version(&mut dice, ProduceRequest::API).max(oldest),
             identity_version: version(&mut dice, InitProducerIdRequest::API),
             overtakes: if may_be_unknown { Chance::NEVER } else { overtakes },
+            may_be_unknown,
             first_sequence,
             compression,
             identity: None,
@@ -186,6 +196,10 @@ impl Writer {
     fn send(&mut self, now: Instant, partition: Partition, history: &mut History) {
         let queue = self.queues.get_mut(&partition).expect("every partition has one");
         let Some(leader) = self.kafka.leader(partition) else { return };
+        if let Some(stale) = queue.stale.take_if(|_| queue.is_known) {
+            self.produce(now, leader.node, partition, stale, What::Stale);
+            return self.send(now, partition, history);
+        }
         if queue.batches.front().is_none_or(|batch| batch.in_flight || now < batch.send_at) {
             return;
         }
@@ -198,16 +212,20 @@ impl Writer {
             let (name, sequence) = (&self.kafka.name, batch.base_sequence);
             format!("{name}: sequence {sequence} of {partition} to node {}", leader.node)
         });
+        let (bytes, base_sequence) = (batch.bytes.clone(), batch.base_sequence);
+        self.produce(now, leader.node, partition, bytes, What::Batch { partition, base_sequence });
+    }
+
+    fn produce(&mut self, now: Instant, node: usize, partition: Partition, batch: Bytes, what: What) {
         let (topic, index) = self.kafka.partitions.name(partition);
-        let data = PartitionProduceData { index, records: Some(batch.bytes.clone()) };
+        let data = PartitionProduceData { index, records: Some(batch) };
         let request = ProduceRequest {
             transactional_id: None,
             acks: -1,
             timeout_ms: 10_000,
             topic_data: vec![TopicProduceData { name: topic.clone(), partition_data: vec![data] }],
         };
-        let what = What::Batch { partition, base_sequence: batch.base_sequence };
-        self.kafka.request(now, leader.node, &request, self.produce_version, what);
+        self.kafka.request(now, node, &request, self.produce_version, what);
     }
 
     fn batch_answered(
@@ -256,6 +274,8 @@ impl Writer {
 
     fn told(&mut self, now: Instant, told: Told<What>, history: &mut History) {
         match told {
+            // The check of the order finds it if it is stored.
+            Told::Lost { what: What::Stale } | Told::Answer { what: What::Stale, .. } => {}
             Told::Lost { what: What::Identity } => self.identity_asked = false,
             Told::Lost { what: What::Batch { .. } } if self.kafka.dice.chance(self.gives_up) => {
                 self.give_up(now, history);
@@ -297,7 +317,8 @@ impl Writer {
         self.kafka.crash();
         while self.kafka.next(now, history).is_some() {}
         for queue in self.queues.values_mut() {
-            *queue = Queue { healed: queue.healed, ..Queue::new(0) };
+            let stale = queue.batches.pop_front().filter(|_| !self.may_be_unknown).map(|batch| batch.bytes);
+            *queue = Queue { stale, healed: queue.healed, ..Queue::new(0) };
         }
         self.identity_asked = false;
         if let Some(identity) = &mut self.identity {
