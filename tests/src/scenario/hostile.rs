@@ -23,7 +23,7 @@ use kauri_protocol::{
     },
     records::{BatchBuilder, Compression, NO_PRODUCER},
 };
-use tokio::{io::AsyncReadExt as _, net::TcpSocket, runtime::Builder};
+use tokio::{io::AsyncReadExt as _, net::TcpSocket, runtime::Builder, task::JoinSet};
 
 use super::{Extent, memory::assert_memory};
 use crate::{
@@ -411,10 +411,14 @@ fn flood(target: &Target, scale: usize) {
                 let address = target.address.parse().expect("a node has an address");
                 open.push(socket.connect(address).await.expect("a listener takes connections"));
             }
-            for mut stream in open.drain(CONNECTIONS_PER_ADDRESS..) {
-                let end = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await;
-                assert!(matches!(end, Ok(Ok(0) | Err(_))), "a connection too many stays open");
+            // The node may see connections in another order than they were made in.
+            let reads = open.into_iter().map(|mut stream| async move { stream.read(&mut [0]).await });
+            let mut reads: JoinSet<_> = reads.collect();
+            while reads.len() > CONNECTIONS_PER_ADDRESS {
+                let end = tokio::time::timeout(PATIENCE, reads.join_next()).await;
+                assert!(matches!(end, Ok(Some(Ok(Ok(0) | Err(_))))), "a connection too many stays open");
             }
+            reads.shutdown().await;
         });
     }
 }
