@@ -59,7 +59,9 @@ impl Broker {
         let refused = &mut self.replicas.get_mut(&group).expect("it was just found to lead").refused_batches;
         let full = full.inspect(|_| refused.insert(&records));
         let behind = "an earlier batch of this producer was refused because a disk was full";
-        if let Some(sentence) = full.or_else(|| refused.holds_back(&records).then_some(behind)) {
+        if let Some(sentence) =
+            full.or_else(|| (refused.holds_back(&records) && !planted!(RefusalForgotten)).then_some(behind))
+        {
             return Err(Refusal { message: Some(sentence.to_owned()), ..ErrorCode::KafkaStorageError.into() });
         }
         let wall = self.wall(now);
