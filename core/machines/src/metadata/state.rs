@@ -116,6 +116,8 @@ impl MetadataState {
         let removed = Arc::make_mut(&mut self.image.topics).remove(topic);
         let deleted = Arc::make_mut(&mut self.image.deleted);
         removed.runs().into_iter().for_each(|run| deleted.insert(run.first, run.last));
+        // A node that has just started or is cut off may know no leader of the topic.
+        let last_term = removed.partitions.iter().map(|partition| partition.first_term).fold(last_term, Term::max);
         let next = last_term.0.saturating_add(TERMS_SKIPPED).min(FIRST_TERM_MAX);
         self.first_term = self.first_term.max(Term(next));
         true
