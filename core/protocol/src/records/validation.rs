@@ -60,7 +60,7 @@ impl<V: FnMut(RecordSummary)> Reading for Validation<'_, V> {
         let Self { header, compression, left, limit_bytes, mut visit } = self;
         let mut fields = Fields { body, compression, left: *left, limit_bytes };
         let result = (0..header.record_count).try_for_each(|index| {
-            visit(fields.record(index, header.base_timestamp)?);
+            visit(fields.record(index, header)?);
             Ok(())
         });
         let result = result.and_then(|()| match fields.buffer()?.len() {
@@ -82,14 +82,15 @@ struct Fields<B> {
 }
 
 impl<B: BufRead> Fields<B> {
-    fn record(&mut self, index: i32, base_timestamp: i64) -> Result<RecordSummary, BatchError> {
+    fn record(&mut self, index: i32, header: &BatchHeader) -> Result<RecordSummary, BatchError> {
+        let base_timestamp = header.base_timestamp;
         let length = i64::from(self.varint_i32()?);
         let before = self.left;
         // The attributes of a record have no meaning yet.
         self.skip(1)?;
         let timestamp_delta = self.varint()?;
         let offset_delta = self.varint_i32()?;
-        if offset_delta != index {
+        if offset_delta != index || offset_delta > header.last_offset_delta {
             return Err(BatchError::InvalidOffsetDelta { delta: offset_delta });
         }
         let has_key = self.skip_nullable()?;
@@ -156,7 +157,10 @@ impl<B: BufRead> Fields<B> {
     }
 
     fn varint_i32(&mut self) -> Result<i32, BatchError> {
-        i32::try_from(self.varint()?).map_err(|_| BatchError::InvalidVarint)
+        let before = self.left;
+        let value = self.varint()?;
+        // Java's consumer throws on a sixth byte, even if the value fits.
+        i32::try_from(value).ok().filter(|_| before - self.left <= 5).ok_or(BatchError::InvalidVarint)
     }
 
     /// Returns whether there is a value.

@@ -291,3 +291,16 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn validation_refuses_what_consumers_cannot_read() {
+    let validate = |bytes| BatchView::new(bytes).unwrap().validate_records(&mut { LIMIT }, |_| {});
+    let valid = batch(Compression::None, &["a", "b", "c"]);
+    let low_last_offset = forged(&valid, |bytes| bytes[23..27].copy_from_slice(&1i32.to_be_bytes()));
+    assert_eq!(validate(low_last_offset), Err(BatchError::InvalidOffsetDelta { delta: 2 }));
+    let padded_length = forged(&valid, |bytes| {
+        bytes[HEADER_BYTES] |= 0x80;
+        bytes.splice(HEADER_BYTES + 1..HEADER_BYTES + 1, [0x80, 0x80, 0x80, 0x80, 0]);
+    });
+    assert_eq!(validate(padded_length), Err(BatchError::InvalidVarint));
+}
