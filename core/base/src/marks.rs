@@ -146,6 +146,8 @@ sites! {
         LeadershipMoves = "leadership-moves",
         /// A leader refuses a batch for a reason that is gone when the next one comes.
         BatchRefused = "batch-refused",
+        /// The same in a partition without records, where the leader knows no producer yet.
+        FirstBatchRefused = "first-batch-refused",
     }
 }
 
@@ -179,6 +181,11 @@ pub fn is_taken(site: Rare) -> bool {
         return false;
     }
     PASSED.set(PASSED.get().wrapping_add(1));
+    if site == Rare::FirstBatchRefused {
+        // A partition is empty only once, so half of the chances are used. This sequence has no period that retries
+        // could fall in step with.
+        return PASSED.get().count_ones().is_multiple_of(2);
+    }
     PASSED.get().is_multiple_of(TAKEN_ONE_IN)
 }
 

@@ -49,7 +49,8 @@ impl Broker {
             });
         }
         let rules = Rules { record_errors_max, ..Rules::of(&topic.configs) };
-        let full = if self.has_full_disk() || rare!(BatchRefused) {
+        let is_empty = || self.replicas[&group].partition().is_some_and(|own| own.state.next_offset().0 == 0);
+        let full = if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {
             Some("the disk of this broker is full")
         } else if !self.majority_has_room(&self.replicas[&group]) {
             Some("the disks of most replicas of this partition are full")
