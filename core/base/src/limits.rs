@@ -223,6 +223,10 @@ pub const ANXIOUS_HEARTBEAT_TICKS: u64 = 3;
 pub const HEARTBEAT_GROUPS: u64 = 64;
 /// Ticks without a leader before a follower campaigns when the failure detector saw nothing.
 pub const ELECTION_TICKS: usize = 50;
+/// A hibernating leader renews the agreement with one round of heartbeats after this time.
+pub const LEADER_HIBERNATION: Duration = Duration::from_secs(20);
+/// A hibernating follower wakes up if its leader has not done so after this time.
+pub const FOLLOWER_HIBERNATION: Duration = Duration::from_secs(22);
 /// A frame goes to every peer at least this often.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Without an echo for this long a pair of nodes counts as down.

@@ -128,6 +128,8 @@ sites! {
         SequenceWrapped = "sequence-wrapped",
         /// A batch comes before an earlier one of its producer.
         SequenceGapRefused = "sequence-gap-refused",
+        /// An idle group stops its ticks.
+        GroupHibernated = "group-hibernated",
     }
 }
 

@@ -13,6 +13,8 @@ pub struct Inspection {
     pub node: NodeId,
     pub boot: BootNumber,
     pub groups: Vec<GroupInspection>,
+    /// Groups that get ticks. The others hibernate.
+    pub active_groups: usize,
     /// Payload bytes of Raft entries in memory.
     pub entry_bytes: usize,
     /// Bytes of applied batches in memory.
@@ -152,6 +154,7 @@ impl Broker {
             node: self.config.node,
             boot: self.identity.boot,
             groups: groups.collect(),
+            active_groups: self.active.iter(&self.replicas).count(),
             entry_bytes: self.replicas.values().map(|replica| replica.group.cached_bytes()).sum(),
             tail_bytes: partitions().map(|partition| partition.log.memory_bytes()).sum(),
             proposed_bytes: self.proposed_bytes.total(),

@@ -188,6 +188,7 @@ impl Broker {
     /// A peer cannot be reached: the groups it leads need another leader.
     pub(super) fn peer_down(&mut self, now: Now, node: NodeId) {
         self.lost_majority.node_down(now.monotonic, node);
+        self.wake_groups_of(node);
         self.campaigns.view_changed = true;
         let groups: Vec<GroupId> = self
             .replicas
@@ -205,6 +206,7 @@ impl Broker {
     /// A peer is reachable again: if it still leads its groups, nobody needs to campaign.
     pub(super) fn peer_up(&mut self, node: NodeId) {
         self.lost_majority.node_up(node);
+        self.wake_groups_of(node);
         self.campaigns.view_changed = true;
         for replica in self.replicas.values_mut() {
             if replica.leader_node() == Some(node) {
@@ -245,15 +247,18 @@ impl Broker {
         self.remove_leftovers_if_refilled();
         self.know_if_needed();
         self.watch_nodes(now);
-        for replica in self.replicas.values_mut().filter(|replica| !replica.is_paused()) {
-            if let Some(record) = replica.group.commit_record() {
+        self.active.for_each(&mut self.replicas, |_, replica| {
+            if !replica.is_paused()
+                && let Some(record) = replica.group.commit_record()
+            {
                 self.wal.append([record]);
             }
-        }
+        });
+        self.deactivate_hibernating_groups();
     }
 
     fn announce_in_sync(&mut self, now: Now) {
-        for (id, replica) in &self.replicas {
+        for (id, replica) in self.active.iter(&self.replicas) {
             if replica.is_serving() {
                 self.leaders.announce(*id, replica.group.term(), in_sync(&self.peers, replica, now));
             }
@@ -271,11 +276,11 @@ impl Broker {
     fn prefer_leaders(&mut self, now: Now) {
         let mut transfers = 0;
         let full = self.full_nodes();
-        for (id, replica) in &mut self.replicas {
+        self.active.for_each(&mut self.replicas, |id, replica| {
             let able = able_successor(&self.peers, &full, self.config.node, replica);
             let Some(preferred) = able.filter(|_| !self.shutdown.has_begun()) else {
                 replica.preferred_since = None;
-                continue;
+                return;
             };
             let since = *replica.preferred_since.get_or_insert(now.monotonic);
             // While leadership is handed over nothing is proposed. Who does not take it, perhaps because its disk hangs,
@@ -292,7 +297,7 @@ impl Broker {
                 let _ = replica.group.transfer_leader(preferred);
                 self.dirty.insert(*id);
             }
-        }
+        });
     }
 
     /// Nobody needs this, but leadership may move at any time, and simulations see to it that it does.

@@ -99,23 +99,30 @@ impl<'a> GroupView<'a> {
     }
 }
 
+/// Whether this replica leads a group whose voters are not those that the metadata name.
+pub(super) fn has_changes_pending(image: &MetadataImage, id: GroupId, replica: &Replica) -> bool {
+    replica.has_moved
+        && replica.group.is_leader()
+        && Target::of(image, id, replica).is_some_and(|target| target.voters != replica.group.membership().voters)
+}
+
 impl Broker {
     /// Looked after now and then, for groups that shall not have the members they were created with.
     pub(super) fn reconcile_memberships(&mut self) {
-        let Self { image, replicas, dirty, logger, shutdown, .. } = self;
+        let Self { active, image, replicas, dirty, logger, shutdown, .. } = self;
         if shutdown.has_begun() {
             return;
         }
         let mut proposed = 0;
-        for (id, replica) in replicas.iter_mut().filter(|(_, replica)| replica.has_moved && !replica.is_paused()) {
-            if !replica.is_serving() || proposed >= CHANGES_MAX {
-                continue;
+        active.for_each(replicas, |id, replica| {
+            if !replica.has_moved || replica.is_paused() || !replica.is_serving() || proposed >= CHANGES_MAX {
+                return;
             }
-            let Some(target) = Target::of(image, *id, replica) else { continue };
+            let Some(target) = Target::of(image, *id, replica) else { return };
             let group = &replica.group;
             let steps = target.next_steps(group.replica(), &GroupView::of(group, &|id| group.has_caught_up(id)));
             if steps.is_empty() {
-                continue;
+                return;
             }
             match replica.group.propose_membership(&steps, image.version()) {
                 Ok((_, index)) => {
@@ -130,7 +137,7 @@ impl Broker {
                     debug!(logger, "a change of members has to wait"; "group" => id.0, "reason" => %error);
                 }
             }
-        }
+        });
     }
 
     /// A change is in force here.

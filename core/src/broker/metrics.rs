@@ -80,6 +80,11 @@ impl Broker {
         let counter = |name, help, number: u64| Family::single(Counter, name, help, number as f64);
         families.extend([
             single("kauri_replicas", "Replicas on this node.", self.replicas.len()),
+            single(
+                "kauri_active_replicas",
+                "Replicas that do not hibernate.",
+                self.active.iter(&self.replicas).count(),
+            ),
             single("kauri_filling_replicas", "Replicas that fetch what they missed.", self.transfers.receiving()),
             single(
                 "kauri_held_replicas",

@@ -7,6 +7,7 @@
 //! Invariant: everything a group wants written is appended to the WAL in the order the group asked for it, and a group
 //! hears of durability only from the WAL's own report. Groups are visited in the order of their ids.
 
+mod active_groups;
 mod append;
 mod apply;
 mod backpressure;
@@ -73,6 +74,7 @@ use slog::{Logger, error, info, warn};
 pub use views::{Leader, View};
 
 use self::{
+    active_groups::ActiveGroups,
     checkpoint::Checkpoints,
     controller::Controller,
     controller_client::{ControllerClient, joining::Joining},
@@ -154,6 +156,7 @@ pub struct Broker {
     replicas: BTreeMap<GroupId, Replica>,
     /// Groups that may have something to do.
     dirty: BTreeSet<GroupId>,
+    active: ActiveGroups,
     group_output: GroupOutput,
     logs: PartitionLogs,
     last_read_token: u64,
@@ -260,6 +263,7 @@ impl Broker {
             peers,
             peer_events: Vec::new(),
             dirty: replicas.keys().copied().collect(),
+            active: ActiveGroups::default(),
             group_output: GroupOutput::default(),
             logs: PartitionLogs::new(now.monotonic, &config, &replicas, writer, removed, stream("scrub")),
             last_read_token: 0,

@@ -99,7 +99,10 @@ impl Broker {
     /// Whether somebody else has what lies here, for the start that has to know it without being able to read.
     pub(super) fn know_if_needed(&mut self) {
         let goes_on = |replica: &Replica| goes_on_without(replica.group.membership(), replica.group.replica());
-        let is_needed = !self.replicas.values().all(goes_on);
+        // The membership of a group changes only while it is active.
+        let may_be_needed =
+            self.identity.is_needed || !self.active.iter(&self.replicas).all(|(_, replica)| goes_on(replica));
+        let is_needed = may_be_needed && !self.replicas.values().all(goes_on);
         if is_needed != self.identity.is_needed {
             self.identity.is_needed = is_needed;
             self.keeper.set_needed(is_needed);

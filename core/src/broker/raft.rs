@@ -40,11 +40,24 @@ impl Broker {
         self.ticks += 1;
         self.peers.tick(now);
         let is_anxious = self.ticks.is_multiple_of(limits::ANXIOUS_HEARTBEAT_TICKS);
-        let Self { replicas, peers, dirty, .. } = self;
-        for (id, replica) in replicas.iter_mut().filter(|(_, replica)| !replica.is_paused()) {
-            replica.group.tick();
+        let Self { active, replicas, peers, dirty, config, .. } = self;
+        active.insert_expired(now.monotonic);
+        active.for_each(replicas, |id, replica| {
+            if replica.is_paused() {
+                return;
+            }
+            let own = replica.group.replica();
+            let is_up = |member| {
+                member == own
+                    || replica.places.node_of(member).is_some_and(|node| node != config.node && peers.is_up(node))
+            };
+            // Every node depends on the metadata group, and one group costs little.
+            if *id == GroupId::METADATA {
+                replica.group.tick();
+            } else {
+                replica.group.tick_or_hibernate(now.monotonic, is_up);
+            }
             // Whoever is down is told everything when it comes back.
-            let is_up = |member| replica.node_of(member).is_some_and(|node| peers.is_up(node));
             if is_anxious && replica.group.has_unacknowledged(is_up) {
                 replica.group.beat();
             }
@@ -53,7 +66,7 @@ impl Broker {
             if waits || replica.group.has_work() || (replica.group.is_leader() && !replica.is_serving()) {
                 dirty.insert(*id);
             }
-        }
+        });
         self.expire_transfers(now.monotonic);
         self.run_periodic_tasks(now);
     }
@@ -107,6 +120,7 @@ impl Broker {
     }
 
     fn advance_group(&mut self, now: Now, id: GroupId) {
+        self.active.insert(id);
         if self.replicas.get(&id).is_some_and(|replica| replica.is_paused()) {
             return;
         }

@@ -15,6 +15,7 @@ mod dynamic_configs;
 mod early;
 mod first_records;
 mod groups;
+mod hibernation;
 mod hostile;
 mod liveness;
 mod load;

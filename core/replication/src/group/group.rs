@@ -16,8 +16,8 @@ use slog::{Drain, Level, Logger, o};
 
 use super::{
     GroupStart, HardState, LogView, Membership, MembershipApplied, Payload, Role, RoleChange, SnapshotOffer,
-    StartError, election_timeout::ElectionTimeout, faulty::Faulty, log_reads::LogReads, persist_queue::PersistQueue,
-    read_index::ReadIndex,
+    StartError, election_timeout::ElectionTimeout, faulty::Faulty, hibernation::Hibernation, log_reads::LogReads,
+    persist_queue::PersistQueue, read_index::ReadIndex,
 };
 
 /// One replica of one group. After any call, [`Group::poll`] hands out what there is to do.
@@ -44,6 +44,7 @@ pub struct Group {
     pub(super) reads: ReadIndex,
     pub(super) log_reads: LogReads,
     pub(super) faulty: Faulty,
+    pub(super) hibernation: Hibernation,
     pub(super) snapshot_offer: Option<SnapshotOffer>,
     pub(super) lease_ignored: bool,
     /// Entries up to here were handed out for apply.
@@ -119,6 +120,7 @@ impl Group {
             reads: ReadIndex::default(),
             log_reads: LogReads::default(),
             faulty: Faulty::default(),
+            hibernation: Hibernation::default(),
             snapshot_offer: None,
             lease_ignored: false,
             delivered: start.applied,

@@ -18,6 +18,7 @@ mod faulty;
 #[allow(clippy::module_inception, reason = "the type this module is about has a file of its own")]
 mod group;
 mod held;
+mod hibernation;
 mod log_reads;
 mod log_view;
 mod membership;

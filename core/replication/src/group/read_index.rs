@@ -51,6 +51,10 @@ impl ReadIndex {
         Ok(())
     }
 
+    pub(super) fn has_waiting(&self) -> bool {
+        self.waiting > 0
+    }
+
     /// The context of a new round, if one is to be started.
     pub(super) fn start_round(&mut self) -> Option<u64> {
         if self.under_way.is_some() || self.joining.is_empty() {

@@ -35,6 +35,9 @@ impl Group {
             is_leader: self.is_leader(),
         };
         let message_type = receiver.check(&message)?;
+        if !self.step_hibernation(&message, message_type) {
+            return Ok(());
+        }
         match message_type {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.step_vote_request(message),
             MessageType::MsgSnapshot => self.step_snapshot(message),

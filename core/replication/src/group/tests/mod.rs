@@ -10,6 +10,7 @@ mod member;
 mod chaos;
 mod elections;
 mod faulty;
+mod hibernation;
 mod log_reads;
 mod memberships;
 mod messages;
