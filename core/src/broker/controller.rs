@@ -123,7 +123,11 @@ impl Broker {
 
     pub(super) fn on_forwarded_command(&mut self, from: NodeId, bytes: &[u8]) {
         match calls::decode_forward(bytes) {
-            Ok((call, command)) if self.leads_metadata() => {
+            Ok((call, mut command)) if self.leads_metadata() => {
+                if let MetadataCommand::DeleteTopic(deletion) = &mut command {
+                    // The sender may have just come back, and missed elections.
+                    deletion.last_term = deletion.last_term.max(self.last_term_of(deletion.topic));
+                }
                 self.propose_metadata(command, ProposalOrigin::Forwarded { node: from, call });
             }
             Ok((call, _)) => self.controller.respond(from, call, Forwarded::NotProposed),

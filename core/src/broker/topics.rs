@@ -5,7 +5,7 @@ use kauri_protocol::error::ErrorCode;
 use super::{Broker, Machine, controller_client::ControllerError};
 use crate::{
     coordinator::kind_for_topic,
-    ids::{GroupId, NodeId, TopicId, Waiter},
+    ids::{GroupId, NodeId, Term, TopicId, Waiter},
     metadata::{
         MetadataCommand, Topic, TopicName,
         commands::{AddPartitions, CreateTopic, DeleteTopic},
@@ -121,11 +121,18 @@ impl Broker {
         self.create_topic(now, command, waiter)
     }
 
+    /// The highest term of the topic's partitions that this node has heard of.
+    pub(super) fn last_term_of(&self, topic: TopicId) -> Term {
+        let partitions = self.image.topic(topic).into_iter().flat_map(|topic| &topic.partitions);
+        partitions
+            .filter_map(|partition| self.leaders.record(partition.group))
+            .map(|known| known.term)
+            .max()
+            .unwrap_or_default()
+    }
+
     pub(crate) fn delete_topic(&mut self, now: Now, topic: TopicId, waiter: Waiter) -> Result<(), ControllerError> {
-        let groups = self.image.topic(topic).into_iter().flat_map(|topic| &topic.partitions);
-        let last_term =
-            groups.filter_map(|partition| self.leaders.record(partition.group)).map(|known| known.term).max();
-        let command = DeleteTopic { topic, last_term: last_term.unwrap_or_default() };
+        let command = DeleteTopic { topic, last_term: self.last_term_of(topic) };
         self.controller_client.call(now.monotonic, MetadataCommand::DeleteTopic(command), waiter)
     }
 }
