@@ -44,6 +44,8 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// The share of the WAL's budget, in thousandths, that may be kept for members that are behind, although no recovery
 /// needs it.
 const KEPT_FOR_MEMBERS: u32 = 500;
+/// Files before the current one that are kept for members while no node is down.
+const FILES_KEPT_WHILE_ALL_UP: u64 = 4;
 /// Beyond this share members that need so much get the state instead.
 const KEPT_FOR_LAGGING_MEMBERS: u32 = 700;
 
@@ -508,7 +510,8 @@ impl Broker {
         let first = kept.len() - CHECKPOINTS_KEPT;
         // Files that are let go are used again, for which a full disk has room.
         let is_full = self.wal_full || self.wal.fill().0 > KEPT_FOR_MEMBERS;
-        let mut wal = if is_full { kept[first].from.file } else { self.wal.oldest_file() };
+        let unwanted = if is_full { self.wal.current_file() } else { self.oldest_wal_file_for_members() };
+        let mut wal = unwanted.min(kept[first].from.file).max(self.wal.oldest_file());
         if planted!(WalReleasedUnderTail) {
             wal = self.wal.current_file();
         }
@@ -540,6 +543,16 @@ impl Broker {
         let Checkpoints { held, useless, .. } = &mut self.checkpoints;
         let still_held = held.split_off(&checkpoint);
         useless.extend(std::mem::replace(held, still_held).into_iter().map(FileName::Checkpoint));
+    }
+
+    /// While all nodes are up, the ring stays short: a new file must first be filled with zeros, and a used one need not.
+    /// Leaders pin what their lagging members need in any case.
+    fn oldest_wal_file_for_members(&self) -> FileSequence {
+        if self.other_nodes().all(|node| self.peers.is_up(node)) {
+            FileSequence(self.wal.current_file().0.saturating_sub(FILES_KEPT_WHILE_ALL_UP))
+        } else {
+            self.wal.oldest_file()
+        }
     }
 
     /// Files before these bounds that something still refers to and cannot do without.
