@@ -1,7 +1,7 @@
 //! Which partitions to write, and when.
 //!
 //! Invariants: while there is room in memory, segments cost a few syncs per second and one for each
-//! [`SEGMENT_WRITE_BYTES_MAX`], and no more, whatever the number of partitions: those with the most to write go first,
+//! [`FULL_BYTES`], and no more, whatever the number of partitions: those with the most to write go first,
 //! so a sync covers much, and small tails (unflushed bytes) wait in memory (a checkpoint stores a copy). Only when
 //! memory runs short does room matter more than syncs. And nobody waits for ever behind those that are busier: a tail
 //! that fills a write is written at once, the oldest first. Nothing here is needed for durability: the write-ahead log
@@ -15,6 +15,8 @@ use kauri_base::{
     time::Monotonic,
 };
 
+/// A tail of this size is worth its sync. Larger ones would make bursts on the disk, and checkpoints would carry them.
+const FULL_BYTES: u64 = 2 << 20;
 /// Bytes that wait longer than this are written even if they are few, as syncs are to spare.
 const DIRTY_MAX: Duration = Duration::from_secs(30);
 const SYNC_INTERVAL: Duration = Duration::from_nanos(1_000_000_000 / SEGMENT_SYNCS_PER_SECOND as u64);
@@ -45,7 +47,7 @@ pub struct Writes {
 /// Chooses partitions to write. `memory` is what all tails of the shard hold; `held` says that frames which tails keep
 /// alive must go.
 pub fn writes_due(unwritten: &[Unwritten], memory: usize, held: bool, now: Monotonic) -> Writes {
-    let is_full = |candidate: &&Unwritten| candidate.bytes >= SEGMENT_WRITE_BYTES_MAX as u64;
+    let is_full = |candidate: &&Unwritten| candidate.bytes >= FULL_BYTES;
     let mut full: Vec<&Unwritten> = unwritten.iter().filter(is_full).collect();
     full.sort_by_key(|candidate| (candidate.since, candidate.group));
     let mut groups: Vec<GroupId> = full.iter().map(|candidate| candidate.group).collect();
@@ -58,7 +60,8 @@ pub fn writes_due(unwritten: &[Unwritten], memory: usize, held: bool, now: Monot
         groups.extend(fewest_to_write(sizes(), u64::MAX));
     } else if memory > SHARD_TAIL_BYTES_MAX / 2 {
         let excess = (memory - SHARD_TAIL_BYTES_MAX / 2) as u64;
-        let left = excess.saturating_sub((at_once * SEGMENT_WRITE_BYTES_MAX) as u64);
+        let begun = full.iter().map(|candidate| candidate.bytes.min(SEGMENT_WRITE_BYTES_MAX as u64)).sum();
+        let left = excess.saturating_sub(begun);
         if left > 0 {
             groups.extend(fewest_to_write(sizes(), left));
         }
@@ -144,10 +147,10 @@ mod tests {
         };
         let tails = [
             tail(1, 10, 20),
-            tail(2, 2 << 20, 59),
+            tail(2, 1200 << 10, 59),
             tail(3, 900_000, 50),
             tail(4, 700, 5),
-            tail(5, 3 << 20, 50),
+            tail(5, 1500 << 10, 50),
             tail(6, 9, 59),
         ];
         let writes = writes_due(&tails, 1 << 20, false, minute);
@@ -187,7 +190,7 @@ mod tests {
         let tail =
             |group, bytes, at| Unwritten { group: GroupId(group), bytes, since: Some(Monotonic(at)), heals: false };
         let full = SEGMENT_WRITE_BYTES_MAX as u64;
-        let tails = [tail(1, 3 << 20, 1), tail(2, 2 * full, 3), tail(3, full, 2), tail(4, 5 << 20, 1)];
+        let tails = [tail(1, 1500 << 10, 1), tail(2, 2 * full, 3), tail(3, full, 2), tail(4, 1800 << 10, 1)];
         let memory = SHARD_TAIL_BYTES_MAX / 2 + 2 * SEGMENT_WRITE_BYTES_MAX;
         let chosen = |memory, held| {
             let writes = writes_due(&tails, memory, held, Monotonic(4));
