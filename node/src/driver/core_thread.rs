@@ -143,7 +143,7 @@ impl World {
             }
         }
         for operation in effects.disk.drain(..) {
-            if self.disk.disk.send(operation).is_err() {
+            if self.disk.send(operation).is_err() {
                 return Some(NodeEnd::Panicked { thread: "disk".to_owned() });
             }
         }

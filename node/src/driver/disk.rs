@@ -7,12 +7,13 @@
 //! Any number of threads may carry out operations at the same time. Which must wait for which is the core's business.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     fs::{self, File},
     io::{self, IoSlice},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -29,6 +30,7 @@ use rustix::{
 use super::{
     data_directory::{DataDirectory, create_durably},
     lost_page::{self, LostPages},
+    pacing::{self, Pacing},
 };
 
 /// Files kept open although nobody uses them right now.
@@ -36,7 +38,7 @@ const IDLE_FILES_MAX: usize = 256;
 /// What one system call writes at most, in slices (Linux: UIO_MAXIOV).
 const SLICES_MAX: usize = 1024;
 
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The disk of a node: one data directory and the files open in it.
 #[derive(Debug)]
@@ -44,6 +46,7 @@ pub struct Disk {
     directory: DataDirectory,
     open: Mutex<OpenFiles>,
     lost_pages: LostPages,
+    pacing: Pacing,
 }
 
 #[derive(Debug, Default)]
@@ -60,6 +63,8 @@ struct OpenFile {
     /// Writes begun, and how many of them had begun when the last successful sync did.
     writes: u64,
     synced: u64,
+    /// Written since the last sync began.
+    unsynced_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +75,8 @@ enum Missing {
 
 impl Disk {
     pub fn new(directory: DataDirectory) -> io::Result<Self> {
-        let disk = Self { directory, open: Mutex::default(), lost_pages: LostPages::default() };
+        let disk =
+            Self { directory, open: Mutex::default(), lost_pages: LostPages::default(), pacing: Pacing::default() };
         for directory in Directory::DATA {
             create_durably(&disk.directory_path(directory))?;
         }
@@ -80,7 +86,9 @@ impl Disk {
     pub fn carry_out(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
         match action {
             DiskAction::Create { file, size } => self.create(file, size).map(|()| DiskOutput::Done),
-            DiskAction::Write { file, offset, slices } => self.write(file, offset, &slices).map(|()| DiskOutput::Done),
+            DiskAction::Write { file, offset, slices } => {
+                self.write_in_slices(file, offset, slices.into()).map(|()| DiskOutput::Done)
+            }
             DiskAction::Sync { file } => self.sync(file).map(|()| DiskOutput::Done),
             DiskAction::SyncDirectory { directory } => {
                 File::open(self.directory_path(directory)).and_then(|open| open.sync_all()).map(|()| DiskOutput::Done)
@@ -95,14 +103,47 @@ impl Disk {
         .map_err(|error| disk_error(&error))
     }
 
+    /// The same for an operation of the WAL's own queue, which clients wait for: a write is not cut into slices.
+    pub(super) fn carry_out_for_wal(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
+        let DiskAction::Write { file, offset, slices } = action else { return self.carry_out(action) };
+        self.pacing.wal_wrote(Instant::now(), slices.iter().map(|slice| slice.len() as u64).sum());
+        self.write(file, offset, &slices).map(|()| DiskOutput::Done).map_err(|error| disk_error(&error))
+    }
+
+    /// Syncs the file if it has a slice of unsynced bytes. Returns the size of the next slice. See [`Pacing`].
+    fn pace(&self, file: FileName, write_bytes: u64) -> io::Result<u64> {
+        let began = Instant::now();
+        let slice_bytes = self.pacing.slice_bytes(began, write_bytes);
+        if self.lock().files.get(&file).is_some_and(|open| open.unsynced_bytes >= slice_bytes) {
+            self.sync(file)?;
+            std::thread::sleep(pacing::pause(slice_bytes, began.elapsed()));
+        }
+        Ok(slice_bytes)
+    }
+
+    fn write_in_slices(&self, file: FileName, mut offset: u64, mut rest: VecDeque<Bytes>) -> io::Result<()> {
+        let write_bytes = rest.iter().map(|piece| piece.len() as u64).sum();
+        loop {
+            // After a failed sync earlier writes may be lost: the core must not see a full disk and just repeat this one.
+            let slice_bytes = self.pace(file, write_bytes).map_err(|_| Errno::IO)?;
+            let end = (offset + slice_bytes).next_multiple_of(lost_page::PAGE);
+            self.write(file, offset, &take_front(&mut rest, end - offset))?;
+            if rest.is_empty() {
+                return Ok(());
+            }
+            offset = end;
+        }
+    }
+
     fn create(&self, file: FileName, size: u64) -> io::Result<()> {
         let open = self.open(file, Missing::IsCreated)?;
-        self.note_write(file);
+        self.note_write(file, 0);
         open.set_len(0)?;
         let mut written = 0;
         while written < size {
             let chunk = usize::try_from(size - written).unwrap_or(usize::MAX).min(ZEROS.len());
-            open.write_all_at(&ZEROS[..chunk], written)?;
+            self.pace(file, 0)?;
+            self.write(file, written, &[Bytes::from_static(&ZEROS[..chunk])])?;
             written += chunk as u64;
         }
         Ok(())
@@ -110,7 +151,7 @@ impl Disk {
 
     fn write(&self, file: FileName, offset: u64, slices: &[Bytes]) -> io::Result<()> {
         let open = self.open(file, Missing::IsCreated)?;
-        self.note_write(file);
+        self.note_write(file, slices.iter().map(|slice| slice.len() as u64).sum());
         let mut slices: Vec<IoSlice<'_>> = slices.iter().map(|slice| IoSlice::new(slice)).collect();
         let mut rest = &mut slices[..];
         let mut at = offset;
@@ -132,7 +173,10 @@ impl Disk {
 
     fn sync(&self, file: FileName) -> io::Result<()> {
         let open = self.open(file, Missing::IsAnError)?;
-        let writes = self.lock().files.get(&file).map_or(0, |open| open.writes);
+        let writes = self.lock().files.get_mut(&file).map_or(0, |open| {
+            open.unsynced_bytes = 0;
+            open.writes
+        });
         open.sync_data().inspect_err(|_| forget_pages(&open))?;
         if let Some(open) = self.lock().files.get_mut(&file) {
             open.synced = open.synced.max(writes);
@@ -160,7 +204,7 @@ impl Disk {
 
     fn truncate(&self, file: FileName, length: u64) -> io::Result<()> {
         let open = self.open(file, Missing::IsAnError)?;
-        self.note_write(file);
+        self.note_write(file, 0);
         self.lost_pages.change(&*open, length..length, || open.set_len(length))
     }
 
@@ -267,9 +311,10 @@ impl Disk {
         Ok(open.insert(file, opened))
     }
 
-    fn note_write(&self, file: FileName) {
+    fn note_write(&self, file: FileName, bytes: u64) {
         if let Some(open) = self.lock().files.get_mut(&file) {
             open.writes += 1;
+            open.unsynced_bytes += bytes;
         }
     }
 
@@ -303,7 +348,7 @@ impl OpenFiles {
             }
         }
         let file = Arc::new(file);
-        let open = OpenFile { file: Arc::clone(&file), last_use: self.uses, writes: 0, synced: 0 };
+        let open = OpenFile { file: Arc::clone(&file), last_use: self.uses, writes: 0, synced: 0, unsynced_bytes: 0 };
         self.files.insert(name, open);
         file
     }
@@ -323,6 +368,21 @@ impl lost_page::Bytes for File {
     fn write(&self, offset: u64, page: &[u8]) -> io::Result<()> {
         self.write_all_at(page, offset)
     }
+}
+
+/// Up to `bytes_max` from the front of `pieces`.
+fn take_front(pieces: &mut VecDeque<Bytes>, bytes_max: u64) -> Vec<Bytes> {
+    let (mut taken, mut left) = (Vec::new(), bytes_max);
+    while left > 0
+        && let Some(mut piece) = pieces.pop_front()
+    {
+        if piece.len() as u64 > left {
+            pieces.push_front(piece.split_off(left as usize));
+        }
+        left -= piece.len() as u64;
+        taken.push(piece);
+    }
+    taken
 }
 
 /// Durably removes a directory below the data directory, if it exists.
@@ -414,6 +474,17 @@ mod tests {
         assert_eq!(disk.read(WAL, u64::MAX, 3).unwrap(), &b""[..]);
         disk.write(WAL, 0, &[]);
         assert_eq!(disk.list(Directory::Wal), [(WAL, 9)]);
+    }
+
+    #[test]
+    fn a_large_write_beside_a_busy_wal_arrives_whole_and_leaves_little_unsynced() {
+        let disk = Fixture::new();
+        disk.disk.pacing.wal_wrote(Instant::now() + std::time::Duration::from_secs(3600), 4096);
+        let slices: Vec<Bytes> = (0..30).map(|byte| vec![byte; 100_003].into()).collect();
+        disk.done(DiskAction::Write { file: segment(0), offset: 7, slices: slices.clone() });
+        assert_eq!(disk.read(segment(0), 7, usize::MAX).unwrap(), slices.concat());
+        let open = &disk.disk.lock().files[&segment(0)];
+        assert!(open.unsynced_bytes <= pacing::SLICE_BYTES_MIN && !open.is_idle());
     }
 
     #[test]

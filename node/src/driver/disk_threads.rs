@@ -1,4 +1,4 @@
-//! The threads that carry out disk operations: one for the WAL, a few for everything else.
+//! The threads that carry out disk operations: one for the WAL, one for large writes, a few for everything else.
 //!
 //! Invariant: the operations of [`kauri_core::io::Effects::wal`] are carried out strictly in the order they were
 //! queued, each after the one before it ended. All others run in any order.
@@ -18,6 +18,7 @@ use kauri_core::io::{DiskAction, DiskOperation, Input};
 use super::{
     disk::Disk,
     event::{Events, tell},
+    pacing::SLICE_BYTES_MIN,
     thread,
 };
 
@@ -52,7 +53,18 @@ impl Counts {
 /// The queues into the threads; they end when this is dropped, after what is queued.
 pub(crate) struct DiskQueues {
     pub(crate) wal: mpsc::Sender<DiskOperation>,
-    pub(crate) disk: mpsc::Sender<DiskOperation>,
+    large_writes: mpsc::Sender<DiskOperation>,
+    disk: mpsc::Sender<DiskOperation>,
+}
+
+impl DiskQueues {
+    /// Queues an operation that is not the WAL's. Large writes run one after the other: together they would delay the
+    /// WAL's syncs, and leave no thread for reads.
+    pub(crate) fn send(&self, operation: DiskOperation) -> Result<(), mpsc::SendError<DiskOperation>> {
+        let is_large = matches!(&operation.action, DiskAction::Write { slices, .. }
+            if slices.iter().map(|slice| slice.len() as u64).sum::<u64>() > SLICE_BYTES_MIN);
+        if is_large { self.large_writes.send(operation) } else { self.disk.send(operation) }
+    }
 }
 
 /// The threads of a disk, and how they are told what to do.
@@ -66,14 +78,22 @@ pub(crate) fn start(node: &str, disk: &Arc<Disk>, events: &Events) -> io::Result
     let counts = Arc::new(Counts::default());
     let (wal, wal_operations) = mpsc::channel::<DiskOperation>();
     let (other, operations) = mpsc::channel();
-    let mut threads = Vec::with_capacity(1 + THREADS);
+    let mut threads = Vec::new();
     threads.push({
         let (disk, events, counts) = (Arc::clone(disk), events.clone(), Arc::clone(&counts));
         thread::spawn(format!("{node}-wal"), events.clone(), move || {
             for operation in wal_operations {
                 counts.count_wal(&operation.action);
-                carry_out(&disk, operation, &events);
+                let result = disk.carry_out_for_wal(operation.action);
+                tell(&events, Input::Disk { operation: operation.id, result });
             }
+        })?
+    });
+    let (large_writes, writes) = mpsc::channel();
+    threads.push({
+        let (disk, events) = (Arc::clone(disk), events.clone());
+        thread::spawn(format!("{node}-writes"), events.clone(), move || {
+            writes.into_iter().for_each(|operation| carry_out(&disk, operation, &events));
         })?
     });
     let operations = Arc::new(Mutex::new(operations));
@@ -87,7 +107,7 @@ pub(crate) fn start(node: &str, disk: &Arc<Disk>, events: &Events) -> io::Result
             }
         })?);
     }
-    Ok(Started { queues: DiskQueues { wal, disk: other }, threads, counts })
+    Ok(Started { queues: DiskQueues { wal, large_writes, disk: other }, threads, counts })
 }
 
 /// One thread waits in the queue, the others for the lock; which of them gets an operation does not matter.
@@ -102,13 +122,13 @@ fn carry_out(disk: &Disk, operation: DiskOperation, events: &Events) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bytes::Bytes;
     use kauri_core::{
         ids::{FileSequence, OperationId},
         io::{DiskAction, DiskError, DiskOutput, FileName},
     };
 
+    use super::*;
     use crate::driver::{data_directory::DataDirectory, event::Event};
 
     fn results(events: &mpsc::Receiver<Event>, count: usize) -> Vec<(u64, Result<DiskOutput, DiskError>)> {

@@ -14,7 +14,7 @@ use std::{
 use rustix::io::Errno;
 
 /// What file systems read and write at least.
-const PAGE: u64 = 4096;
+pub(super) const PAGE: u64 = 4096;
 
 /// The bytes of one file, as far as they are needed here.
 pub(super) trait Bytes {

@@ -1,8 +1,9 @@
 //! Carries out the effects of one node's core and feeds it with what happened.
 //!
 //! Threads of a node: one for the core (it owns the shard and never blocks on anything but its queue of events), one
-//! for the WAL (strictly in order), a few for all other disk operations, and two small tokio runtimes for sockets: one for
-//! clients, and one for peers, whose heartbeats must not wait behind clients. They talk through queues only.
+//! for the WAL (strictly in order), one for large writes, a few for all other disk operations, and two small tokio runtimes
+//! for sockets: one for clients, and one for peers, whose heartbeats must not wait behind clients. They talk through queues,
+//! except that the core's thread writes small messages to idle links itself.
 //!
 //! Invariant: no queue is ever waited for by the core's thread. Each is bounded by what the core hands out: credits
 //! towards clients, windows towards peers, its own count of disk operations in flight.
@@ -23,6 +24,7 @@ mod links;
 mod lost_page;
 mod monitor;
 mod node;
+mod pacing;
 mod places;
 mod process;
 mod socket;

@@ -1,0 +1,63 @@
+//! How much background data may stand between the WAL and the device.
+//!
+//! A sync of the WAL waits for whatever the device is writing. So while the WAL is in use, other files are written and
+//! synced in slices. A slice grows with the WAL's own writes, which grow with the load and with the cost of a sync:
+//! segments keep up with the WAL on any device, without a rate to configure.
+//!
+//! Invariant: slices only add syncs. The core relies on none of them.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// About a millisecond of a slow SSD.
+pub(super) const SLICE_BYTES_MIN: u64 = 256 << 10;
+/// The slice while nobody waits for the WAL.
+const SLICE_BYTES_MAX: u64 = 8 << 20;
+/// Very large writes mean a backlog, as when a replica catches up.
+const SLICES_PER_WRITE_MAX: u64 = 12;
+const PAUSE_MAX: Duration = Duration::from_millis(5);
+const WAL_IDLE_AFTER: Duration = Duration::from_secs(1);
+
+/// The time of the last WAL write, and a moving average of their sizes.
+#[derive(Debug, Default)]
+pub(super) struct Pacing(Mutex<Option<(Instant, u64)>>);
+
+impl Pacing {
+    pub(super) fn wal_wrote(&self, now: Instant, bytes: u64) {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *last = Some((now, (last.map_or(0, |(_, average)| average) * 7 + bytes) / 8));
+    }
+
+    /// The size of the next slice of a write of `write_bytes`.
+    pub(super) fn slice_bytes(&self, now: Instant, write_bytes: u64) -> u64 {
+        match *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some((at, average)) if now.duration_since(at) < WAL_IDLE_AFTER => {
+                (3 * average).max(write_bytes / SLICES_PER_WRITE_MAX).clamp(SLICE_BYTES_MIN, SLICE_BYTES_MAX)
+            }
+            Some(_) | None => SLICE_BYTES_MAX,
+        }
+    }
+}
+
+/// How long to leave the device to the WAL after a slice whose sync took `took`. Larger slices have no time to lose.
+pub(super) fn pause(slice_bytes: u64, took: Duration) -> Duration {
+    if slice_bytes == SLICE_BYTES_MIN { took.min(PAUSE_MAX) } else { Duration::ZERO }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slices_are_small_only_beside_small_wal_writes() {
+        let (pacing, now) = (Pacing::default(), Instant::now());
+        assert_eq!(pacing.slice_bytes(now, 0), SLICE_BYTES_MAX);
+        pacing.wal_wrote(now, 4096);
+        assert_eq!(pacing.slice_bytes(now, 0), SLICE_BYTES_MIN);
+        assert_eq!(pacing.slice_bytes(now + WAL_IDLE_AFTER, 0), SLICE_BYTES_MAX);
+        (0..20).for_each(|_| pacing.wal_wrote(now, 2 << 20));
+        assert!(pacing.slice_bytes(now, 0) > 2 << 20, "segments keep up with the WAL");
+    }
+}
