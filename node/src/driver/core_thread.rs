@@ -54,7 +54,7 @@ pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut world: 
     let mut now = clock.now();
     loop {
         core.poll(now, &mut effects);
-        if let Some(end) = world.carry_out(&mut effects) {
+        if let Some(end) = world.carry_out(&mut effects, &mut inbox) {
             return end;
         }
         now = match world.take_in(&mut core, &mut inbox, clock) {
@@ -133,7 +133,7 @@ impl World {
 
     /// Empties `effects`. What concerns connections and links that are gone is dropped: the core learns of their end
     /// by an event that is already queued.
-    fn carry_out(&mut self, effects: &mut Effects) -> Option<NodeEnd> {
+    fn carry_out(&mut self, effects: &mut Effects, inbox: &mut Inbox) -> Option<NodeEnd> {
         if let Some(exit) = effects.exit.take() {
             return Some(NodeEnd::Exit(exit));
         }
@@ -174,7 +174,10 @@ impl World {
         }
         for send in effects.peer_sends.drain(..) {
             if let Some(link) = self.links.get(&send.link) {
-                link.send(send.slices);
+                let bytes = link.send(send.slices);
+                if bytes > 0 {
+                    inbox.put_first(Input::LinkWritten { link: send.link, bytes });
+                }
             }
         }
         for link in effects.peer_closes.drain(..) {

@@ -48,6 +48,11 @@ impl Inbox {
         came
     }
 
+    /// An input that the core's thread made itself. It goes ahead of the end of its link, which may be waiting already.
+    pub(crate) fn put_first(&mut self, input: Input) {
+        self.first.push_front(Event::Input(input));
+    }
+
     /// The events of one turn.
     pub(crate) fn take_turn(&mut self) -> Vec<Event> {
         let first = self.first.len().min(EVENTS_PER_TURN_MAX);

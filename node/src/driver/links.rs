@@ -28,7 +28,7 @@ use tokio::{
 
 use super::{
     event::{Event, Events, Farewell, tell},
-    socket,
+    socket::{self, Shortcut},
 };
 
 /// Accepted links at a time. Far more than a cluster has nodes; whoever opens so many is no peer.
@@ -47,13 +47,19 @@ const _: () = assert!(QUEUED_BYTES_MAX > limits::PEER_FRAME_BYTES_MAX + limits::
 /// What the core's thread holds of a link. Dropping it closes the link at once.
 pub(crate) struct Link {
     sends: mpsc::UnboundedSender<Vec<Bytes>>,
+    shortcut: Arc<Shortcut>,
     task: AbortHandle,
 }
 
 impl Link {
-    pub(crate) fn send(&self, slices: Vec<Bytes>) {
-        // The other end is gone when the link is; its farewell is under way.
-        drop(self.sends.send(slices));
+    /// Returns how many bytes the socket took at once. The link's task reports the others.
+    pub(crate) fn send(&self, slices: Vec<Bytes>) -> usize {
+        let (written, rest) = self.shortcut.write(slices);
+        if !rest.is_empty() {
+            // The other end is gone when the link is; its farewell is under way.
+            drop(self.sends.send(rest));
+        }
+        written
     }
 
     /// Starts to dial. The core learns the outcome as `LinkUp` or `LinkDown`.
@@ -61,6 +67,8 @@ impl Link {
         let id = dial.link;
         let logger = logger.new(o!("link" => id.0, "peer" => dial.node.0, "address" => dial.address.clone()));
         let (sends, outgoing) = mpsc::unbounded_channel();
+        let shortcut = Arc::<Shortcut>::default();
+        let shared = Arc::clone(&shortcut);
         // Made outside the task: it must also be said when the task is aborted before it ran for the first time.
         let farewell = Farewell::new(events.clone(), Input::LinkDown { link: id });
         let task = runtime.spawn(async move {
@@ -69,12 +77,12 @@ impl Link {
             match connect.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
                     tell(&events, Input::LinkUp { link: id });
-                    serve(stream, id, outgoing, &events, &logger).await;
+                    serve(stream, id, outgoing, &shared, &events, &logger).await;
                 }
                 Err(error) => debug!(logger, "could not be dialled"; "error" => %error),
             }
         });
-        Self { sends, task: task.abort_handle() }
+        Self { sends, shortcut, task: task.abort_handle() }
     }
 }
 
@@ -117,6 +125,8 @@ pub(crate) async fn accept(listener: TcpListener, events: Events, logger: Logger
         };
         let logger = logger.new(o!("link" => id.0, "address" => address.to_string()));
         let (sends, outgoing) = mpsc::unbounded_channel();
+        let shortcut = Arc::<Shortcut>::default();
+        let shared = Arc::clone(&shortcut);
         let (known, is_known) = oneshot::channel::<Farewell>();
         let task = tokio::spawn({
             let events = events.clone();
@@ -124,10 +134,10 @@ pub(crate) async fn accept(listener: TcpListener, events: Events, logger: Logger
                 let _slot = slot;
                 // The core must hear of the link before it hears from it.
                 let Ok(_farewell) = is_known.await else { return };
-                serve(stream, id, outgoing, &events, &logger).await;
+                serve(stream, id, outgoing, &shared, &events, &logger).await;
             }
         });
-        let link = Link { sends, task: task.abort_handle() };
+        let link = Link { sends, shortcut, task: task.abort_handle() };
         drop(events.send(Event::LinkAccepted { id, link }));
         drop(known.send(Farewell::new(events.clone(), Input::LinkDown { link: id })));
         id = LinkId(id.0 + 1);
@@ -138,15 +148,20 @@ async fn serve(
     mut stream: TcpStream,
     id: LinkId,
     mut outgoing: mpsc::UnboundedReceiver<Vec<Bytes>>,
+    shortcut: &Shortcut,
     events: &Events,
     logger: &Logger,
 ) {
-    if let Err(error) = stream.set_nodelay(true) {
-        debug!(logger, "closed"; "reason" => %error);
-        return;
-    }
+    let _attached = match stream.set_nodelay(true).and_then(|()| shortcut.attach(&stream)) {
+        Ok(attached) => attached,
+        Err(error) => {
+            debug!(logger, "closed"; "reason" => %error);
+            return;
+        }
+    };
     let (mut reader, mut writer) = stream.split();
     let write = socket::write_all(&mut writer, &mut outgoing, WRITE_PATIENCE, |bytes| {
+        shortcut.task_wrote(bytes);
         tell(events, Input::LinkWritten { link: id, bytes });
     });
     let end = tokio::select! {

@@ -5,7 +5,13 @@
 
 use std::{
     collections::VecDeque,
-    io::{self, IoSlice},
+    io::{self, IoSlice, Write as _},
+    net::TcpStream,
+    os::fd::AsFd,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
@@ -19,6 +25,48 @@ use tokio::{
 /// What one system call writes at most, in slices. An answer to a fetch has two for each partition, and each connection
 /// keeps room for so many.
 const SLICES_MAX: usize = 128;
+
+/// Copying more would take the core's thread longer than waking the socket's task does.
+const SHORTCUT_BYTES_MAX: usize = 16 << 10;
+
+/// Lets one other thread write small messages to a non-blocking socket while the socket's task has nothing queued.
+#[derive(Default)]
+pub(crate) struct Shortcut {
+    socket: OnceLock<Weak<TcpStream>>,
+    /// Bytes that were left to the task and are not written yet.
+    queued: AtomicUsize,
+}
+
+impl Shortcut {
+    /// The shortcut is open, with a descriptor of its own, until the result is dropped.
+    pub(crate) fn attach(&self, socket: &impl AsFd) -> io::Result<Arc<TcpStream>> {
+        let socket = Arc::new(TcpStream::from(socket.as_fd().try_clone_to_owned()?));
+        self.socket.set(Arc::downgrade(&socket)).expect("a shortcut has one socket");
+        Ok(socket)
+    }
+
+    /// Returns how many bytes were written, and the rest, which the caller must hand to the task.
+    pub(crate) fn write(&self, slices: Vec<Bytes>) -> (usize, Vec<Bytes>) {
+        let bytes: usize = slices.iter().map(Bytes::len).sum();
+        let mut written = 0;
+        if bytes <= SHORTCUT_BYTES_MAX
+            && self.queued.load(SeqCst) == 0
+            && let Some(socket) = self.socket.get().and_then(Weak::upgrade)
+        {
+            let slices: Vec<_> = slices.iter().map(|slice| IoSlice::new(slice)).collect();
+            // The task meets the error again, and handles it.
+            written = (&*socket).write_vectored(&slices).unwrap_or(0);
+        }
+        self.queued.fetch_add(bytes - written, SeqCst);
+        let mut rest = slices.into();
+        consume(&mut rest, written);
+        (written, rest.into())
+    }
+
+    pub(crate) fn task_wrote(&self, bytes: usize) {
+        self.queued.fetch_sub(bytes, SeqCst);
+    }
+}
 
 /// Writes what arrives in `sends` until its sender is gone and everything was written, and calls `written` with the
 /// number of bytes each time the socket took some. A socket that takes nothing for `patience` is given up.
@@ -78,8 +126,9 @@ fn consume(queue: &mut VecDeque<Bytes>, mut bytes: usize) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::{io::AsyncReadExt, sync::mpsc};
+
+    use super::*;
 
     #[tokio::test]
     async fn bytes_arrive_in_order_through_a_socket_that_takes_a_few_at_a_time() {
@@ -102,6 +151,21 @@ mod tests {
         read.unwrap();
         assert_eq!(received, expected);
         assert_eq!(reported, expected.len(), "every byte the socket took was reported");
+    }
+
+    #[test]
+    fn the_shortcut_never_overtakes_what_the_task_has_queued() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let shortcut = Shortcut::default();
+        let message = || vec![Bytes::from_static(b"ping")];
+        assert_eq!(shortcut.write(message()), (0, message()), "there is no socket yet");
+        let attached = shortcut.attach(&socket).unwrap();
+        assert_eq!(shortcut.write(message()), (0, message()));
+        shortcut.task_wrote(8);
+        assert_eq!(shortcut.write(message()), (4, vec![]));
+        drop(attached);
+        assert_eq!(shortcut.write(message()), (0, message()));
     }
 
     #[tokio::test(start_paused = true)]
