@@ -24,7 +24,7 @@ const RANDOM_BYTES: usize = 1 << 20;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Every record is acknowledged before it counts. Its latency reaches from handing it to the client to its\n\
-                        acknowledgement, waiting for its batch included.\n\n\
+                        acknowledgement, waiting for its batch included. With --rate it starts when the record is due.\n\n\
                         Examples:\n  \
                         kauri bench produce\n  \
                         kauri bench produce --size 100 --partitions 6 --seconds 30 --json\n  \

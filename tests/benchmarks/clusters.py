@@ -1,0 +1,178 @@
+"""Three nodes of each system on free loopback ports, and what the operating system counts of them.
+
+A cluster owns its processes and its temporary directory, and leaves neither behind. It runs no workload.
+"""
+
+import os
+import pathlib
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+
+NODES = range(3)
+KAURI, BASELINE, KAFKA, NATS, NATS_FSYNC = "Kauri", "Kauri baseline", "Kafka", "NATS", "NATS with fsync"
+
+
+class Failure(Exception):
+    """A program failed, or a cluster did not get ready."""
+
+
+def run(*command):
+    """The standard output of a command that must succeed."""
+    command = [str(word) for word in command]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    if done.returncode != 0:
+        raise Failure(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr[-2000:]}")
+    return done.stdout
+
+
+def wait_until(what, condition):
+    deadline = time.monotonic() + 180
+    while not condition():
+        if time.monotonic() > deadline:
+            raise Failure(f"waited 180 s until {what}")
+        time.sleep(0.1)
+
+
+class Cluster:
+    """Subclasses provide `prepare(node)`, which writes a node's configuration and returns its command."""
+
+    def __init__(self, name, program):
+        self.name, self.program = name, program
+        self.processes = {}
+
+    def __enter__(self):
+        self.directory = pathlib.Path(tempfile.mkdtemp(prefix="race-"))
+        sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(6)]
+        addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
+        self.clients, self.peers = addresses[:3], addresses[3:]
+        self.bootstrap = ",".join(self.clients)
+        try:
+            self.commands = [self.prepare(node) for node in NODES]
+            for one in sockets:
+                one.close()
+            for node in NODES:
+                self.start(node)
+            wait_until(f"{self.name} listens", lambda: all(self.listens(node) for node in NODES))
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        for node in self.processes:
+            self.stop(node, signal.SIGKILL)
+        shutil.rmtree(self.directory)
+
+    def start(self, node):
+        # A node of Kauri would take these for its settings.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("KAURI_")}
+        with open(self.directory / f"{node}.out", "ab") as log:
+            self.processes[node] = subprocess.Popen(self.commands[node], stdout=log, stderr=log, env=environment)
+
+    def stop(self, node, how):
+        self.processes[node].send_signal(how)
+        self.processes[node].wait()
+
+    def log(self, node):
+        return (self.directory / f"{node}.out").read_text()
+
+    def listens(self, node):
+        if self.processes[node].poll() is not None:
+            raise Failure(f"a node of {self.name} ended:\n{self.log(node)[-2000:]}")
+        host, port = self.clients[node].split(":")
+        with socket.socket() as probe:
+            return probe.connect_ex((host, int(port))) == 0
+
+    def proc(self, name):
+        return [pathlib.Path(f"/proc/{process.pid}/{name}").read_text() for process in self.processes.values()]
+
+    def cpu_seconds(self):
+        """User and system time of all nodes. The kernel's own write-back threads are not included."""
+        ticks = sum(int(field) for stat in self.proc("stat") for field in stat.rpartition(")")[2].split()[11:13])
+        return ticks / os.sysconf("SC_CLK_TCK")
+
+    def peak_megabytes(self):
+        """The largest resident size that any node has had."""
+        return max(int(status.split("VmHWM:")[1].split()[0]) for status in self.proc("status")) * 1024 / 1e6
+
+    def device_bytes(self):
+        """Bytes written to the block device so far, dirty pages included. None without such a device."""
+        os.sync()
+        device = self.directory.stat().st_dev
+        stat = pathlib.Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+        return int(stat.read_text().split()[6]) * 512 if stat.exists() else None
+
+    def record_files(self):
+        for directory, _, names in os.walk(self.directory):
+            yield from (pathlib.Path(directory, name) for name in names if name.endswith((".log", ".blk")))
+
+    def drop_page_cache(self):
+        os.sync()
+        for path in self.record_files():
+            try:
+                with open(path, "rb") as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            except FileNotFoundError:
+                pass
+
+
+class Kauri(Cluster):
+    def prepare(self, node):
+        nodes = ",".join(f"{other + 1}={self.peers[other]}" for other in NODES)
+        flags = ["--node", str(node + 1), "--nodes", nodes, "--listen", self.clients[node]]
+        return [self.program, "server", *flags, "--data-dir", self.directory / str(node)]
+
+    def version(self):
+        return run(self.program, "--version").strip()
+
+
+class Kafka(Cluster):
+    # Those of kafka-server-start.sh.
+    JVM = "-Xms1G -Xmx1G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 -XX:MaxInlineLevel=15"
+
+    def prepare(self, node):
+        settings = {
+            "process.roles": "broker,controller",
+            "node.id": node + 1,
+            "controller.quorum.voters": ",".join(f"{other + 1}@{self.peers[other]}" for other in NODES),
+            "listeners": f"PLAINTEXT://{self.clients[node]},CONTROLLER://{self.peers[node]}",
+            "controller.listener.names": "CONTROLLER",
+            "log.dirs": self.directory / str(node),
+            "default.replication.factor": 3,
+            "min.insync.replicas": 2,
+            # The files of one workload must not be deleted during the next one.
+            "log.segment.delete.delay.ms": 100,
+            "log.initial.task.delay.ms": 100,
+        }
+        file = self.directory / f"{node}.properties"
+        file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        java = ["java", *self.JVM.split(), "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{self.program}/*"]
+        run(*java, "kafka.tools.StorageTool", "format", "--cluster-id", "a2F1cmkta2Fma2EtdGVzdA", "--config", file)
+        return [*java, "kafka.Kafka", file]
+
+    def version(self):
+        return f"{next(self.program.glob('kafka_2*.jar')).stem}, `{self.JVM}`"
+
+
+class Nats(Cluster):
+    def prepare(self, node):
+        sync = ", sync_interval: always" if self.name == NATS_FSYNC else ""
+        routes = ", ".join(f'"nats://{peer}"' for peer in self.peers)
+        file = self.directory / f"{node}.conf"
+        file.write_text(
+            f'server_name: n{node}\nlisten: "{self.clients[node]}"\n'
+            f'jetstream {{ store_dir: "{self.directory}/{node}"{sync} }}\n'
+            f'cluster {{ name: race, listen: "{self.peers[node]}", routes: [{routes}] }}\n'
+        )
+        return [self.program, "--config", file]
+
+    def listens(self, node):
+        log = self.log(node)
+        return super().listens(node) and ("new metadata leader" in log or "Self is new JetStream cluster" in log)
+
+    def version(self):
+        return run(self.program, "--version").strip()
