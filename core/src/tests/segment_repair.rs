@@ -211,6 +211,38 @@ fn what_is_sound_nowhere_is_not_made_up() {
     }
 }
 
+#[test]
+fn only_batches_that_are_intact_nowhere_are_lost() {
+    let size = batch_of_bytes(5_000, 0).len();
+    // Batches 13 to 25 start in the second chunk. Bytes 7, 11 and 15 are in offset, length and epoch, outside of the CRC.
+    for (nodes, byte) in [(3, 7), (3, 11), (3, 15), (3, 2_000), (1, 7), (1, 15), (1, 2_000)] {
+        let mut world = World::formed_with(nodes, small);
+        let leader = world.create_topic(nodes.try_into().unwrap());
+        let connection = world.connect(leader);
+        for round in 0..45 {
+            assert_eq!(world.produce(connection, batch_of_bytes(5_000, round)).error_code, ErrorCode::None);
+        }
+        world.run_for(Duration::from_secs(50));
+        for node in (1..=nodes).map(NodeId) {
+            world.flip(node, 0, 17 * size + byte);
+            world.flip(node, 0, 22 * size + 3_000);
+        }
+        world.flip(leader, 0, 14 * size + 3_000);
+        world.run_for(Duration::from_secs(30));
+        let mut lost = Vec::new();
+        for offset in 0..45 {
+            let data = world.fetch(connection, offset);
+            if data.error_code == ErrorCode::KafkaStorageError {
+                lost.push(offset);
+            } else {
+                assert_eq!(values_of(&data)[0].as_bytes(), [offset as u8; 5_000]);
+            }
+        }
+        assert_eq!(lost, if nodes == 1 { &[14, 17, 22][..] } else { &[17, 22] }, "{nodes} nodes, byte {byte}");
+        assert_eq!(world.inspect(leader).damaged, 1, "the damage stays reported");
+    }
+}
+
 /// Different sectors on two of three nodes, segments and side files, found by nobody but those who look for it.
 #[test]
 fn damage_on_two_of_three_nodes_is_found_and_repaired() {

@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use super::rescue::Rescued;
+
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// Chunks whose bytes are not what their checksum says, or cannot be read.
@@ -20,6 +22,7 @@ pub(super) struct Marks {
     suspect: bool,
     /// Earlier chunks are discarded, so their damage does not matter.
     first: usize,
+    pub(super) rescued: Rescued,
 }
 
 impl Marks {
@@ -67,7 +70,9 @@ impl Marks {
 
     /// The bytes of a chunk are what they should be.
     pub(super) fn is_sound(&mut self, chunk: usize) {
-        self.data.remove(&chunk);
+        if self.data.remove(&chunk) && self.data.is_empty() {
+            self.rescued = Rescued::default();
+        }
     }
 
     pub(super) fn forget_checksum(&mut self, chunk: usize) {

@@ -114,7 +114,7 @@ impl Stretch {
         chunk_of(self.place)
     }
 
-    fn entry(&self, base: Offset) -> Entry {
+    pub(super) fn entry(&self, base: Offset) -> Entry {
         Entry { offset: Offset(base.0 + i64::from(self.offset_delta)), place: u64::from(self.place) }
     }
 }

@@ -62,7 +62,7 @@ fn whole_batches(preferred: &Bytes, sources: &[Bytes], start: usize, mut offset:
     }
 }
 
-fn intact_batch(source: &Bytes, at: usize, offset: Offset) -> Option<(Bytes, Offset)> {
+pub(super) fn intact_batch(source: &Bytes, at: usize, offset: Offset) -> Option<(Bytes, Offset)> {
     let header = BatchHeader::read(&source[at..]).ok()??;
     if header.base_offset != offset || header.bytes > source.len() - at {
         return None;
@@ -72,7 +72,7 @@ fn intact_batch(source: &Bytes, at: usize, offset: Offset) -> Option<(Bytes, Off
     Some((batch, header.next_offset))
 }
 
-fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+pub(super) fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut distinct = Vec::new();
     for item in items {
         if !distinct.contains(&item) {

@@ -32,6 +32,7 @@ mod recovery;
 mod removal;
 mod repair;
 mod repair_writes;
+mod rescue;
 mod retention;
 mod scrub;
 mod selection;
@@ -520,6 +521,9 @@ impl PartitionLog {
     pub fn read(&mut self, read: Read) -> ReadResult {
         if read.from < self.log_start || read.from > self.next_offset {
             return ReadResult::OutOfRange;
+        }
+        if let Some(batches) = self.read_rescued(read) {
+            return ReadResult::Ready(batches);
         }
         self.look_everywhere(read.from, self.goal(read))
     }

@@ -20,7 +20,6 @@ use super::{
     damage::{DamageKind, ReadError},
     discarded::Discarded,
     file::{CHUNK, chunks_in},
-    index::Stretch,
     merge::merge,
 };
 
@@ -295,9 +294,8 @@ impl PartitionLog {
     /// The offsets that may be unreadable until `want` is repaired.
     pub fn offsets_of(&self, want: &Want) -> Option<Range<Offset>> {
         let segment = &self.segments[self.segment_at(want.position)?];
-        let offset = |stretch: Stretch| segment.base.plus(stretch.offset_delta);
-        let from = segment.index.before_chunk(want.chunks.start).map_or(segment.base, offset);
-        Some(from..segment.index.stretch_from(want.chunks.end).map_or(segment.next_offset, offset))
+        let (first, end) = super::rescue::span(segment, &want.chunks);
+        Some(first.offset..end.offset)
     }
 
     /// What was wanted, put together of the copies that there are: each is damaged, but perhaps each elsewhere. `None` if

@@ -33,6 +33,9 @@ use crate::{
 pub(super) const REQUEST: ControlKind = ControlKind(40);
 pub(super) const RESPONSE: ControlKind = ControlKind(41);
 
+/// Memory for the intact batches of all chunks that this process cannot repair.
+const RESCUED_BYTES_MAX: usize = 64 << 20;
+
 /// What was found and repaired since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
@@ -59,6 +62,8 @@ pub(super) struct SegmentRepairs {
     answers: Vec<(NodeId, PeerResponse)>,
     /// Reads from the disk for answers.
     reads: usize,
+    /// Bytes that rescued batches may still take.
+    rescue_budget: usize,
     pub(super) counts: RepairCounts,
 }
 
@@ -75,6 +80,8 @@ enum Stage {
     Fetching(Fetching),
     /// Nobody has it as it was, and what can be read of it here is read piece by piece.
     Salvaging(Fetching),
+    /// The repair failed. The batches around the chunk are read, to keep the intact ones.
+    Rescuing(Want),
     /// On its way to the disk; so many chunks.
     Mending(u64),
 }
@@ -125,14 +132,21 @@ impl SegmentRepairs {
     /// What a start found to be damaged.
     pub(super) fn new(damaged: BTreeSet<GroupId>) -> Self {
         let found = damaged.len() as u64;
-        Self { damaged, counts: RepairCounts { found, ..RepairCounts::default() }, ..Self::default() }
+        Self {
+            damaged,
+            rescue_budget: RESCUED_BYTES_MAX,
+            counts: RepairCounts { found, ..RepairCounts::default() },
+            ..Self::default()
+        }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         match &self.job {
             None => (!self.damaged.is_empty()).then_some(self.begin_at),
             Some(Job { stage: Stage::Fetching(fetching), .. }) => fetching.asked.map(|asked| asked.until),
-            Some(Job { stage: Stage::Looking | Stage::Salvaging(_) | Stage::Mending(_), .. }) => None,
+            Some(Job {
+                stage: Stage::Looking | Stage::Salvaging(_) | Stage::Rescuing(_) | Stage::Mending(_), ..
+            }) => None,
         }
     }
 
@@ -195,7 +209,7 @@ impl PartitionLogs {
         self.send_repair_answers(host, now);
         match &mut self.segment_repairs.job {
             None => {}
-            Some(Job { stage: Stage::Looking | Stage::Salvaging(_), .. }) => return,
+            Some(Job { stage: Stage::Looking | Stage::Salvaging(_) | Stage::Rescuing(_), .. }) => return,
             Some(Job { group, stage: Stage::Mending(chunks) }) => {
                 let (group, chunks) = (*group, *chunks);
                 let log = host.replicas[&group].partition().map(|partition| &partition.log);
@@ -269,6 +283,10 @@ impl PartitionLogs {
 
     /// The second look is over, or what can be read was.
     pub(super) fn looked_again(&mut self, host: &mut Host<'_>, group: GroupId, read: &ChunkRead) {
+        let is_rescue = |job: &mut Job| job.group == group && matches!(job.stage, Stage::Rescuing(_));
+        if let Some(Job { stage: Stage::Rescuing(want), .. }) = self.segment_repairs.job.take_if(is_rescue) {
+            return self.finish_rescue(host, group, &want, read);
+        }
         if let Some(Job { stage: Stage::Salvaging(_), .. }) =
             self.segment_repairs.job.as_ref().filter(|job| job.group == group)
         {
@@ -395,7 +413,31 @@ impl PartitionLogs {
         }
         warn!(host.logger, "no replica could help to repair a segment"; "group" => group.0,
             "position" => fetching.want.position, "offsets" => offsets.map(|range| format!("{}..{}", range.start, range.end)));
+        let want = fetching.want.clone();
         self.segment_repairs.give_up(now.monotonic);
+        self.start_rescue(host, group, want);
+    }
+
+    fn start_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: Want) {
+        let replica = host.replicas.get_mut(&group).expect("its repair just failed");
+        // One copy is enough only if there is no other.
+        if want.copies.len() >= replica.group.membership().members().len().clamp(1, 2)
+            && let Some(plan) = replica.partition_mut().and_then(|partition| partition.log.plan_rescue(&want))
+        {
+            self.segment_repairs.job = Some(Job { group, stage: Stage::Rescuing(want) });
+            self.start_look(host, group, plan);
+        }
+    }
+
+    fn finish_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: &Want, read: &ChunkRead) {
+        let Some(partition) = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut()) else { return };
+        let epoch_at = |offset| partition.state.epochs().epoch_at(offset);
+        for lost in
+            partition.log.rescue(want, read, epoch_at, &mut self.segment_repairs.rescue_budget).into_iter().flatten()
+        {
+            error!(host.logger, "no reachable replica has these records intact: start any replica that is down, or seek consumers past them";
+                "group" => group.0, "offsets" => format!("{}..{}", lost.start, lost.end));
+        }
     }
 
     /// What was wanted is on its way to the disk.

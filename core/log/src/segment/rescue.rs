@@ -1,0 +1,161 @@
+//! Keeps the intact batches of a chunk readable when the chunk cannot be repaired.
+//!
+//! The chunk's checksum cannot verify them. So each batch needs its own CRC, the leader epoch that the replicated state
+//! names, and an offset that follows from the index through its neighbours.
+//!
+//! Invariant: only consumers get rescued batches, from memory. The file stays as it is and marked, so a replica that comes
+//! back can still repair all of it.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use bytes::Bytes;
+use kauri_base::ids::{LeaderEpoch, Offset};
+use kauri_protocol::records::HEADER_BYTES;
+
+use super::{
+    ChunkPlan, ChunkRead, PartitionLog, Read, Want,
+    batch::BatchHeader,
+    file::{CHUNK, Segment, chunks_in},
+    index::{Entry, Stretch},
+    merge::{distinct, intact_batch},
+    selection::{Allowance, Batches, Selection},
+};
+
+/// Of the batches around one chunk. A rescue holds that much for each copy.
+const SPAN_BYTES_MAX: u64 = 4 << 20;
+
+/// What was rescued of one segment.
+#[derive(Debug, Default)]
+pub(super) struct Rescued {
+    batches: BTreeMap<Offset, (BatchHeader, Bytes)>,
+    /// By chunk: the bytes of all copies that the last rescue had. Only more bytes can rescue more.
+    attempts: BTreeMap<usize, usize>,
+}
+
+fn copied_bytes(want: &Want) -> usize {
+    want.copies.iter().map(Bytes::len).sum()
+}
+
+/// The indexed batch boundaries before and behind the chunks.
+pub(super) fn span(segment: &Segment, chunks: &Range<usize>) -> (Entry, Entry) {
+    let entry = |stretch: Stretch| stretch.entry(segment.base);
+    (
+        segment.index.before_chunk(chunks.start).map_or(Entry { offset: segment.base, place: 0 }, entry),
+        segment
+            .index
+            .stretch_from(chunks.end)
+            .map_or(Entry { offset: segment.next_offset, place: segment.bytes }, entry),
+    )
+}
+
+impl PartitionLog {
+    /// The read for [`PartitionLog::rescue`]. `None` if a rescue is impossible or would find nothing new.
+    pub fn plan_rescue(&mut self, want: &Want) -> Option<ChunkPlan> {
+        let segment = &self.segments[self.segment_at(want.position)?];
+        let (first, end) = span(segment, &want.chunks);
+        let is_new = segment.marks.rescued.attempts.get(&want.chunks.start).is_none_or(|had| *had < copied_bytes(want));
+        if !is_new || segment.marks.first_unknown().is_some() || end.place.checked_sub(first.place)? > SPAN_BYTES_MAX {
+            return None;
+        }
+        let chunks = chunks_in(first.place)..chunks_in(end.place + CHUNK - 1).min(segment.disk_chunks());
+        self.plan_salvage(&Want { chunks, ..want.clone() })
+    }
+
+    /// Keeps the batches that are intact in some copy, and takes their bytes from `budget`. Returns the offsets that remain
+    /// unreadable, or `None` if the segment changed during the read.
+    pub fn rescue(
+        &mut self,
+        want: &Want,
+        read: &ChunkRead,
+        epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
+        budget: &mut usize,
+    ) -> Option<Vec<Range<Offset>>> {
+        let number = self.segment_at(want.position)?;
+        let segment = &mut self.segments[number];
+        let (first, end) = span(segment, &want.chunks);
+        let read_from = read.chunks.start as u64 * CHUNK;
+        let mut own = read.bytes.to_vec();
+        if end.place > segment.disk_bytes && read_from + own.len() as u64 == segment.disk_bytes {
+            own.extend(self.tail.slices(segment.disk_end()..segment.start + end.place).concat());
+        }
+        let own = own.get(first.place.checked_sub(read_from)? as usize..(end.place - read_from) as usize)?;
+        let at = (want.chunks.start as u64 * CHUNK - first.place) as usize;
+        let sources =
+            want.copies.iter().map(|copy| Some([own.get(..at)?, copy, own.get(at + copy.len()..)?].concat().into()));
+        let sources: Vec<Bytes> = sources.collect::<Option<_>>()?;
+
+        let rescued = &mut segment.marks.rescued;
+        rescued.attempts.insert(want.chunks.start, copied_bytes(want));
+        for (header, batch) in intact_batches(&sources, first, end.offset) {
+            if epoch_at(Offset(header.next_offset.0 - 1)) == Some(header.leader_epoch)
+                && !rescued.batches.contains_key(&header.base_offset)
+                && let Some(left) = budget.checked_sub(batch.len())
+            {
+                *budget = left;
+                rescued.batches.insert(header.base_offset, (header, Bytes::copy_from_slice(&batch)));
+            }
+        }
+        let (mut lost, mut next) = (Vec::new(), first.offset.max(self.log_start));
+        for (_, (header, _)) in rescued.batches.range(first.offset..end.offset) {
+            lost.push(next..header.base_offset);
+            next = next.max(header.next_offset);
+        }
+        lost.push(next..end.offset);
+        lost.retain(|offsets| !offsets.is_empty());
+        Some(lost)
+    }
+
+    /// The rescued batch that holds the first offset of the read, if there is one.
+    pub(super) fn read_rescued(&self, read: Read) -> Option<Batches> {
+        let Read { from, upper, max_bytes, at_least_one } = read;
+        let (_, (header, batch)) =
+            self.segments.get(self.segment_of(from))?.marks.rescued.batches.range(..=from).next_back()?;
+        if from >= header.next_offset || from < self.compacted.until() {
+            return None;
+        }
+        let mut selection = Selection::new(Allowance { upper, max_bytes, at_least_one });
+        if selection.wants(header) {
+            selection.take(batch.clone());
+            selection.hold(batch.len());
+        }
+        Some(selection.finish())
+    }
+}
+
+/// Walks forwards from `first` and backwards from `end`, which are the two ends of every source.
+fn intact_batches(sources: &[Bytes], first: Entry, end: Offset) -> Vec<(BatchHeader, Bytes)> {
+    let length = sources.first().map_or(0, Bytes::len);
+    let headers = |at: usize| sources.iter().filter_map(move |source| BatchHeader::read(source.get(at..)?).ok()?);
+    let intact = |at, offset| {
+        let versions = distinct(sources.iter().filter_map(|source| intact_batch(source, at, offset)));
+        let [(batch, _)] = &versions[..] else { return None };
+        Some((BatchHeader::read(batch).ok()??, batch.clone()))
+    };
+    let mut found = Vec::new();
+    // A misdirected write of another partition's first sector could have the right offset: two copies must agree there.
+    let is_anchored =
+        first.place > 0 || distinct(sources.iter().map(|source| source.get(..HEADER_BYTES))).len() < sources.len();
+    let (mut at, mut offset, mut verified) = (0, first.offset, 0);
+    while is_anchored && let Some(mut header) = headers(at).find(|header| header.base_offset == offset) {
+        // The header of a damaged batch only says where to look next.
+        if let Some(batch) = intact(at, offset).filter(|(header, _)| header.next_offset <= end) {
+            header = batch.0;
+            verified = at + header.bytes;
+            found.push(batch);
+        }
+        (at, offset) = (at + header.bytes, header.next_offset);
+    }
+    // The earliest start wins, because a record may contain something that looks like a batch.
+    let mut by_end = BTreeMap::new();
+    for at in verified..length {
+        for header in headers(at) {
+            by_end.entry((at + header.bytes, header.next_offset)).or_insert((at, header.base_offset));
+        }
+    }
+    let mut next = (length, end);
+    while let Some(&(at, offset)) = by_end.get(&next) {
+        found.extend(intact(at, offset).filter(|(header, _)| header.next_offset == next.1 && offset >= first.offset));
+        next = (at, offset);
+    }
+    found
+}
