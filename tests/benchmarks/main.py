@@ -23,7 +23,7 @@ import time
 
 import disk
 import page
-from clusters import BASELINE, KAFKA, KAURI, NATS, NATS_FSYNC, Failure, Kafka, Kauri, Nats
+from clusters import BASELINE, KAFKA, KAURI, NATS, NATS_FSYNC, Failure, Kafka, Kauri, Nats, wait_until
 from workloads import STEADY_RATE, Workloads
 
 
@@ -34,6 +34,7 @@ def parse():
     parser.add_argument("--runs", type=int, choices=range(1, 10), default=3, metavar="N", help="of each workload (3)")
     parser.add_argument("--quick", action="store_true", help="one short run of each: shows only that the race works")
     parser.add_argument("--output", type=pathlib.Path, default="docs", metavar="DIR", help="for the page and its files (docs)")
+    parser.add_argument("--resume", action="store_true", help="keep the parts that an interrupted race has finished")
     parser.add_argument("--page-only", action="store_true", help="write the page again from benchmarks/results.json")
     # For tests/race.
     parser.add_argument("--kauri", type=pathlib.Path, help=argparse.SUPPRESS)
@@ -43,7 +44,7 @@ def parse():
 
 
 class Race:
-    """Owns the order of workloads and the results, which it saves after each one."""
+    """Owns the order of workloads and the results, which it saves after each part."""
 
     def __init__(self, options, file):
         self.options, self.file, self.began = options, file, time.monotonic()
@@ -57,7 +58,11 @@ class Race:
             "quick": options.quick,
             "versions": {},
             "workloads": {},
+            "finished": [],
         }
+        if options.resume:
+            self.results = json.loads(file.read_text()) | {"resumed": True}
+            self.began -= self.results["minutes"] * 60
 
     def scaled(self, amount):
         return max(1, amount // 30) if self.options.quick else amount
@@ -69,7 +74,6 @@ class Race:
         for (name, unit), value in figures.items():
             workload["figures"].setdefault(name, {"unit": unit, "runs": {}})["runs"].setdefault(system, []).append(round(value, 3))
         self.results["minutes"] = (time.monotonic() - self.began) / 60
-        self.file.write_text(json.dumps(self.results, ensure_ascii=False) + "\n")
         shown = ", ".join(f"{name} {page.number(value)} {unit}" for (name, unit), value in figures.items())
         print(f"{self.results['minutes']:4.1f} min  {title}: {system}: {shown}", flush=True)
 
@@ -114,19 +118,34 @@ class Race:
         self.measure("kill -9 of a node", rivals, work.kill)
 
     def run(self):
-        options, work = self.options, self.work
+        """Each part has its own clusters, so an interrupted race can continue with the next one."""
+        for part in [self.kafka_part, self.nats_part, self.stalls_part]:
+            if part.__name__ not in self.results["finished"]:
+                part()
+                self.results["finished"].append(part.__name__)
+                self.file.write_text(json.dumps(self.results, ensure_ascii=False) + "\n")
+
+    def kafka_part(self):
+        options = self.options
         clusters = [Kauri(KAURI, options.kauri)]
         clusters += [Kafka(KAFKA, options.tools / "apache-kafka")] if "kafka" in options.against else []
         clusters += [Kauri(BASELINE, options.baseline)] if options.baseline else []
         with self.running(clusters):
             self.kafka_protocol(clusters)
+
+    def nats_part(self):
+        options, work = self.options, self.work
         if "nats" in options.against:
             with self.running([Nats(name, options.tools / "nats-server") for name in [NATS, NATS_FSYNC]]) as clusters:
+                for cluster in clusters:
+                    wait_until(f"{cluster.name} can place three replicas", lambda: work.nats_is_ready(cluster))
                 self.measure(page.THROUGHPUT, clusters, work.nats_throughput, self.scaled(6))
                 self.measure("NATS, one message at a time (closed loop)", clusters, work.nats_latency)
                 self.measure(page.MEMORY, clusters, work.memory, once=True)
-        with self.running([Kauri(KAURI, options.kauri)]) as clusters:
-            self.measure(page.STALLS, clusters, work.stalls, self.scaled(300), once=True)
+
+    def stalls_part(self):
+        with self.running([Kauri(KAURI, self.options.kauri)]) as clusters:
+            self.measure(page.STALLS, clusters, self.work.stalls, self.scaled(300), once=True)
         # Three replicas, each written to a WAL and to a segment.
         times, stalls = disk.sync_latencies(self.scaled(60), 120, STEADY_RATE * 1024 * 6 // 120)
         figures = {(f"p{share:g}", "ms"): times[int(len(times) * share / 100)] for share in [50, 95, 99, 99.9]}
@@ -145,7 +164,7 @@ def main():
         if not options.page_only:
             Race(options, file).run()
     except Failure as failure:
-        sys.exit(f"{failure}\nThe figures so far are in {file}.")
+        sys.exit(f"{failure}\nThe finished parts are in {file}: continue with --resume.")
     page.write(json.loads(file.read_text()), options.output)
     print(f"wrote {options.output / 'benchmarks.md'}")
 

@@ -115,6 +115,7 @@ def write(results, directory):
         "",
         f"`tests/race` wrote this page on {results['date']}, from [one race](benchmarks/results.json) of {results['minutes']:.0f} minutes. "
         "To repeat it: `cargo build --release -p kauri && tests/race`.",
+        *(["It was interrupted between two of its parts (Kafka, NATS, stalls) and resumed."] if results.get("resumed") else []),
         *(["**It ran with `--quick`: the runs are too short to compare anything.**"] if results["quick"] else []),
         "",
         f"The machine: {results['machine']}. An append of 4 KiB with fsync takes {results['fsync_ms']:.2f} ms.",

@@ -152,6 +152,15 @@ class Workloads:
     def nats(self, cluster, *words):
         return run(self.tools / "nats", "--no-context", "--server", cluster.bootstrap, *words)
 
+    def nats_is_ready(self, cluster):
+        """Its leader needs a moment after the election until it knows the other servers."""
+        try:
+            self.nats(cluster, "stream", "add", "ready", "--subjects", "ready", "--replicas", 3, "--defaults")
+        except Failure:
+            return False
+        self.nats(cluster, "stream", "rm", "--force", "ready")
+        return True
+
     def nats_throughput(self, cluster, seconds):
         def megabytes(arguments):
             return float(self.nats_bench(cluster, f"{arguments} --msgs {records}")["BytesPerSec"]) / 1e6
