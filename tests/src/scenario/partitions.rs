@@ -29,8 +29,9 @@ const PATIENCE: Duration = Duration::from_secs(180);
 const TOPIC_PARTITIONS: i32 = 1_000;
 /// After a change, until nodes are taken to be idle.
 const SETTLE: Duration = Duration::from_secs(10);
-/// Processor time of all nodes together while nothing happens, for a thousand partitions, of one processor.
-const IDLE_PERCENT_MAX: f64 = 15.0;
+/// Processor time of all nodes together while nothing happens, of one processor, for up to a thousand partitions and
+/// for more. At least twice the goals, because machines differ; without hibernation it is 10 % and 75 %.
+const IDLE_PERCENT_MAX: [f64; 2] = [5.0, 20.0];
 /// How long partitions of a killed node may have no leader. Others notice within a second.
 const FAILOVER_MAX: Duration = Duration::from_secs(10);
 
@@ -65,7 +66,7 @@ fn measure(partitions: i32, idle: Duration) {
     let percent = (used(&cluster) - before).as_secs_f64() / looked.elapsed().as_secs_f64() * 100.0;
     let memory: Vec<String> = cluster.nodes.iter().map(|node| (node.memory_bytes() >> 20).to_string()).collect();
     println!("idle: {percent:.1} % of a processor for all nodes; memory: {} MiB", memory.join(", "));
-    let most = IDLE_PERCENT_MAX * f64::from(partitions.max(TOPIC_PARTITIONS) / TOPIC_PARTITIONS);
+    let most = IDLE_PERCENT_MAX[usize::from(partitions > TOPIC_PARTITIONS)];
     assert!(percent <= most, "idle nodes need more than {most} % of a processor");
 
     cluster.nodes[0].kill();
