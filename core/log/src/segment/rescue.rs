@@ -84,9 +84,15 @@ impl PartitionLog {
             want.copies.iter().map(|copy| Some([own.get(..at)?, copy, own.get(at + copy.len()..)?].concat().into()));
         let sources: Vec<Bytes> = sources.collect::<Option<_>>()?;
 
+        // A misdirected write of another partition's first sector could have the right offset. So the first chunk must be
+        // intact, or two copies of it must agree.
+        let is_anchored = match want.chunks.start {
+            0 => distinct(sources.iter().map(|source| source.get(..HEADER_BYTES))).len() < sources.len(),
+            _ => first.place > 0 || segment.marks.next_marked(0) != Some(0),
+        };
         let rescued = &mut segment.marks.rescued;
         rescued.attempts.insert(want.chunks.start, copied_bytes(want));
-        for (header, batch) in intact_batches(&sources, first, end.offset) {
+        for (header, batch) in intact_batches(&sources, first, is_anchored, end.offset) {
             if epoch_at(Offset(header.next_offset.0 - 1)) == Some(header.leader_epoch)
                 && !rescued.batches.contains_key(&header.base_offset)
                 && let Some(left) = budget.checked_sub(batch.len())
@@ -122,8 +128,8 @@ impl PartitionLog {
     }
 }
 
-/// Walks forwards from `first` and backwards from `end`, which are the two ends of every source.
-fn intact_batches(sources: &[Bytes], first: Entry, end: Offset) -> Vec<(BatchHeader, Bytes)> {
+/// Walks forwards from `first` if that `is_anchored`, and backwards from `end`. They are the two ends of every source.
+fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offset) -> Vec<(BatchHeader, Bytes)> {
     let length = sources.first().map_or(0, Bytes::len);
     let headers = |at: usize| sources.iter().filter_map(move |source| BatchHeader::read(source.get(at..)?).ok()?);
     let intact = |at, offset| {
@@ -132,9 +138,6 @@ fn intact_batches(sources: &[Bytes], first: Entry, end: Offset) -> Vec<(BatchHea
         Some((BatchHeader::read(batch).ok()??, batch.clone()))
     };
     let mut found = Vec::new();
-    // A misdirected write of another partition's first sector could have the right offset: two copies must agree there.
-    let is_anchored =
-        first.place > 0 || distinct(sources.iter().map(|source| source.get(..HEADER_BYTES))).len() < sources.len();
     let (mut at, mut offset, mut verified) = (0, first.offset, 0);
     while is_anchored && let Some(mut header) = headers(at).find(|header| header.base_offset == offset) {
         // The header of a damaged batch only says where to look next.

@@ -35,6 +35,8 @@ pub(super) const RESPONSE: ControlKind = ControlKind(41);
 
 /// Memory for the intact batches of all chunks that this process cannot repair.
 const RESCUED_BYTES_MAX: usize = 64 << 20;
+/// How often one repair asks busy members again for their damaged copies.
+const BUSY_REPEATS_MAX: usize = 8;
 
 /// What was found and repaired since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,6 +103,8 @@ struct Fetching {
     begin: Option<(Offset, u64)>,
     /// Copies of other members among the witnesses.
     sent: usize,
+    /// Times that a busy member was asked again.
+    repeats: usize,
     asked: Option<Asked>,
 }
 
@@ -109,6 +113,8 @@ struct Asked {
     replica: ReplicaId,
     number: u64,
     until: Monotonic,
+    /// It was busy, and is asked again at `until`.
+    is_busy: bool,
 }
 
 impl Fetching {
@@ -226,8 +232,10 @@ impl PartitionLogs {
                 self.segment_repairs.job = None;
             }
             Some(Job { stage: Stage::Fetching(fetching), .. }) => {
-                if fetching.asked.is_some_and(|asked| now.monotonic >= asked.until) {
-                    fetching.pass_on();
+                match fetching.asked.filter(|asked| now.monotonic >= asked.until) {
+                    Some(Asked { is_busy: true, .. }) => fetching.asked = None,
+                    Some(_) => fetching.pass_on(),
+                    None => {}
                 }
                 if fetching.asked.is_none() {
                     self.ask_next(host, now);
@@ -298,8 +306,18 @@ impl PartitionLogs {
         match want {
             Some(want) => {
                 let (got, tried, lacking, begin) = Default::default();
-                let mut fetching =
-                    Fetching { want, got, got_bytes: 0, as_it_is: false, tried, lacking, begin, sent: 0, asked: None };
+                let mut fetching = Fetching {
+                    want,
+                    got,
+                    got_bytes: 0,
+                    as_it_is: false,
+                    tried,
+                    lacking,
+                    begin,
+                    sent: 0,
+                    repeats: 0,
+                    asked: None,
+                };
                 fetching.drop_received();
                 job.stage = Stage::Fetching(fetching);
             }
@@ -374,7 +392,7 @@ impl PartitionLogs {
                 let patience =
                     if fetching.as_it_is { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_RESPONSE_TIMEOUT };
                 let until = now.monotonic + patience;
-                fetching.asked = Some(Asked { replica: to, number: question.number, until });
+                fetching.asked = Some(Asked { replica: to, number: question.number, until, is_busy: false });
                 return;
             }
             fetching.tried.insert(to);
@@ -494,6 +512,13 @@ impl PartitionLogs {
             Reply::Bytes(slices) => slices,
             // Its log ends before.
             Reply::Unavailable if fetching.as_it_is && fetching.got_bytes > fetching.want.skipped => Vec::new(),
+            // Replicas with the same damage repair in step, and one of them would find the others busy every time.
+            Reply::Busy if fetching.as_it_is && fetching.repeats < BUSY_REPEATS_MAX => {
+                fetching.repeats += 1;
+                let until = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
+                fetching.asked = Some(Asked { replica: answer.from, number: answer.number, until, is_busy: true });
+                return;
+            }
             reply @ (Reply::Digest(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. }) => {
                 if reply == Reply::Unavailable {
                     fetching.lacking.insert(answer.from);
