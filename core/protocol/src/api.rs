@@ -15,7 +15,7 @@ macro_rules! with_api_table {
     ($callback:ident) => {
         $callback! {
             // librdkafka silently turns compression off when 0 is missing (KAFKA-18659).
-            Produce = 0, supported 3..=11, advertised from 0, flexible from 9,
+            Produce = 0, supported 3..=12, advertised from 0, flexible from 9,
                 produce::{ProduceRequest, ProduceResponse};
             Fetch = 1, supported 4..=16, advertised from 4, flexible from 12,
                 fetch::{FetchRequest, FetchResponse};
@@ -50,10 +50,20 @@ macro_rules! with_api_table {
                 delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
             DeleteRecords = 21, supported 0..=2, advertised from 0, flexible from 2,
                 delete_records::{DeleteRecordsRequest, DeleteRecordsResponse};
-            InitProducerId = 22, supported 0..=4, advertised from 0, flexible from 2,
+            InitProducerId = 22, supported 0..=5, advertised from 0, flexible from 2,
                 init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
             OffsetForLeaderEpoch = 23, supported 2..=4, advertised from 2, flexible from 4,
                 offset_for_leader_epoch::{OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse};
+            AddPartitionsToTxn = 24, supported 0..=3, advertised from 0, flexible from 3,
+                add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnResponse};
+            AddOffsetsToTxn = 25, supported 0..=4, advertised from 0, flexible from 3,
+                add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
+            EndTxn = 26, supported 0..=5, advertised from 0, flexible from 3,
+                end_txn::{EndTxnRequest, EndTxnResponse};
+            WriteTxnMarkers = 27, supported 1..=1, advertised from 1, flexible from 1,
+                write_txn_markers::{WriteTxnMarkersRequest, WriteTxnMarkersResponse};
+            TxnOffsetCommit = 28, supported 0..=5, advertised from 0, flexible from 3,
+                txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
             DescribeAcls = 29, supported 1..=3, advertised from 1, flexible from 2,
                 describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
             CreateAcls = 30, supported 1..=3, advertised from 1, flexible from 2,
@@ -90,6 +100,10 @@ macro_rules! with_api_table {
                 describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
             DescribeProducers = 61, supported 0..=0, advertised from 0, flexible from 0,
                 describe_producers::{DescribeProducersRequest, DescribeProducersResponse};
+            DescribeTransactions = 65, supported 0..=0, advertised from 0, flexible from 0,
+                describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
+            ListTransactions = 66, supported 0..=1, advertised from 0, flexible from 0,
+                list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
             ListConfigResources = 74, supported 0..=1, advertised from 0, flexible from 0,
                 list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
             DescribeTopicPartitions = 75, supported 0..=0, advertised from 0, flexible from 0,
@@ -146,11 +160,6 @@ with_api_table!(declare_api_keys);
 #[rustfmt::skip]
 static LACKING: &[(i16, &str)] = &[
     (17, "SaslHandshake"),
-    (24, "AddPartitionsToTxn"),
-    (25, "AddOffsetsToTxn"),
-    (26, "EndTxn"),
-    (27, "WriteTxnMarkers"),
-    (28, "TxnOffsetCommit"),
     (34, "AlterReplicaLogDirs"),
     (36, "SaslAuthenticate"),
     (38, "CreateDelegationToken"),
@@ -170,8 +179,6 @@ static LACKING: &[(i16, &str)] = &[
     (62, "BrokerRegistration"),
     (63, "BrokerHeartbeat"),
     (64, "UnregisterBroker"),
-    (65, "DescribeTransactions"),
-    (66, "ListTransactions"),
     (67, "AllocateProducerIds"),
     (68, "ConsumerGroupHeartbeat"),
     (69, "ConsumerGroupDescribe"),

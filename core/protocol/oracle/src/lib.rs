@@ -141,6 +141,13 @@ macro_rules! each_request {
             ApiKey::DescribeClientQuotas => $check!(DescribeClientQuotasRequest),
             ApiKey::DescribeUserScramCredentials => $check!(DescribeUserScramCredentialsRequest),
             ApiKey::ListConfigResources => $check!(ListConfigResourcesRequest),
+            ApiKey::AddPartitionsToTxn => $check!(AddPartitionsToTxnRequest),
+            ApiKey::AddOffsetsToTxn => $check!(AddOffsetsToTxnRequest),
+            ApiKey::EndTxn => $check!(EndTxnRequest),
+            ApiKey::WriteTxnMarkers => $check!(WriteTxnMarkersRequest),
+            ApiKey::TxnOffsetCommit => $check!(TxnOffsetCommitRequest),
+            ApiKey::DescribeTransactions => $check!(DescribeTransactionsRequest),
+            ApiKey::ListTransactions => $check!(ListTransactionsRequest),
         }
     };
 }
@@ -186,6 +193,13 @@ macro_rules! each_response {
             ApiKey::DescribeClientQuotas => $check!(DescribeClientQuotasResponse),
             ApiKey::DescribeUserScramCredentials => $check!(DescribeUserScramCredentialsResponse),
             ApiKey::ListConfigResources => $check!(ListConfigResourcesResponse),
+            ApiKey::AddPartitionsToTxn => $check!(AddPartitionsToTxnResponse),
+            ApiKey::AddOffsetsToTxn => $check!(AddOffsetsToTxnResponse),
+            ApiKey::EndTxn => $check!(EndTxnResponse),
+            ApiKey::WriteTxnMarkers => $check!(WriteTxnMarkersResponse),
+            ApiKey::TxnOffsetCommit => $check!(TxnOffsetCommitResponse),
+            ApiKey::DescribeTransactions => $check!(DescribeTransactionsResponse),
+            ApiKey::ListTransactions => $check!(ListTransactionsResponse),
         }
     };
 }

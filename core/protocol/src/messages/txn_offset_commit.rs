@@ -1,0 +1,44 @@
+//! TxnOffsetCommit (28): offsets that a consumer group commits if a transaction does (KIP-98, KIP-447).
+
+use super::offset_commit::OffsetCommitResponseTopic;
+use crate::wire::Str;
+
+message! {
+    TxnOffsetCommit request -> TxnOffsetCommitResponse
+    pub struct TxnOffsetCommitRequest {
+        transactional_id: Str [0..],
+        group_id: Str [0..],
+        producer_id: i64 [0..],
+        producer_epoch: i16 [0..],
+        /// -1 if only the transactional id fences the client.
+        generation_id: i32 [3..] = -1,
+        member_id: Str [3..],
+        group_instance_id: Option<Str> [3..],
+        topics: Vec<TxnOffsetCommitRequestTopic> [0..],
+    }
+}
+
+structure! {
+    pub struct TxnOffsetCommitRequestTopic {
+        name: Str [0..],
+        partitions: Vec<TxnOffsetCommitRequestPartition> [0..],
+    }
+}
+
+structure! {
+    pub struct TxnOffsetCommitRequestPartition {
+        partition_index: i32 [0..],
+        /// Of the next record to read.
+        committed_offset: i64 [0..],
+        committed_leader_epoch: i32 [2.., ignorable] = -1,
+        committed_metadata: Option<Str> [0..],
+    }
+}
+
+message! {
+    TxnOffsetCommit response
+    pub struct TxnOffsetCommitResponse {
+        throttle_time_ms: i32 [0..],
+        topics: Vec<OffsetCommitResponseTopic> [0..],
+    }
+}
