@@ -22,6 +22,6 @@ pub use kauri_base::{codec, config, ids, io, limits, metrics, rng, time};
 #[cfg(feature = "simulation")]
 pub use kauri_base::{marks, mutants};
 pub use kauri_log as log;
-pub use kauri_machines::{coordinator, metadata, partition};
+pub use kauri_machines::{coordinator, metadata, participant, partition};
 pub use kauri_replication as replication;
 pub use kauri_replication::command;

@@ -67,6 +67,17 @@ pub trait Encode {
         self.put(&value.to_be_bytes());
     }
 
+    /// A flag, then the value if there is one.
+    fn put_option<T>(&mut self, value: Option<T>, encode: impl FnOnce(T, &mut Self))
+    where
+        Self: Sized,
+    {
+        self.put_bool(value.is_some());
+        if let Some(value) = value {
+            encode(value, self);
+        }
+    }
+
     fn put_uuid(&mut self, value: Uuid) {
         self.put(&value.0);
     }
@@ -172,6 +183,13 @@ impl<'a> Decoder<'a> {
 
     pub fn i64(&mut self) -> Result<i64, CodecError> {
         Ok(i64::from_be_bytes(self.array()?))
+    }
+
+    pub fn option<T>(
+        &mut self,
+        decode: impl FnOnce(&mut Self) -> Result<T, CodecError>,
+    ) -> Result<Option<T>, CodecError> {
+        if self.bool()? { decode(self).map(Some) } else { Ok(None) }
     }
 
     pub fn uuid(&mut self) -> Result<Uuid, CodecError> {

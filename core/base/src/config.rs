@@ -49,8 +49,8 @@ pub struct NodeConfig {
     pub default_partitions: i32,
     /// Kafka's default.replication.factor. At least 1 and at most the number of configured nodes.
     pub default_replication_factor: i16,
-    /// Kafka's offsets.topic.num.partitions, when the first consumer group comes.
-    pub groups_partitions: i32,
+    /// Kafka's offsets.topic.num.partitions and transaction.state.log.num.partitions, when those topics are created.
+    pub coordinator_partitions: i32,
     /// Kafka's group.initial.rebalance.delay.ms.
     pub group_initial_delay: Duration,
     /// Kafka's group.max.size. At least 1.
@@ -68,6 +68,8 @@ pub struct NodeConfig {
     pub producer_id_expiration: Duration,
     /// How often leaders look for such producers (Kafka's producer.id.expiration.check.interval.ms).
     pub producer_id_expiration_check: Duration,
+    /// Kafka's transaction.max.timeout.ms.
+    pub transaction_max_timeout: Duration,
     /// How often leaders look for what is to be compacted (Kafka's log.cleaner.backoff.ms).
     pub compaction_check: Duration,
     /// How long the preferred leader of a partition must have been able to lead until it does again.
@@ -170,7 +172,7 @@ impl NodeConfig {
             auto_create_topics: true,
             default_partitions: 1,
             default_replication_factor,
-            groups_partitions: 50,
+            coordinator_partitions: 50,
             group_initial_delay: Duration::from_secs(3),
             group_members_max: i32::MAX.unsigned_abs(),
             group_session_min: limits::GROUP_SESSION_MIN,
@@ -178,6 +180,7 @@ impl NodeConfig {
             offsets_retention: limits::OFFSETS_RETENTION,
             offsets_retention_check: limits::OFFSETS_RETENTION_CHECK,
             retention_check: limits::RETENTION_CHECK,
+            transaction_max_timeout: limits::TRANSACTION_MAX_TIMEOUT,
             producer_id_expiration: limits::PRODUCER_ID_EXPIRATION,
             producer_id_expiration_check: limits::PRODUCER_ID_EXPIRATION_CHECK,
             compaction_check: limits::COMPACTION_CHECK,

@@ -325,6 +325,30 @@ pub const SEQUENCE_GAP_REFUSALS: u8 = 3;
 pub const PRODUCERS_MAX: usize = 100_000;
 /// Producers that one answer lists: all of any partition.
 pub const PRODUCERS_LISTED_MAX: usize = PRODUCERS_MAX;
+/// Open transactions of one partition. Further producers retry.
+pub const OPEN_TRANSACTIONS_MAX: usize = 10_000;
+/// Once a fetch response lists this many aborted transactions, its other partitions get their records in a later one.
+pub const ABORTED_LISTED_MAX: usize = 1 << 16;
+/// Producers whose last transaction marker a partition remembers.
+pub const ENDED_TRANSACTIONS_MAX: usize = 50_000;
+/// A partition remembers a marker at least this long, whatever `producer.id.expiration.ms` says.
+pub const MARKER_MEMORY: Duration = Duration::from_secs(900);
+/// Aborted transactions that a partition's state lists before an abort marker takes the list into the log, as a page.
+pub const ABORTED_PAGE_ROWS: u16 = 512;
+/// Such pages in one partition: 100 million aborted transactions. Beyond them it opens no transaction until records go.
+pub const ABORTED_PAGES_MAX: usize = 200_000;
+/// The default of Kafka's transaction.max.timeout.ms.
+pub const TRANSACTION_MAX_TIMEOUT: Duration = Duration::from_secs(900);
+/// Kafka's transactional.id.expiration.ms.
+pub const TRANSACTIONAL_ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Each partition of a transaction repeats the id in a call to the coordinator.
+pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1024;
+/// The image of one partition of `__transaction_state`. New ids are refused at two thirds of it.
+pub const TRANSACTIONS_BYTES_MAX: usize = 24 << 20;
+/// A write waits this long for its coordinator, and a command for the markers of the previous transaction.
+pub const TRANSACTION_WAIT: Duration = Duration::from_secs(1);
+/// Batches that wait for their coordinators on one node.
+pub const TRANSACTION_WAITING_BYTES_MAX: usize = 64 << 20;
 /// Uncompressed records that a search by time may produce from one batch; of a larger one it finds the first record.
 pub const SEARCH_RECORDS_BYTES_MAX: usize = 4 << 20;
 /// How long segments wait before they ask a full disk for room again.

@@ -130,12 +130,20 @@ sites! {
         SequenceGapRefused = "sequence-gap-refused",
         /// An idle group stops its ticks.
         GroupHibernated = "group-hibernated",
+        /// A coordinator aborts a transaction that has timed out.
+        TransactionTimedOut = "transaction-timed-out",
+        /// A transactional request is refused because its producer last used another connection.
+        ConnectionChallenged = "connection-challenged",
+        /// A fetch reads a page of aborted transactions from the log.
+        AbortedPageRead = "aborted-page-read",
     }
 }
 
 sites! {
     /// A branch that is hardly ever taken, and may be taken at any time.
     RareSites of Rare {
+        /// An abort marker takes a short list of aborted transactions into the log.
+        ShortAbortedPage = "short-aborted-page",
         /// What is written to the log gets a write of its own instead of sharing one.
         LoneWrite = "lone-write",
         /// A message to another node finds no room on the way to it.

@@ -34,6 +34,32 @@ macro_rules! mutants {
 }
 
 mutants! {
+    /// A partition takes a write of a transaction whose marker it has applied.
+    EndedTransactionWrites = "ended-transaction-writes",
+    /// A repeated marker ends the producer's next transaction.
+    MarkerEndsNextTransaction = "marker-ends-next-transaction",
+    /// Checkpoints and snapshots leave open transactions out.
+    ImageWithoutOpenTransactions = "image-without-open-transactions",
+    /// A partition forgets the sequence numbers of an idle producer whose transaction is open.
+    OpenProducerExpires = "open-producer-expires",
+    /// The last stable offset follows the newest open transaction instead of the oldest.
+    NewestTransactionHoldsOffset = "newest-transaction-holds-offset",
+    /// A fetch names only the aborted transactions whose markers it returns.
+    AbortedOnlyWithinFetch = "aborted-only-within-fetch",
+    /// Compaction takes an aborted record for the newest of its key.
+    AbortedKeyCounts = "aborted-key-counts",
+    /// Compaction passes the last stable offset.
+    CompactionPassesOpenTransaction = "compaction-passes-open-transaction",
+    /// A transaction completes after the first participant has its marker.
+    CompleteAfterOneMarker = "complete-after-one-marker",
+    /// The next transaction begins while markers of the last one are missing.
+    JoinWhileEnding = "join-while-ending",
+    /// A new transaction coordinator does not send the markers that its predecessor began to send.
+    MarkersNotResumed = "markers-not-resumed",
+    /// An abort marker commits the offsets of its transaction.
+    AbortCommitsOffsets = "abort-commits-offsets",
+    /// A transactional request counts although it arrives late, on a connection that its producer has left.
+    LateRequestAccepted = "late-request-accepted",
     /// A coordinator drops offsets that are old by its own clock, whatever all others show.
     OwnClockTrusted = "own-clock-trusted",
     /// The leader of a partition deletes records that are old by its own clock, whatever all others show.

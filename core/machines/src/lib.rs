@@ -8,4 +8,5 @@ extern crate kauri_base;
 
 pub mod coordinator;
 pub mod metadata;
+pub mod participant;
 pub mod partition;

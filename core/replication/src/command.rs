@@ -43,7 +43,7 @@ pub struct CommandHeader {
     pub stamp: Wall,
     /// The largest timestamp of a record batch whose own header names a wrong one. The batch itself is not copied.
     pub correction: Option<i64>,
-    /// The transaction that the command belongs to. No command has one yet.
+    /// The transaction that a record batch belongs to.
     pub transaction: Option<TransactionTag>,
 }
 
@@ -56,6 +56,18 @@ pub struct TransactionTag {
     pub coordinator: GroupId,
     /// Kafka's transaction.version: 1 or 2 (KIP-890).
     pub version: u8,
+}
+
+impl TransactionTag {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.number);
+        out.put_u64(self.coordinator.0);
+        out.put_u8(self.version);
+    }
+
+    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self { number: from.u64()?, coordinator: GroupId(from.u64()?), version: from.u8()? })
+    }
 }
 
 /// Why the context of an entry is not a header. A replica halts before such an entry and never skips it.
@@ -85,10 +97,8 @@ impl CommandHeader {
         if let Some(correction) = self.correction {
             out.put_i64(correction);
         }
-        if let Some(TransactionTag { number, coordinator, version }) = self.transaction {
-            out.put_u64(number);
-            out.put_u64(coordinator.0);
-            out.put_u8(version);
+        if let Some(tag) = self.transaction {
+            tag.encode(&mut out);
         }
         out.into()
     }
@@ -105,7 +115,7 @@ impl CommandHeader {
         let correction = if flags & HAS_CORRECTION == 0 { None } else { Some(from.i64()?) };
         let transaction = match flags & HAS_TRANSACTION {
             0 => None,
-            _ => Some(TransactionTag { number: from.u64()?, coordinator: GroupId(from.u64()?), version: from.u8()? }),
+            _ => Some(TransactionTag::decode(&mut from)?),
         };
         from.finish()?;
         Ok(Self { level, kind, origin, token, stamp, correction, transaction })

@@ -3,11 +3,15 @@
 use kauri_protocol::{
     api::ApiKey,
     error::ErrorCode,
-    messages::{ApiVersionsRequest, ApiVersionsResponse, api_versions::ApiVersion},
+    messages::{
+        ApiVersionsRequest, ApiVersionsResponse,
+        api_versions::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey},
+    },
+    wire::Str,
 };
 
 use super::{Progress, RequestContext, respond, respond_in_version};
-use crate::{broker::Broker, session::Reply, time::Now};
+use crate::{broker::Broker, ids::FeatureLevel, session::Reply, time::Now};
 
 pub(super) fn start(_: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
     Progress::Done(answer(context, request))
@@ -19,8 +23,21 @@ pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest) -> R
     if !named {
         return respond(context, &ApiVersionsResponse { error_code: ErrorCode::InvalidRequest, ..Default::default() });
     }
-    // No features are finalized: clients then use the first version of transactions and classic groups.
-    respond(context, &ApiVersionsResponse::from_table())
+    // Every build that can join a cluster serves version 2 of transactions (KIP-890), so it is final from the start.
+    let name = Str::from_static("transaction.version");
+    let mut response = ApiVersionsResponse {
+        finalized_features_epoch: FeatureLevel::FIRST.0.into(),
+        finalized_features: vec![FinalizedFeatureKey {
+            name: name.clone(),
+            max_version_level: 2,
+            min_version_level: 2,
+        }],
+        ..ApiVersionsResponse::from_table()
+    };
+    if context.version >= 4 {
+        response.supported_features.push(SupportedFeatureKey { name, min_version: 0, max_version: 2 });
+    }
+    respond(context, &response)
 }
 
 /// The answer to a version that is not supported: version 0, naming the versions of this API (KIP-511).

@@ -24,6 +24,7 @@ pub enum Resource {
     Topic,
     Group,
     Cluster,
+    TransactionalId,
 }
 
 impl Resource {
@@ -33,6 +34,7 @@ impl Resource {
             Self::Topic => &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs],
             Self::Group => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
             Self::Cluster => &[Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs, IdempotentWrite],
+            Self::TransactionalId => &[Write, Describe],
         }
     }
 

@@ -12,10 +12,7 @@ use kauri_protocol::{
 };
 
 use super::{Progress, RequestContext, done};
-use crate::{broker::Broker, limits::PRODUCERS_LISTED_MAX, time::Now};
-
-/// There are no transactions yet, whose coordinator it would be.
-const NO_COORDINATOR: i32 = -1;
+use crate::{broker::Broker, ids::LeaderEpoch, limits::PRODUCERS_LISTED_MAX, participant::Participant, time::Now};
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -42,24 +39,31 @@ fn describe(
     listed: &mut usize,
 ) -> DescribeProducersPartitionResponse {
     let mut answer = DescribeProducersPartitionResponse { partition_index, ..Default::default() };
-    match broker.producers_of(topic, partition_index) {
-        Ok(producers) if *listed + producers.len() > PRODUCERS_LISTED_MAX => {
+    let view = broker.fetch_view(topic, partition_index, LeaderEpoch::UNKNOWN);
+    match view.map(|view| broker.partition_state(view.group)) {
+        Ok(Some(state)) if *listed + state.producers().len() > PRODUCERS_LISTED_MAX => {
             answer.error_code = ErrorCode::PolicyViolation;
             answer.error_message =
                 Some(Str::from("there are too many producers for one answer: ask for fewer partitions"));
         }
-        Ok(producers) => {
-            *listed += producers.len();
-            let producers = producers.iter().map(|producer| ProducerState {
-                producer_id: producer.id.0,
-                producer_epoch: producer.epoch.0.into(),
-                last_sequence: producer.last_sequence,
-                last_timestamp: producer.last.0,
-                coordinator_epoch: NO_COORDINATOR,
-                ..Default::default()
+        Ok(Some(state)) => {
+            *listed += state.producers().len();
+            let producers = state.producers().iter().map(|producer| {
+                let marker = state.transactions().last_marker(producer.id);
+                let epoch = marker.map_or(producer.epoch, |marker| marker.producer.epoch.max(producer.epoch));
+                ProducerState {
+                    producer_id: producer.id.0,
+                    producer_epoch: epoch.0.into(),
+                    last_sequence: if epoch == producer.epoch { producer.last_sequence } else { -1 },
+                    last_timestamp: producer.last.0,
+                    coordinator_epoch: marker.map_or(-1, |marker| marker.coordinator_epoch),
+                    current_txn_start_offset: state.transactions().get(producer.id).map_or(-1, |open| open.written.0),
+                }
             });
             answer.active_producers = producers.collect();
         }
+        // An internal topic has no records. `kafka-transactions find-hanging` asks for all topics.
+        Ok(None) => {}
         Err(refusal) => answer.error_code = refusal.error,
     }
     answer

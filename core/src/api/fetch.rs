@@ -21,7 +21,10 @@ use kauri_protocol::{
     wire::Records,
 };
 
-use super::{Progress, RequestContext, done, respond_with_records, tell_endpoint, wait, waits_for};
+use super::{
+    Progress, RequestContext, aborted_transactions::AbortedTransactions, done, respond_with_records, tell_endpoint,
+    wait, waits_for,
+};
 use crate::{
     broker::{
         Broker, Refusal, Room,
@@ -30,6 +33,7 @@ use crate::{
     },
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
     limits::FETCH_BYTES_MAX,
+    log::segment::Read,
     time::{Monotonic, Now},
 };
 
@@ -48,6 +52,7 @@ struct Pending {
     bytes_min: usize,
     bytes_max: usize,
     read_committed: bool,
+    aborted: AbortedTransactions,
     deadline: Monotonic,
     /// When failures that the client knows may be told again.
     repeat_at: Monotonic,
@@ -62,6 +67,8 @@ enum Phase {
     Polling,
     /// This many disk reads and confirmations are under way; the answer follows the last.
     Reading(usize),
+    /// The records are there, and a page of aborted transactions is being read.
+    Listing,
 }
 
 waits_for! {
@@ -94,6 +101,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
         bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(FETCH_BYTES_MAX),
         read_committed: request.isolation_level == 1,
+        aborted: AbortedTransactions::default(),
         deadline: now.monotonic + max_wait,
         repeat_at: now.monotonic + max_wait.min(REPEATED_FAILURE_PAUSE),
         phase: Phase::Polling,
@@ -156,9 +164,13 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             }
             pending.wait(broker, context, &evaluated);
         }
+        (Event::Read { outcome, .. }, Phase::Listing) => {
+            pending.aborted.page_read(&mut pending.answers, outcome);
+            return pending.finish(broker, context);
+        }
         // The disk decides when an answer that needs it is complete.
-        (Event::Woken | Event::Deadline, Phase::Reading(_)) => {}
-        (Event::Read { .. } | Event::Confirmed { .. }, Phase::Polling) => {
+        (Event::Woken | Event::Deadline, Phase::Reading(_) | Phase::Listing) => {}
+        (Event::Read { .. }, Phase::Polling) | (Event::Confirmed { .. }, Phase::Polling | Phase::Listing) => {
             unreachable!("a fetch polls only when its reads are complete")
         }
     }
@@ -232,6 +244,7 @@ impl Pending {
         let mut sum =
             Evaluated { room, limit, bytes: 0, read_bytes: 0, reads: 0, has_news: false, repeats: false, readable: 0 };
         self.answers.clear();
+        self.aborted = AbortedTransactions::default();
         self.held_bytes = 0;
         for (part, target) in self.targets.iter_mut().enumerate() {
             let waiter = Waiter {
@@ -251,10 +264,11 @@ impl Pending {
                 }
                 Ok(view) => {
                     answer.high_watermark = view.high_watermark.0;
-                    answer.last_stable_offset = view.high_watermark.0;
+                    answer.last_stable_offset = view.last_stable_offset.0;
                     answer.log_start_offset = view.log_start.0;
                     if self.read_committed {
                         answer.aborted_transactions = Some(Vec::new());
+                        self.aborted.begin(waiter.part, view, Offset(target.offset));
                     }
                     let left = limit.saturating_sub(sum.bytes);
                     // Reads return whole chunks of files, however few bytes are wanted.
@@ -262,8 +276,11 @@ impl Pending {
                     let left = if sum.read_bytes < FETCH_BYTES_MAX && held < room.held_bytes { left } else { 0 };
                     let bytes_max = usize::try_from(target.bytes_max).unwrap_or(0).min(left);
                     let first = sum.bytes == 0 && room.at_least_one;
-                    match broker.read(view.group, Offset(target.offset), bytes_max, first, waiter) {
+                    let upper = if self.read_committed { view.last_stable_offset } else { view.high_watermark };
+                    let read = Read { from: Offset(target.offset), upper, max_bytes: bytes_max, at_least_one: first };
+                    match broker.read(view.group, read, waiter) {
                         ReadStart::Ready(batches) => {
+                            self.aborted.records_read(waiter.part, &batches);
                             sum.bytes += batches.bytes;
                             self.held_bytes += batches.held_bytes;
                             answer.records = Some(batches.slices.into_iter().collect());
@@ -330,6 +347,7 @@ impl Pending {
         let answer = &mut self.answers[part as usize];
         match outcome {
             ReadOutcome::Records(batches) => {
+                self.aborted.records_read(part, &batches);
                 broker.keep_part(context.id, batches.held_bytes);
                 self.held_bytes += batches.held_bytes;
                 answer.records = Some(batches.slices.into_iter().collect());
@@ -339,10 +357,14 @@ impl Pending {
         }
     }
 
-    fn finish(self, broker: &mut Broker, context: &RequestContext) -> Progress
-    where
-        Self: Sized,
-    {
+    fn finish(mut self, broker: &mut Broker, context: &RequestContext) -> Progress {
+        if !self.aborted.fill(broker, context.id, &mut self.answers) {
+            if matches!(self.phase, Phase::Polling) {
+                broker.keep_part(context.id, self.held_bytes);
+            }
+            self.phase = Phase::Listing;
+            return wait(self, resume);
+        }
         let mut response = FetchResponse {
             session_id: match self.session {
                 Session::None => 0,
@@ -357,7 +379,7 @@ impl Pending {
             record_bytes += bytes;
             let has_records = bytes > 0;
             let failure = Failure::of(&answer);
-            let ends = (answer.high_watermark, answer.log_start_offset);
+            let ends = (answer.high_watermark, answer.last_stable_offset, answer.log_start_offset);
             if !broker.fetch_sessions.tell(self.session, &target.place, failure, has_records, ends) {
                 continue;
             }

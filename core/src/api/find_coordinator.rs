@@ -1,6 +1,6 @@
-//! FindCoordinator: which node a group's members talk to.
+//! FindCoordinator: which node a group's members or a transactional producer talk to.
 //!
-//! The topic that holds groups is created on the first request for a group coordinator. The answer then waits for it,
+//! The first request for a kind of coordinator creates its internal topic. The answer then waits for it,
 //! and for leaders of its partitions, so that a client which is told of a coordinator finds one.
 
 use std::time::Duration;
@@ -14,13 +14,11 @@ use kauri_protocol::{
 use super::{Progress, RequestContext, done, wait, waits_for};
 use crate::{
     broker::Broker,
-    coordinator::{Coordinator as _, group::state::GroupsState, partition_for},
+    coordinator::{group::GROUPS_TOPIC, partition_in, transaction::TRANSACTIONS_TOPIC},
     ids::Waiter,
     time::{Monotonic, Now},
 };
 
-const GROUP: i8 = 0;
-const TRANSACTION: i8 = 1;
 /// Clients ask again soon when they are told that there is no coordinator yet.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Coordinators that an error is explained with. A key takes a byte, and the reason a hundred: a small request must not
@@ -33,6 +31,7 @@ type Unfound = (ErrorCode, &'static str);
 #[derive(Debug)]
 struct Pending {
     request: FindCoordinatorRequest,
+    topic: &'static str,
     give_up: Monotonic,
 }
 
@@ -51,19 +50,17 @@ pub(super) fn start(
     request: FindCoordinatorRequest,
 ) -> Progress {
     let give_up = now.monotonic + WAIT_MAX;
-    if request.key_type != GROUP {
-        return done(context, &answer(broker, context, request));
-    }
-    if broker.image().topic_by_name(GroupsState::TOPIC).is_none() {
+    let Some(topic) = topic_of(request.key_type) else { return done(context, &answer(broker, context, request)) };
+    if broker.image().topic_by_name(topic).is_none() {
         let waiter = Waiter { request: context.id, part: 0 };
-        if broker.create_internal_topic(now, GroupsState::TOPIC, broker.config.groups_partitions, waiter).is_err() {
+        if broker.create_internal_topic(now, topic, broker.config.coordinator_partitions, waiter).is_err() {
             // Too few nodes are up for as many replicas as it shall have.
             return done(context, &answer(broker, context, request));
         }
         broker.set_deadline(context.id, give_up);
-        return wait(Pending { request, give_up }, resume);
+        return wait(Pending { request, topic, give_up }, resume);
     }
-    wait_for_leaders(broker, now, context, Pending { request, give_up })
+    wait_for_leaders(broker, now, context, Pending { request, topic, give_up })
 }
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
@@ -76,11 +73,11 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
 
 fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending) -> Progress {
     let is_unled =
-        |key: &Str| partition_for::<GroupsState>(broker.image(), key).filter(|partition| !broker.is_led(*partition));
+        |key: &Str| partition_in(broker.image(), pending.topic, key).filter(|partition| !broker.is_led(*partition));
     let request = &pending.request;
     let mut keys = request.coordinator_keys.iter().chain((context.version < 4).then_some(&request.key));
     let is_waiting = now.monotonic < pending.give_up && keys.any(|key| is_unled(key).is_some());
-    if let Some(topic) = broker.image().topic_by_name(GroupsState::TOPIC).map(|topic| topic.id).filter(|_| is_waiting) {
+    if let Some(topic) = broker.image().topic_by_name(pending.topic).map(|topic| topic.id).filter(|_| is_waiting) {
         broker.watch_topic(topic, context.id);
         broker.set_deadline(context.id, pending.give_up);
         return wait(pending, resume);
@@ -104,10 +101,12 @@ fn answer(broker: &Broker, context: &RequestContext, request: FindCoordinatorReq
 }
 
 fn coordinator(broker: &Broker, key_type: i8, key: &Str) -> Coordinator {
-    let found = match key_type {
-        GROUP => group_coordinator(broker, key),
-        TRANSACTION => Err(NO_TRANSACTIONS),
-        _ => Err((ErrorCode::InvalidRequest, "only groups have coordinators; there are no share groups")),
+    let found = match topic_of(key_type) {
+        Some(topic) => find(broker, topic, key),
+        None => Err((
+            ErrorCode::InvalidRequest,
+            "only groups and transactions have coordinators; there are no share groups",
+        )),
     };
     found.unwrap_or_else(|(error_code, message)| Coordinator {
         node_id: -1,
@@ -118,19 +117,20 @@ fn coordinator(broker: &Broker, key_type: i8, key: &Str) -> Coordinator {
     })
 }
 
-/// The code is chosen by what clients do with it: this one ends the attempt at once, where codes that would describe it
-/// better make librdkafka or the Java client ask again for ever.
-const NO_TRANSACTIONS: Unfound = (
-    ErrorCode::TransactionalIdAuthorizationFailed,
-    "Kauri does not support transactions yet: remove transactional.id; idempotent producers work",
-);
+fn topic_of(key_type: i8) -> Option<&'static str> {
+    match key_type {
+        0 => Some(GROUPS_TOPIC),
+        1 => Some(TRANSACTIONS_TOPIC),
+        _ => None,
+    }
+}
 
-fn group_coordinator(broker: &Broker, group: &Str) -> Result<Coordinator, Unfound> {
+fn find(broker: &Broker, topic: &str, key: &Str) -> Result<Coordinator, Unfound> {
     let not_yet = |why| (ErrorCode::CoordinatorNotAvailable, why);
-    let partition = partition_for::<GroupsState>(broker.image(), group)
-        .ok_or(not_yet("the topic that holds groups cannot be created yet: too few nodes are up"))?;
+    let partition = partition_in(broker.image(), topic, key)
+        .ok_or(not_yet("the coordinators' topic cannot be created yet: too few nodes are up"))?;
     let leader = broker.reachable_leader(partition);
     let endpoint = leader.and_then(|leader| broker.node_endpoint(leader));
-    let endpoint = endpoint.ok_or(not_yet("the group has no coordinator at the moment"))?;
+    let endpoint = endpoint.ok_or(not_yet("there is no coordinator at the moment"))?;
     Ok(Coordinator { node_id: endpoint.node_id, host: endpoint.host, port: endpoint.port, ..Default::default() })
 }

@@ -1,22 +1,28 @@
-//! InitProducerId: a producer id nobody had before (KIP-98). Epoch bumps of idempotent producers (KIP-360) get a new
-//! id too, as in Kafka: without a transactional id nothing needs fencing.
+//! InitProducerId: a producer id and an epoch (KIP-98, KIP-360).
+//!
+//! An idempotent producer gets a new id every time, as in Kafka: without a transactional id nothing needs fencing. A
+//! transactional one gets the next epoch of its id, after the transaction that was open has ended everywhere.
 
 use std::time::Duration;
 
 use kauri_protocol::{
     error::ErrorCode,
     messages::{InitProducerIdRequest, InitProducerIdResponse},
+    wire::Str,
 };
 
-use super::{Progress, RequestContext, done, wait, waits_for};
-use crate::{broker::Broker, ids::ProducerId, time::Now};
+use super::{Progress, RequestContext, done, transactions, transactions::TransactionEvent, wait, waits_for};
+use crate::{
+    broker::Broker,
+    coordinator::transaction::{Action, Reply},
+    ids::ProducerId,
+    limits::TRANSACTION_WAIT,
+    participant::ProducerIdentity,
+    time::Now,
+};
 
 /// Ids come in blocks from the metadata group; a client that finds the block empty waits this long for the next.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-
-/// Waits for the next block of ids.
-#[derive(Debug)]
-struct Pending;
 
 waits_for! {
     enum Event {
@@ -25,39 +31,87 @@ waits_for! {
     }
 }
 
+/// Continues a request with an unused producer id.
+type Next<S> = fn(&mut Broker, Now, &RequestContext, S, Result<ProducerId, ErrorCode>) -> Progress;
+
+pub(super) fn with_producer_id<S: Send + 'static>(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    state: S,
+    next: Next<S>,
+) -> Progress {
+    if let Some(id) = broker.controller_client.take_producer_id(context.id) {
+        // `next` waits for other events.
+        broker.forget(context.id);
+        return next(broker, now, context, state, Ok(id));
+    }
+    broker.set_deadline(context.id, context.started + WAIT_MAX);
+    wait((state, next), |broker, now, context, (state, next), event| match event {
+        Event::ProducerIds if now.monotonic < context.started + WAIT_MAX => {
+            with_producer_id(broker, now, context, state, next)
+        }
+        Event::ProducerIds | Event::Deadline => {
+            next(broker, now, context, state, Err(ErrorCode::CoordinatorNotAvailable))
+        }
+    })
+}
+
 pub(super) fn start(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
     request: InitProducerIdRequest,
 ) -> Progress {
-    if request.transactional_id.is_some() {
-        // Of all codes this is the one that every client treats as fatal at once.
-        return refuse(context, ErrorCode::TransactionalIdAuthorizationFailed);
+    let Some(id) = request.transactional_id else {
+        return with_producer_id(broker, now, context, (), |_, _, context, (), id| {
+            finish(context, id.map(|id| ProducerIdentity::new(id.0, 0)))
+        });
+    };
+    let timeout_max = broker.config.transaction_max_timeout.as_millis();
+    let timeout_ms = u32::try_from(request.transaction_timeout_ms).ok();
+    let Some(timeout_ms) = timeout_ms.filter(|timeout| (1..=timeout_max).contains(&(*timeout).into())) else {
+        return finish(context, Err(ErrorCode::InvalidTransactionTimeout));
+    };
+    let expected = match (request.producer_id, request.producer_epoch) {
+        (-1, -1) => None,
+        (-1, _) | (_, -1) => return finish(context, Err(ErrorCode::InvalidRequest)),
+        (id, epoch) => Some(ProducerIdentity::new(id, epoch)),
+    };
+    if let Err(error) = transactions::coordinated(broker, &id) {
+        return finish(context, Err(error));
     }
-    match broker.controller_client.take_producer_id(context.id) {
-        Some(id) => accept(context, id),
-        None => {
-            broker.set_deadline(context.id, now.monotonic + WAIT_MAX);
-            wait(Pending, resume)
+    with_producer_id(broker, now, context, (id, expected, timeout_ms), |broker, now, context, state, spare| {
+        let (id, expected, timeout_ms) = state;
+        match spare {
+            Ok(spare) => submit(broker, now, context, (id, Action::Init { expected, timeout_ms, spare })),
+            Err(error) => finish(context, Err(error)),
         }
+    })
+}
+
+fn submit(broker: &mut Broker, now: Now, context: &RequestContext, (id, action): (Str, Action)) -> Progress {
+    if let Err(error) = transactions::submit(broker, now, context, &id, action.clone()) {
+        return finish(context, Err(error));
     }
+    wait((id, action), |broker, now, context, (id, action), TransactionEvent(outcome)| match outcome {
+        Ok(Reply::Producer(producer)) => {
+            if let Ok(partition) = transactions::coordinated(broker, &id) {
+                broker.bind_producer(partition, producer, context.id.connection);
+            }
+            finish(context, Ok(producer))
+        }
+        Ok(reply) => unreachable!("Init replies with a producer, not with {reply:?}"),
+        // The command has aborted a transaction. Submitted again, it waits for the markers.
+        Err(ErrorCode::ConcurrentTransactions) if now.monotonic < context.started + TRANSACTION_WAIT => {
+            submit(broker, now, context, (id, action))
+        }
+        Err(error) => finish(context, Err(error)),
+    })
 }
 
-fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
-    match event {
-        Event::ProducerIds => match broker.controller_client.take_producer_id(context.id) {
-            Some(id) => accept(context, id),
-            None => wait(pending, resume),
-        },
-        Event::Deadline => refuse(context, ErrorCode::CoordinatorNotAvailable),
-    }
-}
-
-fn accept(context: &RequestContext, id: ProducerId) -> Progress {
-    done(context, &InitProducerIdResponse { producer_id: id.0, producer_epoch: 0, ..Default::default() })
-}
-
-fn refuse(context: &RequestContext, error_code: ErrorCode) -> Progress {
-    done(context, &InitProducerIdResponse { error_code, producer_id: -1, producer_epoch: -1, ..Default::default() })
+fn finish(context: &RequestContext, outcome: Result<ProducerIdentity, ErrorCode>) -> Progress {
+    let error_code = transactions::code_for(context, outcome.err().unwrap_or(ErrorCode::None));
+    let (producer_id, producer_epoch) = outcome.map_or((-1, -1), |producer| (producer.id.0, producer.epoch.0));
+    done(context, &InitProducerIdResponse { error_code, producer_id, producer_epoch, ..Default::default() })
 }

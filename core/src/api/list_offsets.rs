@@ -49,6 +49,7 @@ struct Asked {
     response: ListOffsetsResponse,
     parts: Vec<Part>,
     open: usize,
+    read_committed: bool,
 }
 
 #[derive(Debug)]
@@ -59,6 +60,8 @@ struct Part {
     group: GroupId,
     leader_epoch: LeaderEpoch,
     timestamp: i64,
+    /// Records from here on are not found.
+    end: Offset,
     open: bool,
 }
 
@@ -101,7 +104,8 @@ fn wait_for_leaders(
 }
 
 fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
-    let mut pending = Asked { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0 };
+    let read_committed = request.isolation_level == 1;
+    let mut pending = Asked { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0, read_committed };
     for topic in request.topics {
         let topic_place = pending.response.topics.len();
         let mut partitions = Vec::with_capacity(topic.partitions.len());
@@ -127,6 +131,7 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
                         group,
                         leader_epoch,
                         timestamp: partition.timestamp,
+                        end: Offset(i64::MAX),
                         open: true,
                     });
                 }
@@ -186,10 +191,15 @@ impl Asked {
                 return self.close(part, |answer| answer.error_code = error);
             }
         };
+        let asked = &mut self.parts[part as usize];
+        if self.read_committed {
+            asked.end = view.last_stable_offset;
+        }
+        let latest = if self.read_committed { view.last_stable_offset } else { high_watermark };
         let query = match asked.timestamp {
             LATEST_TIMESTAMP => {
                 return self.close(part, |answer| {
-                    answer.offset = high_watermark.0;
+                    answer.offset = latest.0;
                     answer.leader_epoch = view.leader_epoch.0;
                 });
             }
@@ -212,6 +222,7 @@ impl Asked {
     }
 
     fn close_found(&mut self, part: u32, found: Option<Found>) {
+        let found = found.filter(|found| found.offset < self.parts[part as usize].end);
         self.close(part, |answer| {
             if let Some(found) = found {
                 answer.timestamp = found.timestamp.0;

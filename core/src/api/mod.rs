@@ -6,7 +6,10 @@
 //!
 //! [`table`] is the one place where an API key meets its handler.
 
+mod aborted_transactions;
 mod acls;
+mod add_offsets_to_txn;
+mod add_partitions_to_txn;
 mod alter_configs;
 mod api_versions;
 mod authorized_operations;
@@ -23,8 +26,10 @@ mod describe_log_dirs;
 mod describe_producers;
 mod describe_quorum;
 mod describe_topic_partitions;
+mod describe_transactions;
 mod describe_user_scram_credentials;
 mod elect_leaders;
+mod end_txn;
 mod fetch;
 mod find_coordinator;
 mod groups;
@@ -36,6 +41,7 @@ mod list_config_resources;
 mod list_groups;
 mod list_offsets;
 mod list_partition_reassignments;
+mod list_transactions;
 mod metadata;
 mod new_leaders;
 mod offset_commit;
@@ -45,7 +51,10 @@ mod offset_for_leader_epoch;
 mod produce;
 mod sync_group;
 pub mod table;
+mod transactions;
+mod txn_offset_commit;
 mod wait;
+mod write_txn_markers;
 
 use std::time::Duration;
 

@@ -4,7 +4,10 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         OffsetCommitRequest, OffsetCommitResponse,
-        offset_commit::{OffsetCommitRequestPartition, OffsetCommitResponsePartition, OffsetCommitResponseTopic},
+        offset_commit::{
+            OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
+            OffsetCommitResponseTopic,
+        },
     },
 };
 
@@ -17,22 +20,32 @@ use crate::{
         offsets::{Position, Positions},
         state::GroupsState,
     },
-    ids::{LeaderEpoch, Offset, PartitionIndex, Waiter},
+    ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, Waiter},
     limits::OFFSET_METADATA_BYTES_MAX,
     metadata::Topic,
     time::Now,
 };
 
-/// The answer if the group takes the commit: with errors for partitions that it was not asked about.
-#[derive(Debug)]
-struct Pending {
-    response: OffsetCommitResponse,
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: OffsetCommitRequest) -> Progress {
+    let (results, topics) = positions(broker, &request.topics);
+    if topics.is_empty() {
+        return finish(context, results, ErrorCode::None);
+    }
+    match commit(broker, now, context, &request, topics) {
+        Ok(()) => wait(results, |_, _, context, results, GroupEvent { outcome, .. }| {
+            finish(context, results, outcome.err().unwrap_or(ErrorCode::None))
+        }),
+        Err(error) => finish(context, results, error),
+    }
 }
 
-pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: OffsetCommitRequest) -> Progress {
-    let mut response = OffsetCommitResponse::default();
-    let mut topics = Vec::new();
-    for topic in &request.topics {
+/// The response if the group takes the commit, and the positions of the partitions that have no error in it.
+pub(super) fn positions(
+    broker: &Broker,
+    sent: &[OffsetCommitRequestTopic],
+) -> (Vec<OffsetCommitResponseTopic>, Positions) {
+    let (mut results, mut topics) = (Vec::new(), Vec::new());
+    for topic in sent {
         let known = broker.image().topic_by_name(&topic.name).map(AsRef::as_ref);
         let mut taken = Vec::new();
         let partitions = topic.partitions.iter().map(|partition| {
@@ -41,19 +54,12 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
         let partitions = partitions.collect();
-        response.topics.push(OffsetCommitResponseTopic { name: topic.name.clone(), partitions });
+        results.push(OffsetCommitResponseTopic { name: topic.name.clone(), partitions });
         if !taken.is_empty() {
             topics.push((topic.name.as_str().into(), taken));
         }
     }
-    if topics.is_empty() {
-        return done(context, &response);
-    }
-    let pending = Pending { response };
-    match commit(broker, now, context, &request, topics) {
-        Ok(()) => wait(pending, resume),
-        Err(error) => done(context, &pending.refused(error)),
-    }
+    (results, topics)
 }
 
 fn position(
@@ -83,14 +89,7 @@ fn commit(
     topics: Positions,
 ) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
-    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
-    if groups::is_full(broker, partition) {
-        let known = groups::get(broker, partition, &group).map(|group| group.offsets());
-        let is_known = |topic: &str, index| known.is_some_and(|offsets| offsets.get(topic, index).is_some());
-        if !topics.iter().all(|(topic, partitions)| partitions.iter().all(|(index, _)| is_known(topic, *index))) {
-            return Err(ErrorCode::InvalidCommitOffsetSize);
-        }
-    }
+    let partition = coordinated_with_room(broker, &group, &topics)?;
     let member = groups::member(&request.member_id);
     if let Some(member) = &member {
         groups::heard(broker, now, partition, &group, member);
@@ -101,21 +100,36 @@ fn commit(
     Ok(())
 }
 
-fn resume(_: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: GroupEvent) -> Progress {
-    match event.outcome {
-        Ok(_) => done(context, &pending.response),
-        Err(error) => done(context, &pending.refused(error)),
+/// The partition that holds the group, if this node coordinates it and has room for these offsets.
+pub(super) fn coordinated_with_room(
+    broker: &Broker,
+    group: &GroupName,
+    topics: &Positions,
+) -> Result<GroupId, ErrorCode> {
+    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
+    if groups::is_full(broker, partition) {
+        let known = groups::get(broker, partition, group).map(|group| group.offsets());
+        let is_known = |topic: &str, index| known.is_some_and(|offsets| offsets.get(topic, index).is_some());
+        if !topics.iter().all(|(topic, partitions)| partitions.iter().all(|(index, _)| is_known(topic, *index))) {
+            return Err(ErrorCode::InvalidCommitOffsetSize);
+        }
     }
+    Ok(partition)
 }
 
-impl Pending {
-    /// The group took nothing.
-    fn refused(mut self, error: ErrorCode) -> OffsetCommitResponse {
-        for partition in self.response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            if partition.error_code == ErrorCode::None {
-                partition.error_code = error;
-            }
+/// Gives `error` to the partitions that have none of their own.
+pub(super) fn with_error(
+    mut topics: Vec<OffsetCommitResponseTopic>,
+    error: ErrorCode,
+) -> Vec<OffsetCommitResponseTopic> {
+    for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+        if partition.error_code == ErrorCode::None {
+            partition.error_code = error;
         }
-        self.response
     }
+    topics
+}
+
+fn finish(context: &RequestContext, topics: Vec<OffsetCommitResponseTopic>, error: ErrorCode) -> Progress {
+    done(context, &OffsetCommitResponse { topics: with_error(topics, error), ..Default::default() })
 }

@@ -18,7 +18,11 @@ use kauri_protocol::{
 use super::{Progress, RequestContext, done, groups, wait, waits_for};
 use crate::{
     broker::Broker,
-    coordinator::group::{names::GroupName, offsets::Committed},
+    coordinator::group::{
+        names::GroupName,
+        offsets::{Committed, Offsets},
+        state::GroupsState,
+    },
     ids::{GroupId, Offset, PartitionIndex, Waiter},
     time::Now,
 };
@@ -33,6 +37,7 @@ const ASK_AGAIN: i64 = -1000;
 #[derive(Debug)]
 struct Pending {
     groups: Vec<Asked>,
+    require_stable: bool,
 }
 
 #[derive(Debug)]
@@ -67,7 +72,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
         }
         asked
     });
-    respond_if_complete(context, Pending { groups: groups.collect() })
+    respond_if_complete(context, Pending { groups: groups.collect(), require_stable: request.require_stable })
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
@@ -75,7 +80,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     let asked = &mut pending.groups[part as usize];
     let (group, partition) = asked.waits.take().expect("each is confirmed once");
     match result {
-        Ok(_) => asked.fill(broker, &group, partition),
+        Ok(_) => asked.fill(broker, &group, partition, pending.require_stable),
         Err(_) => asked.fail(context.version, ErrorCode::NotCoordinator),
     }
     respond_if_complete(context, pending)
@@ -119,44 +124,54 @@ impl Asked {
             .collect();
     }
 
-    fn fill(&mut self, broker: &Broker, group: &GroupName, partition: GroupId) {
+    /// With `require_stable`, a partition that an open transaction has sent an offset for gets an error that clients retry.
+    fn fill(&mut self, broker: &Broker, group: &GroupName, partition: GroupId, require_stable: bool) {
         let offsets = groups::get(broker, partition, group).map(|group| group.offsets());
-        let topics = match self.request.topics.take() {
-            Some(topics) => topics,
-            None => {
-                let mut all: Vec<OffsetFetchRequestTopic> = Vec::new();
-                let committed = offsets.into_iter().flat_map(|offsets| offsets.iter());
-                for (topic, partition, _) in
-                    committed.filter(|(topic, index, it)| it.is_current(broker.image(), topic, *index))
-                {
-                    if all.last().is_none_or(|last| last.name.as_str() != topic) {
-                        all.push(OffsetFetchRequestTopic { name: Str::from(topic), ..Default::default() });
-                    }
-                    all.last_mut().expect("it was just pushed").partition_indexes.push(partition.0);
+        let state = broker.coordinator::<GroupsState>(partition).filter(|_| require_stable);
+        let pending = state.map(|state| state.pending().of(group)).unwrap_or_default();
+        let unstable: BTreeSet<_> = pending.into_iter().flat_map(|offsets| current(broker, offsets)).collect();
+        let topics = self.request.topics.take().unwrap_or_else(|| {
+            let committed = offsets.into_iter().flat_map(|offsets| current(broker, offsets));
+            let mut all: Vec<OffsetFetchRequestTopic> = Vec::new();
+            for (topic, partition) in committed.chain(unstable.iter().copied()).collect::<BTreeSet<_>>() {
+                if all.last().is_none_or(|last| last.name.as_str() != topic) {
+                    all.push(OffsetFetchRequestTopic { name: Str::from(topic), ..Default::default() });
                 }
-                all
+                all.last_mut().expect("it was just pushed").partition_indexes.push(partition.0);
             }
-        };
+            all
+        });
         let describe = |asked: OffsetFetchRequestTopic| {
             let name = asked.name.clone();
             describe(asked, |index| {
-                offsets?.get(&name, index).filter(|committed| committed.is_current(broker.image(), &name, index))
+                if unstable.contains(&(name.as_str(), index)) {
+                    return Err(ErrorCode::UnstableOffsetCommit);
+                }
+                let committed = offsets.and_then(|offsets| offsets.get(&name, index));
+                Ok(committed.filter(|committed| committed.is_current(broker.image(), &name, index)))
             })
         };
         self.response.topics = topics.into_iter().map(describe).collect();
     }
 }
 
+/// The partitions that still exist.
+fn current<'a>(broker: &'a Broker, offsets: &'a Offsets) -> impl Iterator<Item = (&'a str, PartitionIndex)> {
+    let current = offsets.iter().filter(|(topic, index, it)| it.is_current(broker.image(), topic, *index));
+    current.map(|(topic, index, _)| (topic, index))
+}
+
 /// One topic, with what is committed for each of its partitions that is asked for.
 fn describe<'a>(
     asked: OffsetFetchRequestTopic,
-    committed: impl Fn(PartitionIndex) -> Option<&'a Committed>,
+    committed: impl Fn(PartitionIndex) -> Result<Option<&'a Committed>, ErrorCode>,
 ) -> OffsetFetchResponseTopic {
     let partitions = asked.partition_indexes.into_iter().map(|partition_index| {
         let nothing = OffsetFetchResponsePartition { partition_index, ..Default::default() };
         match committed(PartitionIndex(partition_index)) {
-            None => nothing,
-            Some(Committed { position, .. }) => OffsetFetchResponsePartition {
+            Ok(None) => nothing,
+            Err(error_code) => OffsetFetchResponsePartition { committed_offset: ASK_AGAIN, error_code, ..nothing },
+            Ok(Some(Committed { position, .. })) => OffsetFetchResponsePartition {
                 committed_offset: position.offset.0,
                 committed_leader_epoch: position.leader_epoch.0,
                 metadata: Some(Str::from(&*position.metadata)),

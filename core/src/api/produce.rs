@@ -14,7 +14,7 @@ use kauri_protocol::{
 
 use super::{Progress, RequestContext, done, tell_endpoint, wait, waits_for};
 use crate::{
-    broker::{Broker, Leader, Refusal},
+    broker::{Broker, Leader, Produced, Refusal},
     ids::{LeaderEpoch, Waiter},
     limits::RECORD_ERRORS_MAX,
     partition::AppendOutcome,
@@ -32,6 +32,8 @@ struct Pending {
     /// acks=0: nothing is sent. The request waits all the same, so that a client cannot queue more than its window.
     silent: bool,
     failed: bool,
+    /// The client understands TRANSACTION_ABORTABLE, and can go on after it (KIP-890).
+    is_abortable: bool,
 }
 
 waits_for! {
@@ -43,11 +45,11 @@ waits_for! {
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ProduceRequest) -> Progress {
     let refused = match request.acks {
-        -1..=1 if request.transactional_id.is_some() => Some(ErrorCode::TransactionalIdAuthorizationFailed),
         -1..=1 => None,
         _ => Some(ErrorCode::InvalidRequiredAcks),
     };
     let silent = request.acks == 0;
+    let transactional_id = request.transactional_id.as_deref();
     let mut response = ProduceResponse::default();
     let mut open = Vec::new();
     let mut failed = false;
@@ -61,7 +63,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
                 Some(error) => Err(Refusal::from(error)),
                 None => {
                     let records = partition.records.unwrap_or_default();
-                    broker.append(now, context, (&topic.name, partition.index), records, record_errors_left, waiter)
+                    let produced = Produced { topic: &topic.name, index: partition.index, records, transactional_id };
+                    broker.append(now, context, produced, record_errors_left, waiter)
                 }
             };
             let mut answer = PartitionProduceResponse { index: partition.index, base_offset: -1, ..Default::default() };
@@ -83,7 +86,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         response.responses.push(TopicProduceResponse { name: topic.name, partition_responses: partitions });
     }
     let open_count = open.iter().flatten().count();
-    let pending = Pending { response, open, open_count, silent, failed };
+    let is_abortable = transactional_id.is_some() && context.version >= 11;
+    let pending = Pending { response, open, open_count, silent, failed, is_abortable };
     if open_count == 0 || (silent && failed) {
         return pending.finish(context);
     }
@@ -149,7 +153,8 @@ impl Pending {
             }
             Err(error) => {
                 self.failed = true;
-                answer.error_code = error;
+                let is_abortable = self.is_abortable && error == ErrorCode::InvalidTxnState;
+                answer.error_code = if is_abortable { ErrorCode::TransactionAbortable } else { error };
             }
         }
     }

@@ -52,13 +52,13 @@ macro_rules! table {
 }
 
 table! {
-    Produce: produce::start, [Write Topic], Proposals, Run;
+    Produce: produce::start, [Write Topic, Write TransactionalId], Proposals, Run;
     Fetch: fetch::start, [Read Topic], Records, Drop;
     ListOffsets: list_offsets::start, [Describe Topic], Responses, Drop;
     Metadata: metadata::start, [Describe Topic], Responses, Drop;
     OffsetCommit: offset_commit::start, [Read Group, Read Topic], Proposals, Run;
     OffsetFetch: offset_fetch::start, [Describe Group, Describe Topic], Responses, Drop;
-    FindCoordinator: find_coordinator::start, [Describe Group], Responses, Drop;
+    FindCoordinator: find_coordinator::start, [Describe Group, Describe TransactionalId], Responses, Drop;
     JoinGroup: join_group::start, [Read Group], Responses, Drop;
     Heartbeat: heartbeat::start, [Read Group], Responses, Drop;
     LeaveGroup: leave_group::start, [Read Group], Responses, Run;
@@ -69,8 +69,13 @@ table! {
     CreateTopics: create_topics::start, [Create Topic], Responses, Drop;
     DeleteTopics: delete_topics::start, [Delete Topic], Responses, Drop;
     DeleteRecords: delete_records::start, [Delete Topic], Responses, Drop;
-    InitProducerId: init_producer_id::start, [IdempotentWrite Cluster], Responses, Drop;
+    InitProducerId: init_producer_id::start, [IdempotentWrite Cluster, Write TransactionalId], Responses, Drop;
     OffsetForLeaderEpoch: offset_for_leader_epoch::start, [Describe Topic], Responses, Drop;
+    AddPartitionsToTxn: add_partitions_to_txn::start, [Write TransactionalId, Write Topic], Proposals, Drop;
+    AddOffsetsToTxn: add_offsets_to_txn::start, [Write TransactionalId, Read Group], Responses, Drop;
+    EndTxn: end_txn::start, [Write TransactionalId], Responses, Drop;
+    WriteTxnMarkers: write_txn_markers::start, [Alter Cluster], Responses, Drop;
+    TxnOffsetCommit: txn_offset_commit::start, [Write TransactionalId, Read Group, Read Topic], Proposals, Drop;
     DescribeAcls: acls::describe, [Describe Cluster], Responses, Drop;
     CreateAcls: acls::create, [Alter Cluster], Responses, Drop;
     DeleteAcls: acls::delete, [Alter Cluster], Responses, Drop;
@@ -88,6 +93,8 @@ table! {
     DescribeQuorum: describe_quorum::start, [Describe Cluster], Responses, Drop;
     DescribeCluster: describe_cluster::start, [], Responses, Drop;
     DescribeProducers: describe_producers::start, [Read Topic], Responses, Drop;
+    DescribeTransactions: describe_transactions::start, [Describe TransactionalId, Describe Topic], Responses, Drop;
+    ListTransactions: list_transactions::start, [Describe TransactionalId], Responses, Drop;
     ListConfigResources: list_config_resources::start, [DescribeConfigs Cluster], Responses, Drop;
     DescribeTopicPartitions: describe_topic_partitions::start, [Describe Topic], Responses, Drop;
 }

@@ -1,12 +1,13 @@
 //! A producer's batch on its way into a partition's log.
 
 use bytes::Bytes;
-use kauri_protocol::{error::ErrorCode, messages::produce::BatchIndexAndErrorMessage};
+use kauri_protocol::{error::ErrorCode, messages::produce::BatchIndexAndErrorMessage, records::BatchHeader};
 
-use super::{Broker, Replica, proposals::Proposal, replica::ProposalOrigin, views::Leader};
+use super::{Broker, Replica, proposals::Proposal, replica::ProposalOrigin, transactions::Write, views::Leader};
 use crate::{
     ids::{GroupId, LeaderEpoch, RequestId, Waiter},
     limits::BATCH_SHARED_BYTES_MIN,
+    participant::ProducerIdentity,
     partition::{Invalid, PartitionCommand, Rules, Valid, validate},
     session::RequestContext,
     time::Now,
@@ -29,14 +30,24 @@ impl From<ErrorCode> for Refusal {
     }
 }
 
+/// One partition of a Produce request.
+pub(crate) struct Produced<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) index: i32,
+    pub(crate) records: Bytes,
+    pub(crate) transactional_id: Option<&'a str>,
+}
+
+/// The first version of Produce that adds its partitions to the transaction itself (KIP-890).
+const JOINS_TRANSACTION_FROM: i16 = 12;
+
 impl Broker {
     /// Checks a batch and queues it for its partition's group. The waiter hears of it when it is applied.
     pub(crate) fn append(
         &mut self,
         now: Now,
         context: &RequestContext,
-        (topic, index): (&str, i32),
-        records: Bytes,
+        Produced { topic, index, records, transactional_id }: Produced<'_>,
         record_errors_max: usize,
         waiter: Waiter,
     ) -> Result<(), Refusal> {
@@ -78,18 +89,34 @@ impl Broker {
         // A small batch must not keep a frame alive that is much larger.
         let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
         let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
+        let header = BatchHeader::parse(&batch).expect("it was just validated");
         let command = PartitionCommand::Append(batch);
-        let owner = ProposalOrigin::Produce(waiter);
-        let replica = self.replicas.get_mut(&group).expect("it was just found to lead");
-        replica.queue.push(Proposal {
-            kind: command.kind(),
-            data: command.into_data(),
-            correction: max_timestamp,
-            owner,
-        });
+        let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
+        let proposal = Proposal { correction: max_timestamp, ..proposal };
+        if !header.attributes.is_transactional() {
+            self.queue_proposal(group, proposal);
+            return Ok(());
+        }
+        let refusal = |error: ErrorCode, message: &str| Refusal { message: Some(message.to_owned()), ..error.into() };
+        let id = transactional_id.ok_or_else(|| {
+            refusal(ErrorCode::TransactionalIdAuthorizationFailed, "a transactional batch needs a transactional id")
+        })?;
+        let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
+        let version = if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 };
+        let attempt = (context.id.connection, header.producer.base_sequence.unsigned_abs().into());
+        // From version 2 on, a late batch has the epoch of an earlier transaction.
+        if version == 1 && !self.admits_request(group, producer, attempt) {
+            return Err(refusal(ErrorCode::NotEnoughReplicas, "send the batch again to confirm this connection"));
+        }
+        self.write_in_transaction(now, (id, version), (group, producer), Write::Batch(proposal));
+        Ok(())
+    }
+
+    /// Queues a command for a group that this node leads.
+    pub(super) fn queue_proposal(&mut self, group: GroupId, proposal: Proposal) {
+        self.replicas.get_mut(&group).expect("the caller found it to lead").queue.push(proposal);
         self.report_proposed(group);
         self.mark(group);
-        Ok(())
     }
 
     /// The group of a partition that this node leads. A leader that does not serve yet will in a moment: batches wait in
@@ -129,6 +156,7 @@ impl Broker {
                 | ProposalOrigin::Call(_)
                 | ProposalOrigin::Liveness(_)
                 | ProposalOrigin::Forwarded { .. }
+                | ProposalOrigin::Marker { .. }
                 | ProposalOrigin::Coordinator(_) => true,
             });
             self.proposed_bytes.report(*group, replica.proposed_bytes());

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     command::Entry,
+    coordinator::transaction::Reply,
     ids::{GroupId, Term},
     time::Now,
 };
@@ -44,7 +45,12 @@ impl Broker {
                             self.controller.respond(node, call, Forwarded::Applied(response.response));
                         }
                         Some(ProposalOrigin::Liveness(node)) => self.liveness_settled(node),
-                        Some(ProposalOrigin::Produce(_) | ProposalOrigin::Coordinator(_) | ProposalOrigin::Nobody)
+                        Some(
+                            ProposalOrigin::Produce(_)
+                            | ProposalOrigin::Coordinator(_)
+                            | ProposalOrigin::Marker { .. }
+                            | ProposalOrigin::Nobody,
+                        )
                         | None => {}
                     }
                 }
@@ -52,6 +58,7 @@ impl Broker {
             Applied::Coordinator(out) => {
                 self.take_origin(id, entry.header.token, entry.term);
                 self.tell_coordinators(|runtime| runtime.applied(now.monotonic, id, out));
+                self.transactions.coordinator_changed(id);
             }
             Applied::Partition(out) => {
                 self.watch.wake(id);
@@ -60,9 +67,15 @@ impl Broker {
                     if response.origin != own {
                         continue;
                     }
-                    if let Some(ProposalOrigin::Produce(waiter)) = self.take_origin(id, response.token, response.term) {
-                        let event = Event::Appended { part: waiter.part, outcome: response.response };
-                        self.events.push_back((waiter.request, event));
+                    match self.take_origin(id, response.token, response.term) {
+                        Some(ProposalOrigin::Produce(waiter)) => {
+                            let event = Event::Appended { part: waiter.part, outcome: response.response };
+                            self.events.push_back((waiter.request, event));
+                        }
+                        Some(ProposalOrigin::Marker { node, call }) => {
+                            self.transactions.respond(node, call, Ok(Reply::Done));
+                        }
+                        _ => {}
                     }
                 }
             }

@@ -83,11 +83,15 @@ pub static TABLE: &[BrokerKey] = &[
     set("num.partitions", Int, "default_partitions", |node| node.default_partitions.to_string(), "Partitions of a topic whose creator names no number."),
     fixed("offset.metadata.max.bytes", Int, |_| limits::OFFSET_METADATA_BYTES_MAX.to_string(), "What a client may remember with an offset."),
     set("offsets.retention.minutes", Int, "offsets_retention_minutes", |node| (node.offsets_retention.as_secs() / 60).to_string(), "How long offsets are kept that no member of their group needs."),
-    fixed("offsets.topic.num.partitions", Int, |node| node.groups_partitions.to_string(), "Partitions that consumer groups are spread over."),
+    fixed("offsets.topic.num.partitions", Int, |node| node.coordinator_partitions.to_string(), "Partitions that consumer groups are spread over."),
     fixed("offsets.topic.replication.factor", Int, |node| node.default_replication_factor.to_string(), "Replicas of what groups committed."),
     set("producer.id.expiration.ms", Int, "producer_id_expiration_ms", |node| node.producer_id_expiration.as_millis().to_string(), "How long partitions remember idempotent producers that write nothing."),
     fixed("sasl.enabled.mechanisms", List, |_| String::new(), "Clients are not authenticated: keep listeners on networks that you trust."),
     fixed("socket.request.max.bytes", Int, |_| limits::PRODUCE_FRAME_BYTES_MAX.to_string(), "Largest request; smaller for everything but Produce."),
+    set("transaction.max.timeout.ms", Int, "transaction_max_timeout_ms", |node| node.transaction_max_timeout.as_millis().to_string(), "The longest transaction.timeout.ms that a producer may have."),
+    fixed("transaction.state.log.num.partitions", Int, |node| node.coordinator_partitions.to_string(), "Partitions that transactional ids are spread over."),
+    fixed("transaction.state.log.replication.factor", Int, |node| node.default_replication_factor.to_string(), "Replicas of the transaction coordinators."),
+    fixed("transactional.id.expiration.ms", Int, |_| limits::TRANSACTIONAL_ID_EXPIRATION.as_millis().to_string(), "How long an unused transactional id is kept."),
 ];
 
 impl Broker {

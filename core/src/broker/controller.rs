@@ -218,7 +218,7 @@ impl Broker {
             self.fail_proposal(owner, true);
             return;
         };
-        replica.queue.push(Proposal { kind: command.kind(), data: command.encode(), correction: None, owner });
+        replica.queue.push(Proposal::new(command.kind(), command.encode(), owner));
         self.mark(GroupId::METADATA);
     }
 

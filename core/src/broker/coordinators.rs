@@ -7,9 +7,9 @@ use super::{Broker, Event, proposals::Proposal, replica::ProposalOrigin};
 use crate::{
     coordinator,
     coordinator::{
-        Coordinator, LeaderContext,
+        AnyReply, Coordinator, LeaderContext,
         batch::ENTRY_KIND,
-        runtime::{Runtime, Ticket},
+        runtime::{Caller, Runtime, Ticket},
     },
     ids::{GroupId, LeaderEpoch, Waiter},
     time::Now,
@@ -33,8 +33,12 @@ impl Broker {
     /// The same for commands that make the state larger. Clients retry those while disks are full.
     pub(crate) fn coordinated_with_room<C: Coordinator>(&self, key: &str) -> Result<GroupId, ErrorCode> {
         let partition = self.coordinated::<C>(key)?;
+        self.check_coordinator_room(partition).map(|()| partition)
+    }
+
+    pub(super) fn check_coordinator_room(&self, partition: GroupId) -> Result<(), ErrorCode> {
         let has_room = !self.has_full_disk() && self.majority_has_room(&self.replicas[&partition]);
-        if has_room { Ok(partition) } else { Err(ErrorCode::CoordinatorNotAvailable) }
+        if has_room { Ok(()) } else { Err(ErrorCode::CoordinatorNotAvailable) }
     }
 
     /// The applied state of a partition.
@@ -53,7 +57,11 @@ impl Broker {
 
     /// Proposes a command to a partition that [`Broker::coordinated`] named. An [`Event::Coordinator`] follows.
     pub(crate) fn submit<C: Coordinator>(&mut self, partition: GroupId, command: &C::Command, waiter: Waiter) {
-        let full = self.coordinators.submit::<C>(partition, command, waiter);
+        self.submit_for::<C>(partition, command, Caller::Client(waiter));
+    }
+
+    pub(super) fn submit_for<C: Coordinator>(&mut self, partition: GroupId, command: &C::Command, caller: Caller) {
+        let full = self.coordinators.submit::<C>(partition, command, caller);
         self.queue_entries(full);
         self.mark(partition);
     }
@@ -65,6 +73,7 @@ impl Broker {
         let context =
             LeaderContext { now, agreed_wall: self.peers.agreed_wall(now), config: &self.config, image: &self.image };
         self.coordinators.lead(&context, id, replica.group.term(), state);
+        self.transactions.coordinator_changed(id);
         self.wake_coordinator_requests();
     }
 
@@ -86,22 +95,24 @@ impl Broker {
     }
 
     fn wake_coordinator_requests(&mut self) {
-        for (Waiter { request, part }, outcome) in self.coordinators.take_results() {
-            self.events.push_back((request, Event::Coordinator { part, outcome }));
+        for (caller, outcome) in self.coordinators.take_results() {
+            self.tell_caller(caller, outcome);
+        }
+    }
+
+    pub(super) fn tell_caller(&mut self, caller: Caller, outcome: Result<AnyReply, ErrorCode>) {
+        match caller {
+            Caller::Client(Waiter { request, part }) => {
+                self.events.push_back((request, Event::Coordinator { part, outcome }));
+            }
+            Caller::Node(node, call) => self.transactions.respond_for_coordinator(node, call, outcome),
+            Caller::Nobody => {}
         }
     }
 
     fn queue_entries(&mut self, entries: Vec<(Ticket, Bytes)>) {
         for (ticket, data) in entries {
-            let replica = self.replicas.get_mut(&ticket.partition).expect("a replica that goes is not led any more");
-            replica.queue.push(Proposal {
-                kind: ENTRY_KIND,
-                data,
-                correction: None,
-                owner: ProposalOrigin::Coordinator(ticket),
-            });
-            self.report_proposed(ticket.partition);
-            self.mark(ticket.partition);
+            self.queue_proposal(ticket.partition, Proposal::new(ENTRY_KIND, data, ProposalOrigin::Coordinator(ticket)));
         }
     }
 }

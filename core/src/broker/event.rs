@@ -22,6 +22,8 @@ pub enum Event {
     ProducerIds,
     /// A coordinator's reply to a command, or why this node cannot tell.
     Coordinator { part: u32, outcome: Result<AnyReply, ErrorCode> },
+    /// The coordinator has decided a transaction that a client wanted aborted.
+    Aborted { part: u32, result: Result<(), ErrorCode> },
     /// The high watermark of a partition it waits for has moved, or the partition is led elsewhere now.
     Woken,
     /// The time the client gave is over.

@@ -7,7 +7,10 @@ use std::borrow::Cow;
 
 use super::{Broker, leadership::in_sync, replica::Replica};
 use crate::{
-    coordinator::group::{classic::ClassicGroup, state::GroupsState},
+    coordinator::{
+        group::{classic::ClassicGroup, state::GroupsState},
+        transaction::TransactionsState,
+    },
     ids::GroupId,
     limits::GROUP_SAMPLES_MAX,
     metrics::{
@@ -22,6 +25,7 @@ impl Broker {
         self.measure_partitions(now, families);
         self.measure_replicas(families);
         self.measure_groups(families);
+        self.measure_transactions(now, families);
         self.measure_storage(now, families);
     }
 
@@ -30,6 +34,11 @@ impl Broker {
             Family::new(Gauge, "kauri_partition_start_offset", "Offset of the first record, told by the leader.");
         let mut end =
             Family::new(Gauge, "kauri_partition_end_offset", "Offset behind the last record, told by the leader.");
+        let mut stable = Family::new(
+            Gauge,
+            "kauri_partition_last_stable_offset",
+            "First offset of the oldest open transaction, for partitions that have one.",
+        );
         let (mut led, mut under_replicated) = (0, 0);
         for (id, replica) in self.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
             led += 1;
@@ -41,11 +50,15 @@ impl Broker {
             let labels = || [("topic", Cow::Owned(topic.name.to_string())), ("partition", index.to_string().into())];
             start.add(labels(), partition.state.log_start().0 as f64);
             end.add(labels(), partition.state.next_offset().0 as f64);
+            if partition.state.last_stable_offset() < partition.state.next_offset() {
+                stable.add(labels(), partition.state.last_stable_offset().0 as f64);
+            }
         }
         let single = |name, help, number: usize| Family::single(Gauge, name, help, number as f64);
         families.extend([
             start,
             end,
+            stable,
             single("kauri_led_partitions", "Partitions that this node leads.", led),
             single(
                 "kauri_under_replicated_partitions",
@@ -154,6 +167,39 @@ impl Broker {
                 "kauri_groups_left_out",
                 "Groups that are coordinated here and not told of one by one, because they are too many.",
                 f64::from(untold),
+            ),
+        ]);
+    }
+
+    fn measure_transactions(&self, now: Now, families: &mut Vec<Family>) {
+        let all = self.led_coordinators::<TransactionsState>().flat_map(|state| state.iter());
+        let starts: Vec<i64> = all.filter(|(_, it)| it.phase.is_running()).map(|(_, it)| it.started.0).collect();
+        let oldest = starts.iter().min().map_or(0, |start| self.wall(now).0.saturating_sub(*start).max(0));
+        let (committed, aborted) = self.transactions.completed();
+        families.extend([
+            Family::single(
+                Gauge,
+                "kauri_open_transactions",
+                "Transactions coordinated here that are not complete.",
+                starts.len() as f64,
+            ),
+            Family::single(
+                Gauge,
+                "kauri_oldest_transaction_seconds",
+                "Age of the oldest of them.",
+                oldest as f64 / 1e3,
+            ),
+            Family::single(
+                Counter,
+                "kauri_committed_transactions_total",
+                "Commits that this node completed as their coordinator.",
+                committed as f64,
+            ),
+            Family::single(
+                Counter,
+                "kauri_aborted_transactions_total",
+                "Aborts that this node completed as their coordinator.",
+                aborted as f64,
             ),
         ]);
     }

@@ -50,6 +50,7 @@ mod response_budget;
 mod shutdown;
 mod storage;
 mod topics;
+mod transactions;
 mod transfer;
 mod unsupported_requests;
 mod views;
@@ -57,6 +58,7 @@ mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+pub(crate) use append::Produced;
 pub use append::Refusal;
 use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
@@ -95,6 +97,7 @@ use self::{
     replica_creation::Creations,
     response_budget::ResponseBudget,
     shutdown::Shutdown,
+    transactions::Transactions,
     transfer::Transfers,
     unsupported_requests::UnsupportedRequests,
     watch::Watch,
@@ -182,6 +185,7 @@ pub struct Broker {
     controller: Controller,
     pub(crate) controller_client: ControllerClient,
     coordinators: Runtime,
+    transactions: Transactions,
     deadlines: Deadlines,
     watch: Watch,
     transfers: Transfers,
@@ -285,6 +289,10 @@ impl Broker {
             controller: Controller::default(),
             controller_client,
             coordinators: Runtime::default(),
+            transactions: Transactions::new(
+                config.node,
+                crate::codec::hash(&identity.directory.0.0) ^ stream("transactions").next_u64(),
+            ),
             deadlines: Deadlines::default(),
             watch: Watch::default(),
             transfers: Transfers::default(),
@@ -385,6 +393,7 @@ impl Broker {
             self.take_wal_events(now);
             self.step_down_without_majority(now);
             self.campaign_where_due(now);
+            self.advance_transactions(now);
             self.advance_coordinators(now);
             self.advance_groups(now);
             self.advance_quarantines(effects);
@@ -395,7 +404,8 @@ impl Broker {
             if self.distrusted.is_some() {
                 return;
             }
-            if self.dirty.is_empty() && self.peer_events.is_empty() && self.wal_events.is_empty() {
+            let has_events = !self.peer_events.is_empty() || !self.wal_events.is_empty();
+            if self.dirty.is_empty() && !has_events && !self.transactions.has_work() {
                 break;
             }
         }
@@ -436,6 +446,7 @@ impl Broker {
         self.keeper.poll(effects, &mut self.ids);
         self.advance_shutdown(now);
         self.tell_full_disk(now);
+        self.flush_transaction_messages(now);
         self.peers.set_durable(self.wal.durable());
         self.peers.poll(now, self.wal.queued_bytes(), effects, &mut self.peer_events);
     }
@@ -532,6 +543,7 @@ impl Broker {
             self.transfers.next_deadline(),
             self.repair_deadline(),
             self.coordinators.next_deadline(),
+            self.transactions.next_deadline(),
             self.producer_expiry.next_deadline(),
         ]);
         let earliest_of = fixed.into_iter().chain(rest).fold(None, earliest);

@@ -7,7 +7,7 @@ use super::{
     controller_client::{calls, joining, read_index},
     full_disks,
     logs::PartitionLogs,
-    preferred_leader, repair, transfer,
+    preferred_leader, repair, transactions, transfer,
 };
 use crate::{
     ids::NodeId,
@@ -78,6 +78,7 @@ impl Broker {
                     kind if PartitionLogs::MESSAGES.contains(&kind) => {
                         self.with_logs(|logs, host| logs.receive(host, now, from, kind, &bytes));
                     }
+                    transactions::MESSAGES => self.receive_transaction_messages(from, &bytes),
                     calls::FORWARD => self.on_forwarded_command(from, &bytes),
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),
                     read_index::REQUEST => self.on_read_index_request(from, &bytes),

@@ -1,4 +1,4 @@
-//! When partitions forget idempotent producers that are idle.
+//! When partitions forget idempotent producers that are idle. The same round looks for transactions that hang.
 //!
 //! Owns when that is looked at: by the leader of a partition, rarely, and a bounded number of partitions at a time.
 //! Invariant: producers are forgotten by a command, so that all replicas forget the same; and none because one clock says
@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Broker, Machine, proposals::Proposal, replica::ProposalOrigin};
+use super::{Broker, Machine, replica::ProposalOrigin};
 use crate::{
     ids::GroupId,
     limits::{PRODUCER_EXPIRY_PARTITIONS, PRODUCER_EXPIRY_PAUSE, PRODUCERS_MAX},
@@ -45,7 +45,7 @@ impl Broker {
         let agreed = if planted!(OwnClockExpires) { Some(now.wall) } else { agreed };
         let expiration = i64::try_from(self.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
         // Without a time that nodes agree on, nobody was idle for too long.
-        let is_over = agreed.is_none_or(|wall| self.expire_in_some(Wall(wall.0.saturating_sub(expiration))));
+        let is_over = agreed.is_none_or(|wall| self.expire_in_some(now, Wall(wall.0.saturating_sub(expiration))));
         let pause = if is_over { self.config.producer_id_expiration_check } else { PRODUCER_EXPIRY_PAUSE };
         self.producer_expiry.at = now.monotonic + pause;
         if is_over {
@@ -54,17 +54,18 @@ impl Broker {
     }
 
     /// Looks at the next partitions of this round, and says whether they were the last.
-    fn expire_in_some(&mut self, before: Wall) -> bool {
+    fn expire_in_some(&mut self, now: Now, before: Wall) -> bool {
         let from = self.producer_expiry.passed.map_or(Unbounded, Excluded);
         let mut rest = self.replicas.range((from, Unbounded));
-        let mut due = Vec::new();
+        let (mut due, mut led) = (Vec::new(), Vec::new());
         let mut producers = 0;
         for (id, replica) in rest.by_ref().take(PRODUCER_EXPIRY_PARTITIONS) {
             self.producer_expiry.passed = Some(*id);
+            led.extend(replica.is_serving().then_some(*id));
             let Machine::Partition(partition) = &replica.machine else { continue };
             if replica.is_serving() {
                 producers += partition.state.producers().len();
-                if partition.state.producers().iter().any(|producer| producer.last < before) {
+                if partition.state.has_idle_producers(before, self.wall(now)) {
                     due.push(*id);
                 }
             }
@@ -74,17 +75,9 @@ impl Broker {
         }
         let is_over = rest.next().is_none();
         for id in due {
-            let command = PartitionCommand::ExpireProducers { before };
-            let replica = self.replicas.get_mut(&id).expect("it was just found to lead");
-            replica.queue.push(Proposal {
-                kind: command.kind(),
-                data: command.into_data(),
-                owner: ProposalOrigin::Nobody,
-                correction: None,
-            });
-            self.report_proposed(id);
-            self.mark(id);
+            self.propose_to_partition(id, PartitionCommand::ExpireProducers { before }, ProposalOrigin::Nobody);
         }
+        led.into_iter().for_each(|id| self.resolve_open_transactions(now, id));
         is_over
     }
 }

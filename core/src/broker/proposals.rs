@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::replica::ProposalOrigin;
-use crate::{ids::GroupId, limits::SHARD_PROPOSED_BYTES_MAX};
+use crate::{command::TransactionTag, ids::GroupId, limits::SHARD_PROPOSED_BYTES_MAX};
 
 /// A command to be proposed.
 #[derive(Debug)]
@@ -22,7 +22,14 @@ pub(super) struct Proposal {
     pub(super) data: Bytes,
     /// See [`CommandHeader::correction`](crate::command::CommandHeader::correction).
     pub(super) correction: Option<i64>,
+    pub(super) transaction: Option<TransactionTag>,
     pub(super) owner: ProposalOrigin,
+}
+
+impl Proposal {
+    pub(super) fn new(kind: u8, data: Bytes, owner: ProposalOrigin) -> Self {
+        Self { kind, data, correction: None, transaction: None, owner }
+    }
 }
 
 /// Commands of one group that wait for budget, or for the group to be ready for them.
@@ -111,7 +118,7 @@ mod tests {
         let mut queue = ProposalQueue::default();
         for length in 1..=10 {
             let data = Bytes::from(vec![0; length.into()]);
-            queue.push(Proposal { kind: length, data, correction: None, owner: ProposalOrigin::Nobody });
+            queue.push(Proposal::new(length, data, ProposalOrigin::Nobody));
         }
         assert_eq!((queue.len(), queue.bytes()), (10, 55));
         assert_eq!(queue.take(4).map(|proposal| proposal.data.len()).sum::<usize>(), 10);

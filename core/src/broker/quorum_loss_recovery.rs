@@ -282,7 +282,10 @@ impl QuorumLossRecovery {
                 state.skip_ids();
                 None
             }
-            Machine::Coordinator(_) => None,
+            Machine::Coordinator(state) => {
+                state.recover_any();
+                None
+            }
             Machine::Partition(partition) => {
                 let (stored, applied) = (partition.log.next_offset(), partition.state.next_offset());
                 if stored != applied {

@@ -276,6 +276,7 @@ impl Broker {
             let ready = self.prepare_leader(now, id);
             if ready && let Some(replica) = self.replicas.get_mut(&id) {
                 replica.served_term = Some(replica.group.term());
+                self.inherit_transactions(id);
                 self.dirty.insert(id);
                 self.announce_leader(now, id);
                 self.watch.wake(id);
@@ -333,6 +334,9 @@ impl Broker {
             ProposalOrigin::Liveness(_) if planted!(LivenessProposedOnce) => {}
             ProposalOrigin::Liveness(node) => self.liveness_settled(node),
             ProposalOrigin::Coordinator(ticket) => self.tell_coordinators(|runtime| runtime.fail(ticket)),
+            ProposalOrigin::Marker { node, call } => {
+                self.transactions.respond(node, call, Err(kauri_protocol::ErrorCode::NotLeaderOrFollower));
+            }
             ProposalOrigin::Forwarded { node, call } => self.controller.respond(node, call, result),
         }
     }

@@ -4,7 +4,7 @@
 //! error when this replica's term or role changes. Proposals beyond the group's byte budget wait in a queue, which
 //! together with those of other groups has a budget of its own (see [`super::proposals`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Machine, Partition,
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     command::{CommandHeader, WaiterToken},
     coordinator::runtime::Ticket,
-    ids::{FeatureLevel, ImageVersion, NodeId, ReplicaId, Term, Waiter},
+    ids::{FeatureLevel, ImageVersion, NodeId, ProducerId, ReplicaId, Term, Waiter},
     limits::{GROUP_PROPOSED_BYTES_MAX, PROPOSAL_ENTRIES_MAX},
     metadata::{GroupCreation, Topic},
     partition::{PartitionCommand, RefusedBatches},
@@ -48,6 +48,8 @@ pub(crate) struct Replica {
     /// Owners of commands that were refused, to be told.
     refused: Vec<ProposalOrigin>,
     pub(super) refused_batches: RefusedBatches,
+    /// Producers whose transaction was open when this leader began to serve. After `kauri recover` it may have ended.
+    pub(super) inherited_transactions: BTreeSet<ProducerId>,
     next_token: u64,
     pub(super) confirming: BTreeMap<ReadToken, Waiter>,
     /// Runs while no leader is known.
@@ -90,6 +92,11 @@ pub(super) enum ProposalOrigin {
     Liveness(NodeId),
     /// A batch of commands of a coordinator.
     Coordinator(Ticket),
+    /// A transaction marker that a coordinator on this node or another one sent.
+    Marker {
+        node: NodeId,
+        call: u64,
+    },
     /// A call that another node forwarded to us.
     Forwarded {
         node: NodeId,
@@ -118,6 +125,7 @@ impl Replica {
             proposed: BTreeMap::new(),
             refused: Vec::new(),
             refused_batches: RefusedBatches::default(),
+            inherited_transactions: BTreeSet::new(),
             next_token: 0,
             confirming: BTreeMap::new(),
             campaign: None,
@@ -224,18 +232,23 @@ impl Replica {
             }
             let first_token = self.next_token + 1;
             let (level, origin) = (self.machine.level().max(cluster_level), self.group.replica());
-            let entry = |kind, token, correction, data| {
-                let header = CommandHeader { kind, level, origin, token, stamp: wall, correction, transaction: None };
+            let entry = |kind, token, (correction, transaction), data| {
+                let header = CommandHeader { kind, level, origin, token, stamp: wall, correction, transaction };
                 (header.encode(), data)
             };
             let has_batch = self.queue.iter().take(count).any(is_batch);
             let configuration = topic.filter(|_| has_batch).and_then(|topic| self.outdated_configuration(topic));
             let configured = configuration.as_ref().and(topic).map(|topic| topic.configs_version);
-            let configuration =
-                configuration.map(|command| entry(command.kind(), WaiterToken::NONE, None, command.into_data()));
+            let configuration = configuration
+                .map(|command| entry(command.kind(), WaiterToken::NONE, (None, None), command.into_data()));
             let queued = self.queue.iter().take(count).zip(first_token..);
             let queued = queued.map(|(proposal, token)| {
-                entry(proposal.kind, WaiterToken(token), proposal.correction, proposal.data.clone())
+                entry(
+                    proposal.kind,
+                    WaiterToken(token),
+                    (proposal.correction, proposal.transaction),
+                    proposal.data.clone(),
+                )
             });
             let entries = configuration.into_iter().chain(queued).collect();
             match self.group.propose(entries) {

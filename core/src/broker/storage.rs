@@ -77,15 +77,8 @@ impl Broker {
     }
 
     /// See [`PartitionLogs::read`].
-    pub(crate) fn read(
-        &mut self,
-        group: GroupId,
-        from: Offset,
-        bytes_max: usize,
-        at_least_one: bool,
-        waiter: Waiter,
-    ) -> ReadStart {
-        self.with_logs(|logs, host| logs.read(host, group, from, bytes_max, at_least_one, waiter))
+    pub(crate) fn read(&mut self, group: GroupId, read: crate::log::segment::Read, waiter: Waiter) -> ReadStart {
+        self.with_logs(|logs, host| logs.read(host, group, read, waiter))
     }
 
     /// See [`PartitionLogs::search`].
@@ -93,11 +86,8 @@ impl Broker {
         self.with_logs(|logs, host| logs.search(host, group, query, waiter))
     }
 
-    fn propose_to_partition(&mut self, id: GroupId, command: PartitionCommand, owner: ProposalOrigin) {
-        let replica = self.replicas.get_mut(&id).expect("it was just found to lead");
-        replica.queue.push(Proposal { kind: command.kind(), data: command.into_data(), correction: None, owner });
-        self.report_proposed(id);
-        self.mark(id);
+    pub(super) fn propose_to_partition(&mut self, id: GroupId, command: PartitionCommand, owner: ProposalOrigin) {
+        self.queue_proposal(id, Proposal::new(command.kind(), command.into_data(), owner));
     }
 
     /// Has the records before an offset deleted, or all that are committed if none is named. The waiter hears of the new

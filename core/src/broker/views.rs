@@ -7,7 +7,7 @@ use crate::{
     config::{Endpoint, NodeConfig},
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, RequestId, TopicId},
     metadata::{Node, Topic},
-    partition::Producers,
+    partition::PartitionState,
 };
 
 /// Who leads a partition.
@@ -30,6 +30,10 @@ pub(crate) struct KnownLeader {
 pub struct View {
     pub group: GroupId,
     pub high_watermark: Offset,
+    /// Where read_committed consumers stop.
+    pub last_stable_offset: Offset,
+    /// This replica's log has no markers or aborted batches before this offset.
+    pub compacted: Offset,
     pub log_start: Offset,
     /// Of the record at the log start; the current epoch if there is none.
     pub log_start_epoch: LeaderEpoch,
@@ -55,11 +59,9 @@ impl Broker {
         (refusal.error == ErrorCode::OffsetNotAvailable).then_some(group)
     }
 
-    /// The producers that a partition knows, if this node leads it.
-    pub(crate) fn producers_of(&self, topic: &str, index: i32) -> Result<&Producers, Refusal> {
-        let group = self.led_group(topic, index, LeaderEpoch::UNKNOWN)?;
-        let partition = self.replicas[&group].partition().ok_or(ErrorCode::InvalidTopicException)?;
-        Ok(partition.state.producers())
+    /// The applied state of a partition of records that has a replica here.
+    pub(crate) fn partition_state(&self, group: GroupId) -> Option<&PartitionState> {
+        Some(&self.replicas.get(&group)?.partition()?.state)
     }
 
     pub(super) fn check_led(&self, group: GroupId, epoch: LeaderEpoch) -> Result<&Replica, Refusal> {
@@ -92,13 +94,23 @@ impl Broker {
         let leader_epoch = LeaderEpoch::from_term(replica.group.term());
         let Some(partition) = replica.partition() else {
             // Consumer groups: readers find no records there.
-            let (high_watermark, log_start) = Default::default();
-            return Ok(View { group, high_watermark, log_start, log_start_epoch: leader_epoch, leader_epoch });
+            let (high_watermark, last_stable_offset, compacted, log_start) = Default::default();
+            return Ok(View {
+                group,
+                high_watermark,
+                last_stable_offset,
+                compacted,
+                log_start,
+                log_start_epoch: leader_epoch,
+                leader_epoch,
+            });
         };
         let log_start = partition.state.log_start();
         Ok(View {
             group,
             high_watermark: partition.state.next_offset(),
+            last_stable_offset: partition.state.last_stable_offset(),
+            compacted: partition.log.compacted_until(),
             log_start,
             log_start_epoch: partition.state.epochs().epoch_at(log_start).unwrap_or(leader_epoch),
             leader_epoch,

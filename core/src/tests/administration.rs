@@ -57,7 +57,7 @@ fn who_asks_is_told_which_operations_are_allowed() {
     const GROUP_OPERATIONS: i32 = 0xd48;
     const CLUSTER_OPERATIONS: i32 = 0x1fa0;
     const OMITTED: i32 = AUTHORIZED_OPERATIONS_OMITTED;
-    let mut world = World::formed_with(1, |config| config.groups_partitions = 1);
+    let mut world = World::formed_with(1, |config| config.coordinator_partitions = 1);
     world.create_topic(1);
     let connection = world.connect(NodeId(1));
     for version in 8..=13 {

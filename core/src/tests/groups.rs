@@ -39,7 +39,7 @@ struct Alone {
 
 fn world(nodes: i32) -> World {
     let mut world = World::formed_with(nodes, |config| {
-        config.groups_partitions = 1;
+        config.coordinator_partitions = 1;
         config.group_initial_delay = Duration::from_millis(100);
     });
     world.create_topic(i16::try_from(nodes).unwrap());
@@ -49,7 +49,7 @@ fn world(nodes: i32) -> World {
 /// Coordinators look for old offsets every five seconds.
 fn world_that_forgets_after_a_minute() -> World {
     let mut world = World::formed_with(3, |config| {
-        config.groups_partitions = 1;
+        config.coordinator_partitions = 1;
         config.group_initial_delay = Duration::from_millis(100);
         config.offsets_retention = Duration::from_secs(60);
         config.offsets_retention_check = Duration::from_secs(5);
@@ -364,7 +364,7 @@ fn what_is_committed_first_of_all_under_a_clock_of_the_past_is_not_old() {
 #[test]
 fn who_is_turned_away_from_a_full_group_holds_up_nobody() {
     let mut world = World::formed_with(1, |config| {
-        config.groups_partitions = 1;
+        config.coordinator_partitions = 1;
         config.group_initial_delay = Duration::from_millis(100);
         config.group_members_max = 1;
     });
@@ -425,7 +425,7 @@ fn groups_take_no_more_than_a_replica_can_be_sent() {
 #[test]
 fn damaged_images_of_large_groups_are_replaced_before_they_are_needed() {
     let mut world = World::formed_with(1, |config| {
-        config.groups_partitions = 1;
+        config.coordinator_partitions = 1;
         config.group_initial_delay = Duration::from_millis(100);
         config.checkpoint_interval = Duration::from_secs(5);
         config.scrub_interval = Duration::from_secs(5);

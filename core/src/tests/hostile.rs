@@ -138,6 +138,7 @@ fn frames() -> Vec<Bytes> {
     }
     all(&ListPartitionReassignmentsRequest::default(), &mut frames);
     frames_of_tools(&mut frames);
+    frames_of_transactions(&mut frames);
     all(&describe_producers_request(&[-1, 0, 0, 9]), &mut frames);
     for count in [i32::MIN, -1, 0, 1, 2, i32::MAX] {
         all(&more_partitions_request(&[(TOPIC, count), ("none", count), (TOPIC, count)]), &mut frames);
@@ -227,4 +228,22 @@ fn changed_cut_and_random_frames_harm_nobody() {
     let connection = world.connect(node);
     assert_eq!(world.fetch(connection, 0).error_code, kauri_protocol::error::ErrorCode::None);
     world.assert_nothing_waits();
+}
+
+fn frames_of_transactions(frames: &mut Vec<Bytes>) {
+    use kauri_protocol::messages::{AddOffsetsToTxnRequest, DescribeTransactionsRequest, ListTransactionsRequest};
+
+    use super::transactions as request;
+    all(&FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() }, frames);
+    for producer in [(0, 0), (-1, -1), (i64::MAX, i16::MAX)] {
+        all(&request::init(1), frames);
+        all(&request::add_partition(producer), frames);
+        all(&AddOffsetsToTxnRequest { transactional_id: "t".into(), ..Default::default() }, frames);
+        all(&request::produce(producer, 0, "a"), frames);
+        all(&request::offsets(producer, -5), frames);
+        all(&request::abort_by_operator(producer), frames);
+        all(&request::end(producer, true), frames);
+    }
+    all(&DescribeTransactionsRequest { transactional_ids: vec!["".into(), "t".into()] }, frames);
+    all(&ListTransactionsRequest { state_filters: vec!["none".into()], ..Default::default() }, frames);
 }

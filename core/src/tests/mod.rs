@@ -29,6 +29,7 @@ mod retention;
 mod segment_repair;
 mod slowdown;
 mod topics;
+mod transactions;
 mod transfer;
 mod wiped;
 mod world;

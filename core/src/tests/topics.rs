@@ -305,10 +305,10 @@ fn many_coordinators_asked_for_are_explained_only_so_often() {
     let mut world = World::formed(1);
     let connection = world.connect(NodeId(1));
     let coordinator_keys = (0..1000).map(|key| Str::from(key.to_string().as_str())).collect();
-    let request = FindCoordinatorRequest { coordinator_keys, key_type: 1, ..Default::default() };
+    let request = FindCoordinatorRequest { coordinator_keys, key_type: 2, ..Default::default() };
     let answer = world.call(connection, &request, 4);
     assert_eq!(answer.coordinators.len(), 1000);
-    assert!(answer.coordinators.iter().all(|one| one.error_code == ErrorCode::TransactionalIdAuthorizationFailed));
+    assert!(answer.coordinators.iter().all(|one| one.error_code == ErrorCode::InvalidRequest));
     let explained = answer.coordinators.iter().filter(|one| one.error_message.is_some()).count();
     assert_eq!(explained, 100, "a small request does not make a large answer");
 }

@@ -12,6 +12,7 @@ use kauri_protocol::ErrorCode;
 use kauri_replication::command::{ApplyOutput, Entry, ImageError, Response, WaiterToken};
 
 use super::{Coordinator, Leader, LeaderContext, runtime::Batches};
+use crate::participant::Participant;
 
 const SAME_KIND: &str = "a Raft group runs one kind of coordinator";
 
@@ -36,7 +37,11 @@ pub struct AnyReply(Box<dyn Any + Send>);
 impl AnyReply {
     /// Panics unless the command went to a coordinator of type `C`.
     pub fn of<C: Coordinator>(self) -> C::Reply {
-        *self.0.downcast().expect(SAME_KIND)
+        self.try_of::<C>().expect(SAME_KIND)
+    }
+
+    pub fn try_of<C: Coordinator>(self) -> Option<C::Reply> {
+        self.0.downcast().ok().map(|reply| *reply)
     }
 }
 
@@ -48,6 +53,9 @@ pub trait AnyState: Any + Debug + Send {
     fn feature_level(&self) -> FeatureLevel;
     fn write_image(&self, out: &mut Vec<u8>);
     fn load_image(&mut self, image: &[u8]) -> Result<(), ImageError>;
+    fn as_participant(&self) -> Option<&dyn Participant>;
+    /// See [`Coordinator::recover`].
+    fn recover_any(&mut self);
     /// A leader that has taken up all open intents.
     fn lead(&self, context: &LeaderContext<'_>) -> Box<dyn AnyLeader>;
 }
@@ -82,6 +90,14 @@ impl<C: Coordinator> AnyState for C {
 
     fn load_image(&mut self, image: &[u8]) -> Result<(), ImageError> {
         Self::restore_image(image).map(|state| *self = state)
+    }
+
+    fn as_participant(&self) -> Option<&dyn Participant> {
+        self.participant()
+    }
+
+    fn recover_any(&mut self) {
+        self.recover();
     }
 
     fn lead(&self, context: &LeaderContext<'_>) -> Box<dyn AnyLeader> {

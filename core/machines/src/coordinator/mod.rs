@@ -10,6 +10,7 @@ mod any_coordinator;
 pub mod batch;
 pub mod group;
 pub mod runtime;
+pub mod transaction;
 
 use std::fmt::Debug;
 
@@ -22,10 +23,11 @@ use kauri_base::{
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::StateMachine;
 
-use crate::metadata::MetadataImage;
+use crate::{metadata::MetadataImage, participant::Participant};
 
 /// Every coordinator of this build.
-pub static REGISTRY: &[Registered] = &[Registered::of::<group::state::GroupsState>()];
+pub static REGISTRY: &[Registered] =
+    &[Registered::of::<group::state::GroupsState>(), Registered::of::<transaction::TransactionsState>()];
 
 /// The state of one partition of an internal topic.
 pub trait Coordinator:
@@ -40,6 +42,14 @@ pub trait Coordinator:
     type Reply: Send + 'static;
     type Refusal: Into<ErrorCode>;
     type Leader: Leader<Self>;
+
+    /// Its transactions, if they can write to it.
+    fn participant(&self) -> Option<&dyn Participant> {
+        None
+    }
+
+    /// `kauri recover` continues from this state, and commands after it may be lost.
+    fn recover(&mut self) {}
 }
 
 /// What only the leader of a partition knows, such as timers. It is dropped when the leadership ends.
@@ -72,7 +82,12 @@ pub fn kind_for_topic(name: &str) -> MachineKind {
 
 /// The Raft group that holds a key, such as the id of a consumer group. `None` until the internal topic exists.
 pub fn partition_for<C: Coordinator>(image: &MetadataImage, key: &str) -> Option<GroupId> {
-    let topic = image.topic_by_name(C::TOPIC)?;
+    partition_in(image, C::TOPIC, key)
+}
+
+/// The same by the name of the internal topic.
+pub fn partition_in(image: &MetadataImage, topic: &str, key: &str) -> Option<GroupId> {
+    let topic = image.topic_by_name(topic)?;
     topic.partition(partition_of(key, topic.partitions.len())).map(|partition| partition.group)
 }
 

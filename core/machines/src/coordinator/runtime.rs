@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{GroupId, RequestId, Term, Waiter},
+    ids::{GroupId, NodeId, RequestId, Term, Waiter},
     limits::GROUP_BATCH_BYTES,
     time::Monotonic,
 };
@@ -25,9 +25,18 @@ use super::{
 pub struct Runtime {
     led: BTreeMap<GroupId, Led>,
     last_token: u64,
-    waiting: BTreeMap<(GroupId, WaiterToken), Waiter>,
+    waiting: BTreeMap<(GroupId, WaiterToken), Caller>,
     by_request: BTreeSet<(RequestId, GroupId, WaiterToken)>,
-    results: Vec<(Waiter, Result<AnyReply, ErrorCode>)>,
+    results: Vec<(Caller, Result<AnyReply, ErrorCode>)>,
+}
+
+/// Who gets the result of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caller {
+    Client(Waiter),
+    /// A node, perhaps this one, with its number for the call.
+    Node(NodeId, u64),
+    Nobody,
 }
 
 #[derive(Debug)]
@@ -112,13 +121,15 @@ impl Runtime {
         &mut self,
         partition: GroupId,
         command: &C::Command,
-        waiter: Waiter,
+        caller: Caller,
     ) -> Vec<(Ticket, Bytes)> {
         assert!(self.leader::<C>(partition).is_some(), "the caller looked the coordinator up");
         self.last_token += 1;
         let token = WaiterToken(self.last_token);
-        self.waiting.insert((partition, token), waiter);
-        self.by_request.insert((waiter.request, partition, token));
+        self.waiting.insert((partition, token), caller);
+        if let Caller::Client(waiter) = caller {
+            self.by_request.insert((waiter.request, partition, token));
+        }
         let batches = &mut self.led.get_mut(&partition).expect("it has a leader").batches;
         batches.push(token, command);
         if batches.is_last_full() { batches.take().collect() } else { Vec::new() }
@@ -175,8 +186,8 @@ impl Runtime {
         }
     }
 
-    pub fn take_results(&mut self) -> impl Iterator<Item = (Waiter, Result<AnyReply, ErrorCode>)> {
-        self.results.drain(..)
+    pub fn take_results(&mut self) -> impl Iterator<Item = (Caller, Result<AnyReply, ErrorCode>)> + use<> {
+        std::mem::take(&mut self.results).into_iter()
     }
 
     /// How many commands requests wait for.
@@ -185,10 +196,11 @@ impl Runtime {
     }
 
     fn complete(&mut self, partition: GroupId, token: WaiterToken, result: Result<AnyReply, ErrorCode>) {
-        if let Some(waiter) = self.waiting.remove(&(partition, token)) {
+        let Some(caller) = self.waiting.remove(&(partition, token)) else { return };
+        if let Caller::Client(waiter) = caller {
             self.by_request.remove(&(waiter.request, partition, token));
-            self.results.push((waiter, result));
         }
+        self.results.push((caller, result));
     }
 }
 

@@ -82,6 +82,7 @@ pub static TABLE: &[DynamicKey] = &[
     node("num.partitions", Int(1, TOPIC_PARTITIONS_MAX), |node, value| node.default_partitions = parsed(value)),
     node("offsets.retention.minutes", POSITIVE, |node, value| node.offsets_retention = Duration::from_secs(60) * parsed(value)),
     node("producer.id.expiration.ms", POSITIVE, |node, value| node.producer_id_expiration = millis(value)),
+    node("transaction.max.timeout.ms", POSITIVE, |node, value| node.transaction_max_timeout = millis(value)),
     topics("unclean.leader.election.enable", "unclean.leader.election.enable"),
 ];
 

@@ -4,6 +4,7 @@
 //! the log and never given twice. What needs no state is checked before a batch is proposed ([`validate`]). Does not
 //! store batches: an accepted one is handed to its owner as an [`kauri_log::segment::AppliedBatch`].
 
+mod aborted;
 mod compactions;
 mod epochs;
 mod producers;
@@ -11,6 +12,7 @@ mod refused;
 mod state;
 mod validate;
 
+pub use aborted::{Aborted, AbortedIndex};
 pub use compactions::Compactions;
 pub use epochs::LeaderEpochs;
 pub use producers::{KnownProducer, Producers, Verdict};

@@ -3,7 +3,7 @@
 //! Invariant: for each producer the newest epoch, and in it the last five batches of each recent leader epoch, the newest
 //! last; accepted sequence numbers follow each other without a gap, wrapping from 2^31 - 1 to 0. The number of producers is bounded: past
 //! [`PRODUCERS_MAX`] the one whose last batch lies furthest back in the log is forgotten (the same one on every replica,
-//! whatever clocks say). A forgotten producer may go on with any sequence number.
+//! whatever clocks say), unless it has an open transaction. A forgotten producer may go on with any sequence number.
 //!
 //! A batch that lies ahead of what its producer wrote last is refused with an error that clients retry: they send up to five
 //! batches without waiting, and an earlier one may have been refused by a node that did not lead, or not yet. Were the later
@@ -221,18 +221,27 @@ impl Producers {
             base_offset,
             log_append_time,
         });
+    }
+
+    /// Keeps the bound on producers. Fewer than that may be spared.
+    pub fn forget_surplus(&mut self, is_spared: impl Fn(ProducerId) -> bool) {
         if self.by_id.len() > PRODUCERS_MAX {
-            let (_, oldest) = self.by_age.pop_first().expect("there are more than the limit");
-            self.by_id.remove(&oldest);
+            let oldest = *self.by_age.iter().find(|(_, id)| !is_spared(*id)).expect("few are spared");
+            self.by_age.remove(&oldest);
+            self.by_id.remove(&oldest.1);
         }
     }
 
+    pub fn epoch_of(&self, producer: ProducerId) -> Option<ProducerEpoch> {
+        self.by_id.get(&producer).map(|state| state.epoch)
+    }
+
     /// Forgets producers whose last batch was stamped before `before`.
-    pub fn expire(&mut self, before: Wall) {
+    pub fn expire(&mut self, before: Wall, is_spared: impl Fn(ProducerId) -> bool) {
         self.gaps.retain(|_, gap| gap.last >= before);
         let by_age = &mut self.by_age;
         self.by_id.retain(|id, state| {
-            let keep = state.last >= before;
+            let keep = state.last >= before || is_spared(*id);
             if !keep && let Some(batch) = state.batches.back() {
                 sometimes!(ProducerExpired);
                 by_age.remove(&(batch.base_offset, *id));
@@ -453,9 +462,11 @@ mod tests {
     fn silent_producers_expire() {
         let mut producers = after(&[0, 1]);
         producers.judge(producer(3, 9), 9, Wall(101));
-        producers.expire(Wall(101));
+        producers.expire(Wall(101), |_| false);
         assert_eq!(producers.len(), 1, "its last batch was stamped 101");
-        producers.expire(Wall(102));
+        producers.expire(Wall(102), |_| true);
+        assert_eq!(producers.len(), 1, "it has an open transaction");
+        producers.expire(Wall(102), |_| false);
         assert_eq!(producers, Producers::default());
     }
 

@@ -5,7 +5,8 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, ImageVersion, LeaderEpoch, Offset},
+    ids::{FeatureLevel, ImageVersion, LeaderEpoch, Offset, ProducerId},
+    limits::MARKER_MEMORY,
     time::Wall,
 };
 use kauri_log::segment::{AppliedBatch, Compaction};
@@ -15,8 +16,11 @@ use kauri_protocol::{
 };
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
-use super::{Compactions, LeaderEpochs, Producers, Verdict};
-use crate::metadata::TopicConfigs;
+use super::{Aborted, AbortedIndex, Compactions, LeaderEpochs, Producers, Verdict, aborted::marker_batch};
+use crate::{
+    metadata::TopicConfigs,
+    participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
+};
 
 /// What can be done to a partition. Kinds and bytes are on every replica's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +36,8 @@ pub enum PartitionCommand {
     AdvanceLogStart { to: Offset },
     /// Of records of one key the newest is enough, up to an offset.
     Compact(Compaction),
+    /// Writes a marker if the transaction is open here. The [`AbortedIndex`] fills a page at `page_rows`.
+    EndTransaction { marker: Marker, page_rows: u16 },
 }
 
 /// The values that influence apply: equal on all replicas, because they come by a command.
@@ -60,6 +66,11 @@ pub struct PartitionState {
     epochs: LeaderEpochs,
     producers: Producers,
     compactions: Compactions,
+    /// With the first offset of each.
+    transactions: Transactions<Offset>,
+    /// The smallest of those offsets.
+    first_unstable: Option<Offset>,
+    aborted: AbortedIndex,
 }
 
 const COMMAND_VERSION: u8 = 1;
@@ -70,6 +81,7 @@ mod kind {
     pub(super) const EXPIRE_PRODUCERS: u8 = 3;
     pub(super) const ADVANCE_LOG_START: u8 = 4;
     pub(super) const COMPACT: u8 = 5;
+    pub(super) const END_TRANSACTION: u8 = 6;
 }
 
 impl PartitionCommand {
@@ -81,6 +93,7 @@ impl PartitionCommand {
             Self::ExpireProducers { .. } => kind::EXPIRE_PRODUCERS,
             Self::AdvanceLogStart { .. } => kind::ADVANCE_LOG_START,
             Self::Compact(_) => kind::COMPACT,
+            Self::EndTransaction { .. } => kind::END_TRANSACTION,
         }
     }
 
@@ -98,6 +111,10 @@ impl PartitionCommand {
             Self::Compact(Compaction { until, tombstones }) => {
                 out.put_i64(until.0);
                 out.put_i64(tombstones.0);
+            }
+            Self::EndTransaction { marker, page_rows } => {
+                marker.encode(&mut out);
+                out.put_u16(page_rows);
             }
         }
         Bytes::from(out)
@@ -130,6 +147,9 @@ impl PartitionCommand {
             kind::COMPACT => {
                 let (until, tombstones) = (Offset(from.i64()?), Offset(from.i64()?));
                 Self::Compact(Compaction { until, tombstones })
+            }
+            kind::END_TRANSACTION => {
+                Self::EndTransaction { marker: Marker::decode(&mut from)?, page_rows: from.u16()? }
             }
             _ => return Err(CodecError::Value("the kind of a partition command")),
         };
@@ -173,6 +193,9 @@ impl PartitionState {
             epochs: LeaderEpochs::default(),
             producers: Producers::default(),
             compactions: Compactions::default(),
+            transactions: Transactions::default(),
+            first_unstable: None,
+            aborted: AbortedIndex::default(),
         }
     }
 
@@ -183,6 +206,31 @@ impl PartitionState {
     /// The applied end: Kafka's high watermark on the leader.
     pub fn next_offset(&self) -> Offset {
         self.next_offset
+    }
+
+    /// Every transaction with records before this offset has ended. It is never below the log start.
+    pub fn last_stable_offset(&self) -> Offset {
+        self.first_unstable.map_or(self.next_offset, |first| first.max(self.log_start))
+    }
+
+    /// Compaction must not pass a record whose transaction may still abort.
+    pub fn compactable_end(&self) -> Offset {
+        if planted!(CompactionPassesOpenTransaction) { self.next_offset } else { self.last_stable_offset() }
+    }
+
+    /// The open transactions with their first offsets, and the last markers.
+    pub fn transactions(&self) -> &Transactions<Offset> {
+        &self.transactions
+    }
+
+    pub fn aborted(&self) -> &AbortedIndex {
+        &self.aborted
+    }
+
+    /// Whether [`PartitionCommand::ExpireProducers`] would forget anything if it were stamped `now`.
+    pub fn has_idle_producers(&self, before: Wall, now: Wall) -> bool {
+        self.producers.iter().any(|producer| producer.last < before && self.transactions.get(producer.id).is_none())
+            || self.transactions.has_markers_before(markers_before(before, now))
     }
 
     pub fn epochs(&self) -> &LeaderEpochs {
@@ -234,7 +282,7 @@ impl PartitionState {
         let log_append_time = config.log_append_time.then_some(entry.header.stamp);
         let idempotent = header.producer.id >= 0;
         if idempotent {
-            match self.producers.judge(header.producer, header.last_sequence(), entry.header.stamp) {
+            match self.judge(&header, entry) {
                 Verdict::Accept => {}
                 Verdict::Duplicate { base_offset, log_append_time } => {
                     return Ok(AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start });
@@ -263,6 +311,15 @@ impl PartitionState {
                 log_append_time,
                 self.epochs.last_start(),
             );
+            if let Some(tag) = entry.header.transaction {
+                let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
+                let open = OpenTransaction { producer, tag, since: entry.header.stamp, written: base_offset };
+                let first = *self.transactions.write(open);
+                if self.first_unstable.is_none() || planted!(NewestTransactionHoldsOffset) {
+                    self.first_unstable = Some(first);
+                }
+            }
+            self.producers.forget_surplus(|producer| self.transactions.get(producer).is_some());
         }
         self.next_offset = base_offset.plus(records);
         batches.push(AppliedBatch {
@@ -276,6 +333,84 @@ impl PartitionState {
         });
         Ok(AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start })
     }
+
+    /// Judges a batch with a producer id: its epoch, whether it is a duplicate, its transaction, its sequence.
+    fn judge(&mut self, header: &BatchHeader, entry: &Entry) -> Verdict {
+        let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
+        if self.transactions.is_fenced(producer) {
+            return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
+        }
+        let first = self.transactions.get(producer.id).map(|open| open.written);
+        let verdict = self.producers.judge(header.producer, header.last_sequence(), entry.header.stamp);
+        let Some(tag) = entry.header.transaction else {
+            let interrupts = first.is_some() && verdict == Verdict::Accept;
+            return if interrupts { Verdict::Reject(ErrorCode::InvalidTxnState) } else { verdict };
+        };
+        match verdict {
+            Verdict::Reject(ErrorCode::InvalidProducerEpoch) => verdict,
+            // The stored batch belongs to an earlier transaction, which may have aborted. Kafka acknowledges and loses this one.
+            Verdict::Duplicate { base_offset, .. }
+                if !self.transactions.has_ended(producer.id, tag.number)
+                    && first.is_none_or(|first| base_offset < first) =>
+            {
+                Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber)
+            }
+            Verdict::Duplicate { .. } => verdict,
+            Verdict::Accept | Verdict::Reject(_) => match self.transactions.admit(producer.id, tag.number) {
+                Err(error) => Verdict::Reject(error),
+                Ok(()) if first.is_some() || verdict != Verdict::Accept => verdict,
+                Ok(()) if self.aborted.is_full() => Verdict::Reject(ErrorCode::PolicyViolation),
+                // Each transaction of version 2 has its own epoch, so its first batch has sequence 0 (KIP-890).
+                Ok(()) if tag.version >= 2 && header.producer.base_sequence != 0 && !self.knows(producer) => {
+                    Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber)
+                }
+                Ok(()) => verdict,
+            },
+        }
+    }
+
+    /// Whether a batch of this producer and epoch is remembered.
+    pub fn knows(&self, producer: ProducerIdentity) -> bool {
+        self.producers.epoch_of(producer.id) == Some(producer.epoch)
+    }
+
+    fn end_transaction(&mut self, entry: &Entry, marker: Marker, page_rows: u16) -> Option<AppliedBatch> {
+        let first = self.transactions.end(marker, entry.header.stamp)?;
+        if self.first_unstable == Some(first) {
+            self.find_first_unstable();
+        }
+        let (base_offset, leader_epoch) = (self.next_offset, LeaderEpoch::from_term(entry.term));
+        let aborted = Aborted { producer: marker.producer.id, first, marker: base_offset };
+        let page = if marker.is_commit { Vec::new() } else { self.aborted.insert(aborted, page_rows) };
+        let batch = marker_batch(marker, entry.header.stamp, &page);
+        self.epochs.wrote(leader_epoch, base_offset);
+        self.next_offset = base_offset.plus(1);
+        Some(AppliedBatch {
+            header: Bytes::copy_from_slice(&batch.patch_header(base_offset.0, leader_epoch.0, None)),
+            body: batch.body(),
+            base_offset,
+            records: 1,
+            max_timestamp: entry.header.stamp.0,
+            leader_epoch,
+            allocation_bytes: batch.bytes().len(),
+        })
+    }
+
+    fn find_first_unstable(&mut self) {
+        self.first_unstable = self.transactions.iter().map(|open| open.written).min();
+    }
+
+    fn expire_producers(&mut self, before: Wall, now: Wall) {
+        let is_spared =
+            |producer: ProducerId| self.transactions.get(producer).is_some() && !planted!(OpenProducerExpires);
+        self.producers.expire(before, is_spared);
+        self.transactions.forget_markers(markers_before(before, now));
+    }
+}
+
+/// Markers go with idle producers, but not while a batch that was admitted before them may be on its way.
+fn markers_before(idle_before: Wall, now: Wall) -> Wall {
+    idle_before.min(Wall(now.0.saturating_sub(MARKER_MEMORY.as_millis() as i64)))
 }
 
 impl StateMachine for PartitionState {
@@ -300,7 +435,7 @@ impl StateMachine for PartitionState {
                     self.configured = Some((version, config));
                 }
             }
-            PartitionCommand::ExpireProducers { before } => self.producers.expire(before),
+            PartitionCommand::ExpireProducers { before } => self.expire_producers(before, entry.header.stamp),
             PartitionCommand::AdvanceLogStart { to } => {
                 if to > self.next_offset {
                     out.respond(entry, Err(ErrorCode::OffsetOutOfRange));
@@ -308,13 +443,22 @@ impl StateMachine for PartitionState {
                 }
                 self.log_start = self.log_start.max(to);
                 self.epochs.forget_before(self.log_start);
+                self.aborted.forget_before(self.log_start);
                 let (base_offset, log_start_offset) = (self.log_start, self.log_start);
                 out.respond(entry, Ok(AppendOutcome { base_offset, log_append_time: None, log_start_offset }));
             }
             PartitionCommand::Compact(next) => {
-                if next.until <= self.next_offset {
+                if next.until <= self.compactable_end() {
                     self.compactions.decide(next, entry.header.stamp);
+                    // Not up to `until`: a replica needs the index until it has compacted its own log.
+                    self.aborted.forget_before(self.compactions.newest().tombstones);
                 }
+            }
+            PartitionCommand::EndTransaction { marker, page_rows } => {
+                let base_offset = self.next_offset;
+                out.batches.extend(self.end_transaction(entry, marker, page_rows));
+                let outcome = AppendOutcome { base_offset, log_append_time: None, log_start_offset: self.log_start };
+                out.respond(entry, Ok(outcome));
             }
         }
     }
@@ -334,6 +478,8 @@ impl StateMachine for PartitionState {
         self.epochs.encode(out);
         self.producers.encode(out);
         self.compactions.encode(out);
+        self.transactions.encode(out, |first, out| out.put_i64(first.0));
+        self.aborted.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -343,7 +489,7 @@ impl StateMachine for PartitionState {
         } else {
             None
         };
-        let state = Self {
+        let mut state = Self {
             level,
             configured,
             log_start: Offset(from.i64()?),
@@ -351,8 +497,12 @@ impl StateMachine for PartitionState {
             epochs: LeaderEpochs::decode(from)?,
             producers: Producers::decode(from)?,
             compactions: Compactions::decode(from)?,
+            transactions: Transactions::decode(from, |from| from.i64().map(Offset))?,
+            first_unstable: None,
+            aborted: AbortedIndex::decode(from)?,
         };
-        let ends = [state.log_start, state.compactions.newest().until];
+        state.find_first_unstable();
+        let ends = [state.log_start, state.compactions.newest().until, state.last_stable_offset()];
         if state.log_start < Offset(0) || ends.iter().any(|end| *end > state.next_offset) {
             return Err(CodecError::Value("the offsets of a partition"));
         }

@@ -88,8 +88,8 @@ pub fn validate(
     if header.attributes.is_control() {
         return invalid(ErrorCode::InvalidRecord, "clients must not write control records");
     }
-    if header.attributes.is_transactional() {
-        return invalid(ErrorCode::InvalidTxnState, "Kauri does not support transactions yet");
+    if header.attributes.is_transactional() && header.producer.id < 0 {
+        return invalid(ErrorCode::InvalidRecord, "a transactional batch needs a producer id");
     }
     if header.record_count < 1 || !header.is_dense() {
         return invalid(ErrorCode::InvalidRecord, "the batch's count of records does not match its offsets");

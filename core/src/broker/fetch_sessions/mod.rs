@@ -39,6 +39,9 @@ const EVICTABLE_AFTER: std::time::Duration = std::time::Duration::from_secs(120)
 /// Which part of a topic a target is.
 pub(crate) type Place = (TopicKey, i32);
 
+/// High watermark, last stable offset and log start offset.
+type Ends = (i64, i64, i64);
+
 /// Why nothing can be read of a partition, and who leads it, as far as the client is told.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Failure {
@@ -142,7 +145,7 @@ struct Known {
     leader_epoch: i32,
     bytes_max: i32,
     /// What the client was told last; `None` before the first answer.
-    told: Option<(i64, i64)>,
+    told: Option<Ends>,
     failure: Option<Failure>,
 }
 
@@ -223,7 +226,7 @@ impl FetchSessions {
         place: &Place,
         failure: Option<Failure>,
         has_records: bool,
-        ends: (i64, i64),
+        ends: Ends,
     ) -> bool {
         let (id, incremental) = match session {
             Session::None => return true,
@@ -378,18 +381,18 @@ mod tests {
         let Session::Created(id) = session else { panic!("a session was asked for: {session:?}") };
         assert_eq!(offsets(&targets), [(0, 5), (1, 6)]);
         let place = |index| (TopicKey::Name(Str::from("t")), index);
-        assert!(sessions.tell(session, &place(0), None, false, (5, 0)), "the first answer is full");
-        assert!(sessions.tell(session, &place(1), None, false, (6, 0)));
+        assert!(sessions.tell(session, &place(0), None, false, (5, 5, 0)), "the first answer is full");
+        assert!(sessions.tell(session, &place(1), None, false, (6, 6, 0)));
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 1, &[(0, 7)])).unwrap();
         assert_eq!(session, Session::Incremental(id));
         assert_eq!(offsets(&targets), [(0, 7), (1, 6)]);
-        assert!(sessions.tell(session, &place(0), None, true, (7, 0)), "records are news");
-        assert!(!sessions.tell(session, &place(1), None, false, (6, 0)), "nothing changed");
+        assert!(sessions.tell(session, &place(0), None, true, (7, 7, 0)), "records are news");
+        assert!(!sessions.tell(session, &place(1), None, false, (6, 6, 0)), "nothing changed");
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 2, &[])).unwrap();
         assert_eq!(offsets(&targets), [(1, 6), (0, 7)], "what gave records goes to the end");
-        assert!(sessions.tell(session, &place(1), None, false, (9, 0)), "a moved high watermark is told");
+        assert!(sessions.tell(session, &place(1), None, false, (9, 9, 0)), "a moved high watermark is told");
     }
 
     #[test]

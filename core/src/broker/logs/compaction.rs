@@ -276,6 +276,7 @@ fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> 
             lag => Some(ago(lag)),
         },
         due_before: ago(configs.max_compaction_lag_ms()),
+        stable: partition.state.compactable_end(),
     };
     let until = partition.log.compaction_due(dirt)?;
     let next = partition.state.compactions().next(until, Wall(ago(configs.delete_retention_ms())));

@@ -218,30 +218,27 @@ impl Reads {
 }
 
 impl PartitionLogs {
-    /// Batches of a partition that this node leads, from `from` on.
+    /// Batches of a partition that this node leads. `read.upper` is at most its high watermark.
     pub(in crate::broker) fn read(
         &mut self,
         host: &mut Host<'_>,
         group: GroupId,
-        from: Offset,
-        bytes_max: usize,
-        at_least_one: bool,
+        read: Read,
         waiter: Waiter,
     ) -> ReadStart {
         let Some(replica) = host.replicas.get_mut(&group) else {
             return ReadStart::Failed(ErrorCode::NotLeaderOrFollower);
         };
         let Some(partition) = replica.partition_mut() else { return ReadStart::Empty };
-        if bytes_max == 0 && !at_least_one {
+        if read.max_bytes == 0 && !read.at_least_one {
             return ReadStart::Empty;
         }
-        let upper = partition.state.next_offset();
-        match partition.log.read(Read { from, upper, max_bytes: bytes_max, at_least_one }) {
+        match partition.log.read(read) {
             ReadResult::Ready(batches) if batches.bytes == 0 => ReadStart::Empty,
             ReadResult::Ready(batches) => ReadStart::Ready(batches),
             ReadResult::NeedsDisk(plan) => {
                 let read_bytes = plan.bytes();
-                let bytes = read_bytes.min(bytes_max.max(1));
+                let bytes = read_bytes.min(read.max_bytes.max(1));
                 let id = host.ids.next_id();
                 self.reads.start(id, plan.action(), Purpose::Fetch { group, plan, waiter });
                 ReadStart::Waiting { bytes, read_bytes }

@@ -16,6 +16,8 @@ pub struct Dirt {
     pub settled_before: Option<i64>,
     /// Unless something is older than this, and was never compacted.
     pub due_before: i64,
+    /// The last stable offset. The batch before it stays even if it is a marker, so that a consumer gets to that offset.
+    pub stable: Offset,
 }
 
 impl PartitionLog {
@@ -29,7 +31,7 @@ impl PartitionLog {
         };
         let dirty = || {
             let new = closed.iter().filter(|segment| segment.next_offset > compacted.max(self.log_start));
-            new.take_while(is_settled)
+            new.take_while(|segment| segment.next_offset < dirt.stable).take_while(is_settled)
         };
         let until = dirty().last()?.next_offset;
         let dirty_bytes: u64 = dirty().map(|segment| segment.bytes).sum();

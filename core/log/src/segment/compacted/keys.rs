@@ -15,14 +15,18 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// A record with this key is at `offset`, behind all that were noted before.
+    /// A record with this key is at `offset`.
     pub(super) fn note(&mut self, key: &[u8], offset: i64) {
         if let Some(newest) = self.newest.get_mut(key) {
-            *newest = offset;
+            *newest = offset.max(*newest);
             return;
         }
         self.bytes += key.len() + KEY_OVERHEAD_BYTES;
         self.newest.insert(key.into(), offset);
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        other.newest.into_iter().for_each(|(key, offset)| self.note(&key, offset));
     }
 
     /// Whether a later record has the same key.

@@ -17,6 +17,7 @@ mod opening;
 mod part;
 mod pass;
 mod reading;
+mod transactions;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,6 +218,10 @@ impl Compacted {
     pub(super) fn forget_before(&mut self, log_start: Offset, begin: Offset) {
         let is_damaged = self.part.as_ref().is_some_and(Part::is_damaged);
         if self.until() <= log_start || is_damaged && begin <= log_start {
+            if self.until() > log_start && matches!(self.making, Some(Making { source: Source::Pass(_), .. })) {
+                // It knows the transactions from the file's end on only, and would keep earlier aborted batches.
+                self.abandon();
+            }
             self.useless.extend(self.part.take().map(|part| part.file));
         }
     }

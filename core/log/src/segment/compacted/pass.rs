@@ -3,7 +3,8 @@
 //! First the keys of what was never compacted, then every batch from the start of the log on. Invariant: what stays
 //! follows from the log and the [`Compaction`] alone, whatever an earlier pass left and however much this one can
 //! remember: a record goes only if a later one of its key is below `until`, or if it deletes its key and lies before
-//! `tombstones`. Records without a key, and batches that cannot be looked into, stay as they are.
+//! `tombstones`. Records without a key, and batches that cannot be looked into, stay as they are. Markers and the
+//! batches of aborted transactions go, and their keys replace nothing.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -17,6 +18,7 @@ use super::{
     Compaction,
     format::{self, Chunk, Head},
     keys::Keys,
+    transactions::Transactions,
     writer::{Chunks, Writer},
 };
 
@@ -26,6 +28,7 @@ pub(super) struct Pass {
     target: Compaction,
     stage: Stage,
     keys: Keys,
+    transactions: Transactions,
     /// A batch was kept that may hold anything: what deletes a key stays from there on.
     is_blind: bool,
     chunks: Chunks,
@@ -38,6 +41,8 @@ pub(super) struct Pass {
 enum Stage {
     /// Looks at keys, from this offset on.
     Noting(Offset),
+    /// Looks behind `until` for the markers of transactions that begin before it.
+    Resolving(Offset),
     Keeping(Offset),
     Done,
 }
@@ -50,6 +55,7 @@ impl Pass {
             target,
             stage: Stage::Noting(compacted.max(start)),
             keys: Keys::default(),
+            transactions: Transactions::default(),
             is_blind: false,
             chunks: Chunks::default(),
             end: Offset(0),
@@ -61,6 +67,7 @@ impl Pass {
     pub(super) fn wants(&self) -> Option<(Offset, Offset)> {
         match self.stage {
             Stage::Noting(from) | Stage::Keeping(from) => Some((from, self.target.until)),
+            Stage::Resolving(from) => Some((from, Offset(i64::MAX))),
             Stage::Done => None,
         }
     }
@@ -69,6 +76,10 @@ impl Pass {
     /// be many more than came: then it leaves the rest for another time.
     pub(super) fn take(&mut self, batches: &Batches, start: Offset, writer: &mut Writer) -> usize {
         let mut cost = batches.bytes;
+        if matches!(self.stage, Stage::Noting(from) if from < start) {
+            // All that was noted is deleted by now, and the read may have skipped markers.
+            self.transactions = Transactions::default();
+        }
         if batches.next_offset.is_none() {
             self.next_stage(start, writer);
             return cost;
@@ -82,9 +93,18 @@ impl Pass {
             match self.stage {
                 Stage::Noting(_) => {
                     cost += self.note(&batch);
-                    if self.keys.bytes() > COMPACTION_KEYS_BYTES_MAX {
+                    if self.keys.bytes() + self.transactions.bytes() > COMPACTION_KEYS_BYTES_MAX {
                         // The rest has its turn in another pass.
                         self.target.until = Offset(batch.header().next_offset());
+                        self.next_stage(start, writer);
+                        return cost;
+                    }
+                }
+                Stage::Resolving(_) => {
+                    if batch.header().attributes.is_control() {
+                        self.transactions.end(&batch, &mut self.keys);
+                    }
+                    if !self.transactions.has_open() {
                         self.next_stage(start, writer);
                         return cost;
                     }
@@ -92,7 +112,7 @@ impl Pass {
                 Stage::Keeping(_) => cost += self.keep(&batch, writer),
                 Stage::Done => unreachable!("nothing was asked for"),
             }
-            if let Stage::Noting(from) | Stage::Keeping(from) = &mut self.stage {
+            if let Stage::Noting(from) | Stage::Resolving(from) | Stage::Keeping(from) = &mut self.stage {
                 *from = Offset(batch.header().next_offset());
             }
             if cost > COMPACTION_STEP_BYTES {
@@ -109,7 +129,8 @@ impl Pass {
 
     fn next_stage(&mut self, start: Offset, writer: &mut Writer) {
         self.stage = match self.stage {
-            Stage::Noting(_) => Stage::Keeping(start),
+            Stage::Noting(_) if self.transactions.has_open() => Stage::Resolving(self.target.until),
+            Stage::Noting(_) | Stage::Resolving(_) => Stage::Keeping(start),
             Stage::Keeping(_) | Stage::Done => {
                 self.chunks.finish();
                 let head = Head { compaction: self.target, end: self.end, data_bytes: self.chunks.data_bytes };
@@ -121,19 +142,31 @@ impl Pass {
     }
 
     fn note(&mut self, batch: &BatchView) -> usize {
+        if batch.header().attributes.is_control() {
+            self.transactions.end(batch, &mut self.keys);
+            return 0;
+        }
         // What cannot be looked into stays; what was seen of it before is no reason to drop anything.
         let (mut seen, mut bytes) = (Vec::new(), 0);
         let visited = batch.visit_keys(COMPACTION_RECORDS_BYTES_MAX, |record| {
             bytes += record.bytes;
             seen.extend(record.key.map(|key| (Box::<[u8]>::from(key), record.offset)));
         });
-        if visited.is_ok() {
+        if visited.is_err() {
+            seen.clear();
+        }
+        if batch.header().attributes.is_transactional() {
+            self.transactions.note(batch.header(), &seen);
+        } else {
             seen.into_iter().for_each(|(key, offset)| self.keys.note(&key, offset));
         }
         bytes
     }
 
     fn keep(&mut self, batch: &BatchView, writer: &mut Writer) -> usize {
+        if batch.header().attributes.is_control() || self.transactions.is_aborted(batch.header()) {
+            return 0;
+        }
         let tombstones = if self.is_blind { Offset(0) } else { self.target.tombstones };
         let (keys, mut bytes) = (&self.keys, 0);
         let retained = batch.retain(COMPACTION_RECORDS_BYTES_MAX, |record| {

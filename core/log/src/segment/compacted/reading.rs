@@ -52,9 +52,8 @@ impl PartitionLog {
         if from < until
             && let Some(result) = self.look_in_part(from, 0, goal)
         {
-            // Segments may still hold it, with what was compacted away.
-            let is_in_segments = matches!(result, ReadResult::Damaged) && from >= self.begin.offset;
-            return if is_in_segments { self.look_for(from, goal) } else { result };
+            // Segments are no substitute for a damaged file: they hold aborted batches, and readers expect none here.
+            return result;
         }
         let from = from.max(until);
         if from < self.begin.offset { ReadResult::Damaged } else { self.look_for(from, goal) }

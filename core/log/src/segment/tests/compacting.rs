@@ -70,7 +70,7 @@ impl Node {
 
     /// As far as a leader would.
     fn decide(&mut self, forget: bool) -> Option<Compaction> {
-        let dirt = Dirt { ratio: 0.0, settled_before: None, due_before: 0 };
+        let dirt = Dirt { ratio: 0.0, settled_before: None, due_before: 0, stable: Offset(i64::MAX) };
         let until = self.world.log.compaction_due(dirt)?;
         let tombstones = if forget { self.decided.until } else { self.decided.tombstones };
         self.decided = Compaction { until, tombstones };
@@ -329,4 +329,14 @@ fn another_replica_gets_a_copy_and_notices_what_is_not_one() {
     for at in [0, offer.data_bytes / 2, offer.data_bytes + 3, offer.file_bytes() - 1] {
         assert_eq!(copy(Some(at)).log.lacks_before(), Some(begins.0), "byte {at} is another one");
     }
+}
+
+#[test]
+fn the_batch_before_the_last_stable_offset_is_not_compacted() {
+    let mut node = Node::new(1);
+    node.write(600, 20);
+    let due = |stable| node.world.log.compaction_due(Dirt { ratio: 0.0, settled_before: None, due_before: 0, stable });
+    let stable = due(Offset(i64::MAX)).expect("some segments are closed");
+    assert!(due(stable) < Some(stable));
+    assert_eq!(due(stable.plus(1)), Some(stable));
 }

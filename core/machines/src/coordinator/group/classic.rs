@@ -14,7 +14,7 @@ use kauri_base::{
 
 use super::{
     member::{Member, Place, Profile},
-    names::{InstanceId, MemberId, decode_option, encode_option},
+    names::{InstanceId, MemberId},
     offsets::{Committed, Offsets},
     reply::{Assigned, GroupReply, Joined, JoinedMember, Refusal, Replies, Waiter},
     subscription,
@@ -400,8 +400,8 @@ impl ClassicGroup {
         self.phase.encode(out);
         out.put_i32(self.generation);
         out.put_text(&self.protocol_type);
-        encode_option(self.protocol.as_ref(), out, |protocol, out| out.put_text(protocol));
-        encode_option(self.leader.as_ref(), out, MemberId::encode);
+        out.put_option(self.protocol.as_ref(), |protocol, out| out.put_text(protocol));
+        out.put_option(self.leader.as_ref(), MemberId::encode);
         out.put_count(self.members.len());
         for (id, member) in &self.members {
             id.encode(out);
@@ -420,8 +420,8 @@ impl ClassicGroup {
             phase: Phase::decode(from)?,
             generation: from.i32()?,
             protocol_type: from.text()?.into(),
-            protocol: decode_option(from, |from| Ok(from.text()?.into()))?,
-            leader: decode_option(from, MemberId::decode)?,
+            protocol: from.option(|from| Ok(from.text()?.into()))?,
+            leader: from.option(MemberId::decode)?,
             members: from
                 .list(2 + Member::BYTES_MIN, |from| Ok((MemberId::decode(from)?, Member::decode(from)?)))?
                 .into_iter()

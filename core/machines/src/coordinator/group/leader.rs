@@ -11,7 +11,10 @@ use super::{
     state::{GroupsState, WatchGroup},
     timers::Timers,
 };
-use crate::coordinator::{Coordinator, Leader, LeaderContext};
+use crate::{
+    coordinator::{Coordinator, Leader, LeaderContext},
+    participant::Participant,
+};
 
 impl Coordinator for GroupsState {
     const KIND: MachineKind = MachineKind(2);
@@ -21,6 +24,10 @@ impl Coordinator for GroupsState {
     type Reply = GroupReply;
     type Refusal = Refusal;
     type Leader = GroupsLeader;
+
+    fn participant(&self) -> Option<&dyn Participant> {
+        Some(self.pending.participant())
+    }
 }
 
 #[derive(Debug)]

@@ -6,10 +6,7 @@ use kauri_base::{
     ids::LogIndex,
 };
 
-use super::{
-    names::{InstanceId, decode_option, encode_option},
-    reply::Waiter,
-};
+use super::{names::InstanceId, reply::Waiter};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
@@ -64,7 +61,7 @@ impl Profile {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        encode_option(self.instance.as_ref(), out, InstanceId::encode);
+        out.put_option(self.instance.as_ref(), InstanceId::encode);
         out.put_text(&self.client);
         out.put_text(&self.host);
         out.put_u32(self.session_timeout);
@@ -78,7 +75,7 @@ impl Profile {
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         Ok(Self {
-            instance: decode_option(from, InstanceId::decode)?,
+            instance: from.option(InstanceId::decode)?,
             client: from.text()?.into(),
             host: from.text()?.into(),
             session_timeout: from.u32()?,

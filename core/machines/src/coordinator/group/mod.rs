@@ -16,6 +16,7 @@ pub mod leader;
 pub mod member;
 pub mod names;
 pub mod offsets;
+pub mod pending_offsets;
 pub mod reply;
 pub mod state;
 mod subscription;

@@ -48,18 +48,3 @@ name!(
     /// Kafka's `group.instance.id`: a static member keeps it from life to life (KIP-345).
     InstanceId
 );
-
-/// An optional name: a flag, then the name.
-pub(super) fn encode_option<T>(value: Option<&T>, out: &mut Vec<u8>, encode: impl FnOnce(&T, &mut Vec<u8>)) {
-    out.put_bool(value.is_some());
-    if let Some(value) = value {
-        encode(value, out);
-    }
-}
-
-pub(super) fn decode_option<'a, T>(
-    from: &mut Decoder<'a>,
-    decode: impl FnOnce(&mut Decoder<'a>) -> Result<T, CodecError>,
-) -> Result<Option<T>, CodecError> {
-    if from.bool()? { decode(from).map(Some) } else { Ok(None) }
-}

@@ -79,6 +79,8 @@ pub enum Refusal {
     NotEmpty,
     #[error("a member of the group reads this topic")]
     Subscribed,
+    #[error("the transaction may not write here: {0}")]
+    Transaction(ErrorCode),
 }
 
 impl Refusal {
@@ -93,6 +95,7 @@ impl Refusal {
             Self::GroupNotFound => ErrorCode::GroupIdNotFound,
             Self::NotEmpty => ErrorCode::NonEmptyGroup,
             Self::Subscribed => ErrorCode::GroupSubscribedToTopic,
+            Self::Transaction(error) => error,
         }
     }
 }

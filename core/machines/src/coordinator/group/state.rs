@@ -17,6 +17,7 @@ use super::{
     commands::{Action, ApplyContext, ExpireOffsets, GroupCommand, Seen, Unchanged},
     names::GroupName,
     offsets::Committed,
+    pending_offsets::PendingOffsets,
     reply::{GroupResponse, Replies, Waiter},
 };
 use crate::coordinator::batch;
@@ -30,6 +31,7 @@ pub struct GroupsState {
     time: Wall,
     /// What the groups take in an image.
     bytes: usize,
+    pub(super) pending: PendingOffsets,
 }
 
 /// The leader has to run the session and rebalance timers of this group.
@@ -46,7 +48,11 @@ impl GroupsState {
 
     /// What all groups take in an image, which has to fit into a transfer.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.pending.bytes()
+    }
+
+    pub fn pending(&self) -> &PendingOffsets {
+        &self.pending
     }
 
     /// What a group takes in an image, or only its offsets.
@@ -142,13 +148,20 @@ impl StateMachine for GroupsState {
             group.encode(out);
         }
         out.put_i64(self.time.0);
+        self.pending.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let groups =
             from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
         let time = Wall(from.i64()?);
-        let mut state = Self { level, groups: groups.into_iter().collect(), time, bytes: 0 };
+        let mut state = Self {
+            level,
+            groups: groups.into_iter().collect(),
+            time,
+            bytes: 0,
+            pending: PendingOffsets::decode(from)?,
+        };
         state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).sum();
         Ok(state)
     }

@@ -133,7 +133,11 @@ impl Node {
     }
 
     fn submit(&mut self, sequence: u64) -> Vec<(Ticket, Bytes)> {
-        self.runtime.submit::<Lock>(PARTITION, &Hold(true), Waiter { request: request(sequence), part: 0 })
+        self.runtime.submit::<Lock>(
+            PARTITION,
+            &Hold(true),
+            Caller::Client(Waiter { request: request(sequence), part: 0 }),
+        )
     }
 
     /// These requests ask for the lock in one turn.
@@ -153,7 +157,10 @@ impl Node {
     fn results(&mut self) -> Vec<(u64, Result<(), ErrorCode>)> {
         self.runtime
             .take_results()
-            .map(|(waiter, result)| (waiter.request.sequence, result.map(AnyReply::of::<Lock>)))
+            .map(|(caller, result)| {
+                let Caller::Client(waiter) = caller else { panic!("only clients ask") };
+                (waiter.request.sequence, result.map(AnyReply::of::<Lock>))
+            })
             .collect()
     }
 }

@@ -8,8 +8,8 @@ use kauri_base::{
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
-    names::{InstanceId, MemberId, decode_option, encode_option},
-    offsets::{Committed, Position, Positions},
+    names::{InstanceId, MemberId},
+    offsets::{Committed, Offsets, Position, Positions},
     reply::{GroupReply, Refusal},
 };
 
@@ -25,8 +25,8 @@ pub struct CommitOffsets {
 impl CommitOffsets {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_i32(self.generation);
-        encode_option(self.member.as_ref(), out, MemberId::encode);
-        encode_option(self.instance.as_ref(), out, InstanceId::encode);
+        out.put_option(self.member.as_ref(), MemberId::encode);
+        out.put_option(self.instance.as_ref(), InstanceId::encode);
         out.put_count(self.topics.len());
         for (topic, partitions) in &self.topics {
             out.put_text(topic);
@@ -42,8 +42,8 @@ impl CommitOffsets {
         let partition = |from: &mut Decoder<'_>| Ok((PartitionIndex(from.i32()?), Position::decode(from)?));
         Ok(Self {
             generation: from.i32()?,
-            member: decode_option(from, MemberId::decode)?,
-            instance: decode_option(from, InstanceId::decode)?,
+            member: from.option(MemberId::decode)?,
+            instance: from.option(InstanceId::decode)?,
             topics: from.list(6, |from| {
                 let topic = from.text()?.into();
                 Ok((topic, from.list(4 + Position::BYTES_MIN, partition)?))
@@ -56,13 +56,16 @@ impl CommitOffsets {
         if let Some(member) = self.member.as_ref().and_then(|member| group.members.get_mut(member)) {
             member.active = at.index;
         }
+        self.store(&mut group.offsets, at);
+        Ok(Some(GroupReply::Done))
+    }
+
+    pub(super) fn store(self, offsets: &mut Offsets, at: ApplyContext) {
         for (topic, partitions) in self.topics {
             for (partition, position) in partitions {
-                let committed = Committed { position, committed: at.index, at: at.now };
-                group.offsets.commit(topic.clone(), partition, committed);
+                offsets.commit(topic.clone(), partition, Committed { position, committed: at.index, at: at.now });
             }
         }
-        Ok(Some(GroupReply::Done))
     }
 
     fn check(&self, group: &ClassicGroup) -> Result<(), Refusal> {

@@ -16,5 +16,6 @@ pub(super) fn apply(state: &mut GroupsState, name: &GroupName) -> Verdict {
         return Err(Refusal::NotEmpty);
     }
     state.remove(name);
+    state.pending.forget_group(name);
     Ok(Some(GroupReply::Done))
 }

@@ -60,7 +60,10 @@ impl ExpireOffsets {
         Ok(Self { seen, unless_changed })
     }
 
-    pub(super) fn apply(self, state: &mut GroupsState, group: &GroupName) -> Verdict {
+    pub(super) fn apply(mut self, state: &mut GroupsState, group: &GroupName) -> Verdict {
+        // If the transaction aborts, the consumer goes back to the committed offset.
+        let pending = state.pending.of(group);
+        self.seen.retain(|seen| pending.iter().all(|offsets| offsets.get(&seen.topic, seen.partition).is_none()));
         let as_seen = |group: &&mut ClassicGroup| {
             let now = Unchanged { phase: group.phase, generation: group.generation };
             self.unless_changed.is_none_or(|then| then == now)

@@ -5,7 +5,7 @@ use kauri_base::codec::{CodecError, Decoder, Encode};
 use super::Verdict;
 use crate::coordinator::group::{
     classic::ClassicGroup,
-    names::{InstanceId, MemberId, decode_option, encode_option},
+    names::{InstanceId, MemberId},
     reply::{GroupReply, Refusal, Replies},
 };
 
@@ -25,15 +25,15 @@ impl Leave {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_count(self.members.len());
         for leaving in &self.members {
-            encode_option(leaving.member.as_ref(), out, MemberId::encode);
-            encode_option(leaving.instance.as_ref(), out, InstanceId::encode);
+            out.put_option(leaving.member.as_ref(), MemberId::encode);
+            out.put_option(leaving.instance.as_ref(), InstanceId::encode);
         }
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let members = from.list(2, |from| {
-            let member = decode_option(from, MemberId::decode)?;
-            Ok(Leaving { member, instance: decode_option(from, InstanceId::decode)? })
+            let member = from.option(MemberId::decode)?;
+            Ok(Leaving { member, instance: from.option(InstanceId::decode)? })
         })?;
         Ok(Self { members })
     }

@@ -13,6 +13,7 @@ mod expire_sync;
 mod join;
 mod leave;
 mod sync;
+mod transaction;
 
 pub use commit_offsets::CommitOffsets;
 pub use complete_join::CompleteJoin;
@@ -29,6 +30,7 @@ use kauri_base::{
 };
 pub use leave::{Leave, Leaving};
 pub use sync::Sync;
+pub use transaction::CommitInTransaction;
 
 use super::{
     classic::ClassicGroup,
@@ -36,7 +38,7 @@ use super::{
     reply::{GroupReply, Refusal, Replies, Waiter},
     state::{GroupsState, WatchGroup},
 };
-use crate::coordinator::batch::Command;
+use crate::{coordinator::batch::Command, participant::Marker};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCommand {
@@ -56,6 +58,9 @@ pub enum Action {
     DeleteOffsets(DeleteOffsets),
     ExpireOffsets(ExpireOffsets),
     DeleteGroup(DeleteGroup),
+    CommitInTransaction(CommitInTransaction),
+    /// Concerns all groups of the partition, and ignores the command's own.
+    EndTransaction(Marker),
 }
 
 /// What a command knows beside its own fields.
@@ -81,6 +86,8 @@ mod kind {
     pub(super) const DELETE_OFFSETS: u8 = 8;
     pub(super) const EXPIRE_OFFSETS: u8 = 9;
     pub(super) const DELETE_GROUP: u8 = 10;
+    pub(super) const COMMIT_IN_TRANSACTION: u8 = 11;
+    pub(super) const END_TRANSACTION: u8 = 12;
 }
 
 impl Command for GroupCommand {
@@ -124,6 +131,14 @@ impl Command for GroupCommand {
                 action.encode(out);
             }
             Action::DeleteGroup(DeleteGroup) => out.put_u8(kind::DELETE_GROUP),
+            Action::CommitInTransaction(action) => {
+                out.put_u8(kind::COMMIT_IN_TRANSACTION);
+                action.encode(out);
+            }
+            Action::EndTransaction(marker) => {
+                out.put_u8(kind::END_TRANSACTION);
+                marker.encode(out);
+            }
         }
     }
 
@@ -140,6 +155,8 @@ impl Command for GroupCommand {
             kind::DELETE_OFFSETS => Action::DeleteOffsets(DeleteOffsets::decode(from)?),
             kind::EXPIRE_OFFSETS => Action::ExpireOffsets(ExpireOffsets::decode(from)?),
             kind::DELETE_GROUP => Action::DeleteGroup(DeleteGroup),
+            kind::COMMIT_IN_TRANSACTION => Action::CommitInTransaction(CommitInTransaction::decode(from)?),
+            kind::END_TRANSACTION => Action::EndTransaction(Marker::decode(from)?),
             _ => return Err(CodecError::Value("the kind of a command of a group")),
         };
         Ok(Self { group, action })
@@ -149,7 +166,8 @@ impl Command for GroupCommand {
 impl GroupCommand {
     pub(super) fn apply(self, state: &mut GroupsState, at: ApplyContext, out: &mut Replies) {
         let group = self.group;
-        if !matches!(self.action, Action::CommitOffsets(_)) {
+        if !matches!(self.action, Action::CommitOffsets(_) | Action::CommitInTransaction(_) | Action::EndTransaction(_))
+        {
             out.intents.push(WatchGroup(group.clone()));
         }
         let is_expiry = matches!(self.action, Action::ExpireOffsets(_));
@@ -161,6 +179,11 @@ impl GroupCommand {
         let verdict = match self.action {
             Action::Join(action) => action.apply(state.group_or_new(&group), at, out),
             Action::CommitOffsets(action) => action.apply(state.group_or_new(&group), at),
+            Action::CommitInTransaction(action) => action.apply(state, &group, at),
+            Action::EndTransaction(marker) => {
+                transaction::end(state, marker, at.now);
+                return at.waiter.answer(Ok(GroupReply::Done), out);
+            }
             Action::DeleteGroup(DeleteGroup) => delete_group::apply(state, &group),
             Action::ExpireOffsets(action) => action.apply(state, &group),
             Action::CompleteJoin(action) => on_group(state, &group, |group| action.apply(group, out)),

@@ -7,7 +7,7 @@ use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
     member::Place,
-    names::{InstanceId, MemberId, decode_option, encode_option},
+    names::{InstanceId, MemberId},
     reply::{Refusal, Replies},
 };
 
@@ -27,9 +27,9 @@ impl Sync {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_i32(self.generation);
         self.member.encode(out);
-        encode_option(self.instance.as_ref(), out, InstanceId::encode);
+        out.put_option(self.instance.as_ref(), InstanceId::encode);
         for text in [&self.protocol_type, &self.protocol] {
-            encode_option(text.as_ref(), out, |text, out| out.put_text(text));
+            out.put_option(text.as_ref(), |text, out| out.put_text(text));
         }
         out.put_count(self.assignments.len());
         for (member, assignment) in &self.assignments {
@@ -42,9 +42,9 @@ impl Sync {
         Ok(Self {
             generation: from.i32()?,
             member: MemberId::decode(from)?,
-            instance: decode_option(from, InstanceId::decode)?,
-            protocol_type: decode_option(from, |from| Ok(from.text()?.into()))?,
-            protocol: decode_option(from, |from| Ok(from.text()?.into()))?,
+            instance: from.option(InstanceId::decode)?,
+            protocol_type: from.option(|from| Ok(from.text()?.into()))?,
+            protocol: from.option(|from| Ok(from.text()?.into()))?,
             assignments: from.list(6, |from| Ok((MemberId::decode(from)?, Bytes::copy_from_slice(from.counted()?))))?,
         })
     }

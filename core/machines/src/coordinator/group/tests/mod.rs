@@ -63,8 +63,8 @@ impl Coordinator {
         let mut image = Vec::new();
         self.state.encode_image(&mut image);
         assert_eq!(GroupsState::restore_image(&image).as_ref(), Ok(&self.state));
-        // Beside the groups it holds a version, their number and a time.
-        assert_eq!(self.state.bytes(), image.len() - 13);
+        // Beside the groups it holds a version, their number, a time and two empty lists of transactions.
+        assert_eq!(self.state.bytes(), image.len() - 21);
         self.index
     }
 

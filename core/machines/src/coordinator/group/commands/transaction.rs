@@ -1,0 +1,66 @@
+//! A transaction sends offsets, and its marker commits or drops them.
+
+use kauri_base::{
+    codec::{CodecError, Decoder},
+    time::Wall,
+};
+use kauri_replication::command::TransactionTag;
+
+use super::{ApplyContext, CommitOffsets, Verdict};
+use crate::{
+    coordinator::group::{
+        names::GroupName,
+        reply::{GroupReply, Refusal},
+        state::GroupsState,
+    },
+    participant::{Marker, OpenTransaction, ProducerIdentity},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommitInTransaction {
+    pub producer: ProducerIdentity,
+    pub tag: TransactionTag,
+    pub commit: CommitOffsets,
+}
+
+impl CommitInTransaction {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        self.producer.encode(out);
+        self.tag.encode(out);
+        self.commit.encode(out);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let (producer, tag) = (ProducerIdentity::decode(from)?, TransactionTag::decode(from)?);
+        Ok(Self { producer, tag, commit: CommitOffsets::decode(from)? })
+    }
+
+    pub(super) fn apply(self, state: &mut GroupsState, name: &GroupName, at: ApplyContext) -> Verdict {
+        let Self { producer, tag, commit } = self;
+        let transaction = OpenTransaction { producer, tag, since: at.now, written: () };
+        state.pending.check(&transaction)?;
+        let group = state.group_or_new(name);
+        // Before KIP-447 clients name no member: only the transactional id fences them.
+        match &commit.member {
+            _ if commit.generation < 0 && group.members.is_empty() => {}
+            Some(member) => group.check_generation(commit.generation, member, commit.instance.as_ref())?,
+            None if commit.generation >= 0 => return Err(Refusal::UnknownMember),
+            None => {}
+        }
+        state.pending.write(&transaction, name, |offsets| commit.store(offsets, at));
+        Ok(Some(GroupReply::Done))
+    }
+}
+
+pub(super) fn end(state: &mut GroupsState, marker: Marker, now: Wall) {
+    for (name, pending) in state.pending.end(marker, now) {
+        let before = state.size_of(&name, false);
+        let offsets = &mut state.group_or_new(&name).offsets;
+        for (topic, partition, sent) in pending.iter() {
+            if offsets.get(topic, partition).is_none_or(|known| known.committed <= sent.committed) {
+                offsets.commit(topic.into(), partition, sent.clone());
+            }
+        }
+        state.resized(before, state.size_of(&name, false));
+    }
+}

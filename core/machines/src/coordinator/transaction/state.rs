@@ -1,0 +1,175 @@
+//! The transactional ids of one partition of `__transaction_state`.
+//!
+//! Invariant: the image stays within [`TRANSACTIONS_BYTES_MAX`], and new ids cannot use up the room that known ones need.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{FeatureLevel, LeaderEpoch, ProducerId},
+    limits::TRANSACTIONS_BYTES_MAX,
+    time::Wall,
+};
+use kauri_replication::command::{ApplyOutput, Entry, Response, StateMachine, WaiterToken};
+
+use super::{Action, Phase, Refusal, Reply, Transaction, TransactionCommand, TransactionalId};
+use crate::coordinator::batch;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TransactionsState {
+    level: FeatureLevel,
+    ids: BTreeMap<TransactionalId, Transaction>,
+    /// The latest stamp of any entry. A leader with a slow clock must not make ids look old to the next one.
+    time: Wall,
+    bytes: usize,
+}
+
+/// What the leader has to do for an id.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Intent {
+    RunTimeout { id: TransactionalId, number: u64, timeout: Duration },
+    SendMarkers(TransactionalId),
+}
+
+impl TransactionsState {
+    pub fn get(&self, id: &str) -> Option<&Transaction> {
+        self.ids.get(id)
+    }
+
+    /// In the order of the ids.
+    pub fn iter(&self) -> impl Iterator<Item = (&TransactionalId, &Transaction)> {
+        self.ids.iter()
+    }
+
+    /// Commands that forget the ids which nobody has used since `old`.
+    pub(super) fn unused(&self, old: Wall) -> impl Iterator<Item = TransactionCommand> {
+        let unused = self.iter().filter(move |(_, known)| !known.phase.is_running() && known.changed.1 < old);
+        unused.map(|(id, known)| TransactionCommand {
+            id: id.clone(),
+            action: Action::Forget { changed: known.changed.0 },
+        })
+    }
+
+    /// Lost commands may have handed out epochs and transaction numbers, so no producer id is used again.
+    pub(super) fn retire_producers(&mut self) {
+        self.ids.values_mut().for_each(Transaction::retire_producer);
+    }
+
+    fn id_of(&self, producer: ProducerId) -> Option<TransactionalId> {
+        self.iter().find(|(_, known)| known.has_producer(producer)).map(|(id, _)| id.clone())
+    }
+
+    fn size_of(&self, id: &str) -> usize {
+        self.get(id).map_or(0, |known| id.len() + Transaction::BYTES + 8 * known.participants.len())
+    }
+
+    fn decide(&mut self, id: &TransactionalId, action: Action, entry: &Entry) -> Result<Reply, Refusal> {
+        let term = LeaderEpoch::from_term(entry.term).0;
+        let Some(known) = self.ids.get_mut(id) else {
+            let Action::Init { timeout_ms, spare, .. } = action else { return Err(Refusal::UnknownProducer) };
+            if self.bytes >= TRANSACTIONS_BYTES_MAX / 3 * 2 {
+                return Err(Refusal::Full);
+            }
+            let new = self.ids.entry(id.clone()).or_insert(Transaction::new(spare, timeout_ms));
+            return Ok(Reply::Producer(new.producer));
+        };
+        match action {
+            Action::Init { expected, timeout_ms, spare } => return known.init(expected, timeout_ms, spare, term),
+            Action::Join { adds: true, .. } if self.bytes >= TRANSACTIONS_BYTES_MAX => return Err(Refusal::Full),
+            Action::Join { producer, participants, adds } => {
+                return known.join(producer, &participants, adds, entry.header.stamp);
+            }
+            Action::End { producer, is_commit, spare } => return known.end(producer, is_commit, spare, term),
+            Action::Resolve { number, aborts, .. } => {
+                if aborts {
+                    known.expire(number, term);
+                }
+                return Ok(known.result_of(number));
+            }
+            Action::Expire { number } => known.expire(number, term),
+            Action::Complete { number } => known.complete(number),
+            Action::Forget { changed } => {
+                if known.changed.0 == changed && !known.phase.is_running() {
+                    self.ids.remove(id);
+                }
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    fn apply_command(
+        &mut self,
+        command: TransactionCommand,
+        entry: &Entry,
+        intents: &mut Vec<Intent>,
+    ) -> Result<Reply, Refusal> {
+        let id = match command.action {
+            Action::Resolve { producer, .. } => match self.id_of(producer) {
+                Some(id) => id,
+                None => return Ok(Reply::Ended { is_commit: false }),
+            },
+            _ => command.id,
+        };
+        let (bytes, phase) = (self.size_of(&id), self.get(&id).map(|known| known.phase));
+        let result = self.decide(&id, command.action, entry);
+        self.bytes = self.bytes - bytes + self.size_of(&id);
+        if let Some(known) = self.ids.get_mut(&id) {
+            let has_moved = phase != Some(known.phase);
+            if has_moved || result.is_ok() {
+                known.changed = (entry.index, self.time);
+            }
+            intents.extend(intent(&id, known).filter(|_| has_moved));
+        }
+        result
+    }
+}
+
+fn intent(id: &TransactionalId, known: &Transaction) -> Option<Intent> {
+    let timeout = Duration::from_millis(known.timeout_ms.into());
+    match known.phase {
+        Phase::Open => Some(Intent::RunTimeout { id: id.clone(), number: known.number, timeout }),
+        Phase::Ending(_) => Some(Intent::SendMarkers(id.clone())),
+        Phase::Empty | Phase::Complete { .. } => None,
+    }
+}
+
+impl StateMachine for TransactionsState {
+    type Response = Result<Reply, Refusal>;
+    type Intent = Intent;
+
+    fn on_leader(&self) -> Vec<Intent> {
+        let intents = self.iter().filter_map(|(id, known)| intent(id, known));
+        intents.filter(|intent| !(planted!(MarkersNotResumed) && matches!(intent, Intent::SendMarkers(_)))).collect()
+    }
+
+    fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response, Intent>) {
+        self.level = self.level.max(entry.header.level);
+        self.time = self.time.max(entry.header.stamp);
+        for (token, command) in batch::commands(entry) {
+            let response = self.apply_command(command, entry, &mut out.intents);
+            if token != WaiterToken::NONE {
+                out.responses.push(Response { origin: entry.header.origin, term: entry.term, token, response });
+            }
+        }
+    }
+
+    fn level(&self) -> FeatureLevel {
+        self.level
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_count(self.ids.len());
+        for (id, known) in &self.ids {
+            out.put_text(id);
+            known.encode(out);
+        }
+        out.put_i64(self.time.0);
+    }
+
+    fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+        let ids = from.list(62, |from| Ok((from.text()?.into(), Transaction::decode(from)?)))?;
+        let mut state = Self { level, ids: ids.into_iter().collect(), time: Wall(from.i64()?), bytes: 0 };
+        state.bytes = state.ids.keys().map(|id| state.size_of(id)).sum();
+        Ok(state)
+    }
+}

@@ -1,0 +1,297 @@
+//! The state of one transactional id, and the rules by which commands change it.
+//!
+//! Invariant: epoch and transaction number only grow. No producer gets the highest epoch, so a marker can always fence one.
+
+use std::collections::BTreeSet;
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{GroupId, LogIndex, ProducerEpoch, ProducerId},
+    time::Wall,
+};
+
+use super::{Refusal, Reply};
+use crate::participant::{Marker, ProducerIdentity};
+
+/// The highest epoch that a producer gets. Its next identity has a new producer id.
+pub const LAST_EPOCH: ProducerEpoch = ProducerEpoch(i16::MAX - 1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// No transaction since the producer started.
+    Empty,
+    Open,
+    /// Decided. Some participants may lack the marker.
+    Ending(Marker),
+    Complete {
+        is_commit: bool,
+    },
+}
+
+/// A transactional id with its current or last transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transaction {
+    pub producer: ProducerIdentity,
+    /// The identity that may repeat the request which replaced it, or continue after a timeout (KIP-360).
+    previous: Option<ProducerIdentity>,
+    pub timeout_ms: u32,
+    /// From 1 on; 0 before the first transaction.
+    pub number: u64,
+    /// Bit `i`: transaction `number - i` committed.
+    commits: u64,
+    pub phase: Phase,
+    pub participants: BTreeSet<GroupId>,
+    pub started: Wall,
+    /// The last command that changed the id.
+    pub(super) changed: (LogIndex, Wall),
+}
+
+impl Phase {
+    /// Kafka's name.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Empty => "Empty",
+            Self::Open => "Ongoing",
+            Self::Ending(Marker { is_commit: true, .. }) => "PrepareCommit",
+            Self::Ending(_) => "PrepareAbort",
+            Self::Complete { is_commit: true } => "CompleteCommit",
+            Self::Complete { is_commit: false } => "CompleteAbort",
+        }
+    }
+
+    /// Whether a transaction may hold a last stable offset back.
+    pub fn is_running(self) -> bool {
+        matches!(self, Self::Open | Self::Ending(_))
+    }
+
+    fn decision(self) -> Option<bool> {
+        match self {
+            Self::Ending(Marker { is_commit, .. }) | Self::Complete { is_commit } => Some(is_commit),
+            Self::Empty | Self::Open => None,
+        }
+    }
+}
+
+impl Transaction {
+    /// In an image, at most, without the id's text and the participants.
+    pub(super) const BYTES: usize = 96;
+
+    pub(super) fn new(id: ProducerId, timeout_ms: u32) -> Self {
+        Self {
+            producer: ProducerIdentity { id, epoch: ProducerEpoch(0) },
+            previous: None,
+            timeout_ms,
+            number: 0,
+            commits: 0,
+            phase: Phase::Empty,
+            participants: BTreeSet::new(),
+            started: Wall(0),
+            changed: Default::default(),
+        }
+    }
+
+    pub(super) fn init(
+        &mut self,
+        expected: Option<ProducerIdentity>,
+        timeout_ms: u32,
+        spare: ProducerId,
+        term: i32,
+    ) -> Result<Reply, Refusal> {
+        let is_repeated = expected.is_some() && expected == self.previous;
+        if !is_repeated && expected.is_some_and(|expected| expected != self.producer) {
+            return Err(Refusal::Fenced);
+        }
+        match self.phase {
+            Phase::Ending(_) => return Err(Refusal::Ending),
+            // The producer has moved on, so this is a late copy.
+            Phase::Open if is_repeated => return Ok(Reply::Producer(self.producer)),
+            Phase::Open => {
+                self.decide(false, true, term);
+                self.previous = expected;
+                return Err(Refusal::Ending);
+            }
+            Phase::Empty | Phase::Complete { .. } => {}
+        }
+        if !is_repeated {
+            self.raise_epoch();
+            self.previous = expected;
+        }
+        (self.phase, self.timeout_ms) = (Phase::Empty, timeout_ms);
+        Ok(self.hand_out(spare))
+    }
+
+    /// The number of the open transaction, if it is this producer's and has all these participants.
+    pub fn number_with(&self, producer: ProducerIdentity, participants: &[GroupId]) -> Option<u64> {
+        let has_all = participants.iter().all(|group| self.participants.contains(group));
+        (self.check(producer).is_ok() && self.phase == Phase::Open && has_all).then_some(self.number)
+    }
+
+    pub(super) fn join(
+        &mut self,
+        producer: ProducerIdentity,
+        participants: &[GroupId],
+        adds: bool,
+        now: Wall,
+    ) -> Result<Reply, Refusal> {
+        self.check(producer)?;
+        if !adds {
+            return self.number_with(producer, participants).map(Reply::Joined).ok_or(Refusal::InvalidState);
+        }
+        match self.phase {
+            Phase::Ending(_) if !planted!(JoinWhileEnding) => return Err(Refusal::Ending),
+            Phase::Open => {}
+            Phase::Empty | Phase::Ending(_) | Phase::Complete { .. } => {
+                (self.phase, self.started) = (Phase::Open, now);
+                (self.number, self.commits) = (self.number + 1, self.commits << 1);
+                self.participants.clear();
+            }
+        }
+        self.participants.extend(participants);
+        Ok(Reply::Joined(self.number))
+    }
+
+    pub(super) fn end(
+        &mut self,
+        producer: ProducerIdentity,
+        is_commit: bool,
+        spare: Option<ProducerId>,
+        term: i32,
+    ) -> Result<Reply, Refusal> {
+        if self.previous == Some(producer) {
+            return match (self.phase.decision(), spare) {
+                (Some(decision), Some(spare)) if decision == is_commit => Ok(self.hand_out(spare)),
+                // Flink repeats a commit from a new process, which may speak an older version.
+                (Some(true), None) if is_commit => Ok(Reply::Done),
+                (Some(true), Some(_)) => Err(Refusal::InvalidState),
+                // Not INVALID_TXN_STATE for a commit after a timeout: Kafka Streams would stop (KAFKA-20785).
+                _ => Err(Refusal::Fenced),
+            };
+        }
+        self.check(producer)?;
+        let Some(spare) = spare else {
+            if self.phase == Phase::Open {
+                self.decide(is_commit, false, term);
+            }
+            return if self.phase.decision() == Some(is_commit) { Ok(Reply::Done) } else { Err(Refusal::InvalidState) };
+        };
+        match self.phase {
+            Phase::Open => self.decide(is_commit, true, term),
+            Phase::Empty | Phase::Complete { .. } | Phase::Ending(_) if is_commit => return Err(Refusal::InvalidState),
+            Phase::Ending(_) => return Err(Refusal::Ending),
+            // The producer cannot know whether a batch opened a transaction. The new epoch fences one that still comes.
+            Phase::Empty | Phase::Complete { .. } => {
+                self.raise_epoch();
+                self.phase = Phase::Complete { is_commit };
+            }
+        }
+        Ok(self.hand_out(spare))
+    }
+
+    pub(super) fn expire(&mut self, number: u64, term: i32) {
+        if self.phase == Phase::Open && self.number == number {
+            sometimes!(TransactionTimedOut);
+            self.decide(false, true, term);
+        }
+    }
+
+    pub(super) fn complete(&mut self, number: u64) {
+        if let Phase::Ending(Marker { is_commit, .. }) = self.phase
+            && self.number == number
+        {
+            self.phase = Phase::Complete { is_commit };
+            self.participants.clear();
+        }
+    }
+
+    /// Whether participants know this id's transactions under the producer id.
+    pub(super) fn has_producer(&self, id: ProducerId) -> bool {
+        self.producer.id == id || matches!(self.phase, Phase::Ending(marker) if marker.producer.id == id)
+    }
+
+    /// [`Reply::Done`] if the marker will come by itself. A transaction that is not remembered counts as aborted.
+    pub(super) fn result_of(&self, number: u64) -> Reply {
+        if number == self.number && self.phase.is_running() {
+            return Reply::Done;
+        }
+        let age = self.number.checked_sub(number).filter(|age| *age < u64::BITS.into());
+        Reply::Ended { is_commit: age.is_some_and(|age| self.commits >> age & 1 == 1) }
+    }
+
+    /// Fences the producer, and makes sure that its producer id is not used again.
+    pub(super) fn retire_producer(&mut self) {
+        (self.producer.epoch, self.previous) = (ProducerEpoch(i16::MAX), None);
+    }
+
+    fn check(&self, producer: ProducerIdentity) -> Result<(), Refusal> {
+        if producer == self.producer && producer.epoch <= LAST_EPOCH {
+            Ok(())
+        } else if producer.id == self.producer.id || self.previous.is_some_and(|previous| previous.id == producer.id) {
+            Err(Refusal::Fenced)
+        } else {
+            Err(Refusal::UnknownProducer)
+        }
+    }
+
+    fn decide(&mut self, is_commit: bool, fences: bool, coordinator_epoch: i32) {
+        if fences {
+            self.raise_epoch();
+        }
+        self.commits |= u64::from(is_commit);
+        let marker = Marker { producer: self.producer, fences, number: self.number, is_commit, coordinator_epoch };
+        self.phase = Phase::Ending(marker);
+    }
+
+    fn raise_epoch(&mut self) {
+        self.previous = Some(self.producer);
+        self.producer.epoch.0 = self.producer.epoch.0.saturating_add(1);
+    }
+
+    fn hand_out(&mut self, spare: ProducerId) -> Reply {
+        if self.producer.epoch > LAST_EPOCH {
+            self.producer = ProducerIdentity { id: spare, epoch: ProducerEpoch(0) };
+        }
+        Reply::Producer(self.producer)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        self.producer.encode(out);
+        out.put_option(self.previous.as_ref(), ProducerIdentity::encode);
+        out.put_u32(self.timeout_ms);
+        out.put_u64(self.number);
+        out.put_u64(self.commits);
+        match self.phase {
+            Phase::Empty => out.put_u8(0),
+            Phase::Open => out.put_u8(1),
+            Phase::Ending(marker) => {
+                out.put_u8(2);
+                marker.encode(out);
+            }
+            Phase::Complete { is_commit } => out.put(&[3, is_commit.into()]),
+        }
+        out.put_count(self.participants.len());
+        self.participants.iter().for_each(|group| out.put_u64(group.0));
+        out.put_i64(self.started.0);
+        out.put_u64(self.changed.0.0);
+        out.put_i64(self.changed.1.0);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            producer: ProducerIdentity::decode(from)?,
+            previous: from.option(ProducerIdentity::decode)?,
+            timeout_ms: from.u32()?,
+            number: from.u64()?,
+            commits: from.u64()?,
+            phase: match from.u8()? {
+                0 => Phase::Empty,
+                1 => Phase::Open,
+                2 => Phase::Ending(Marker::decode(from)?),
+                3 => Phase::Complete { is_commit: from.bool()? },
+                _ => return Err(CodecError::Value("the phase of a transaction")),
+            },
+            participants: from.list(8, |from| from.u64().map(GroupId))?.into_iter().collect(),
+            started: Wall(from.i64()?),
+            changed: (LogIndex(from.u64()?), Wall(from.i64()?)),
+        })
+    }
+}

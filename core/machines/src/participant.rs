@@ -1,0 +1,224 @@
+//! What a partition or a group coordinator remembers of the transactions that write to it.
+//!
+//! The transaction coordinator numbers the transactions of each producer. Every write and every marker carries that number.
+//!
+//! Invariant: a producer has at most one open transaction here, and only the marker with its number ends it. After that
+//! marker no write with the number is admitted. So late writes reopen nothing, and repeated markers end nothing twice.
+//! Does not decide how a transaction ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{ProducerEpoch, ProducerId},
+    limits::{ENDED_TRANSACTIONS_MAX, OPEN_TRANSACTIONS_MAX},
+    time::Wall,
+};
+use kauri_protocol::ErrorCode;
+use kauri_replication::command::TransactionTag;
+
+/// A producer id with an epoch. A higher epoch fences the lower ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProducerIdentity {
+    pub id: ProducerId,
+    pub epoch: ProducerEpoch,
+}
+
+/// The coordinator's decision on one transaction. It never changes, so anybody may repeat it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Marker {
+    pub producer: ProducerIdentity,
+    /// The epoch is above the transaction's own.
+    pub fences: bool,
+    pub number: u64,
+    pub is_commit: bool,
+    /// The term in which the coordinator decided.
+    pub coordinator_epoch: i32,
+}
+
+/// A transaction that has written here and has no marker yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpenTransaction<T> {
+    pub producer: ProducerIdentity,
+    pub tag: TransactionTag,
+    pub since: Wall,
+    /// What its marker will commit or abort.
+    pub written: T,
+}
+
+/// See the module head.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Transactions<T> {
+    open: BTreeMap<ProducerId, OpenTransaction<T>>,
+    /// The last marker of each producer, and when it was applied.
+    ended: BTreeMap<ProducerId, (Marker, Wall)>,
+    ended_by_age: BTreeSet<(Wall, ProducerId)>,
+}
+
+/// The part of [`Transactions`] that is the same for all participants.
+pub trait Participant {
+    /// The producer, tag and start of the producer's open transaction.
+    fn open_of(&self, producer: ProducerId) -> Option<OpenTransaction<()>>;
+    fn all_open(&self) -> Vec<OpenTransaction<()>>;
+    fn last_marker(&self, producer: ProducerId) -> Option<Marker>;
+}
+
+impl<T> Participant for Transactions<T> {
+    fn open_of(&self, producer: ProducerId) -> Option<OpenTransaction<()>> {
+        let OpenTransaction { producer, tag, since, .. } = *self.open.get(&producer)?;
+        Some(OpenTransaction { producer, tag, since, written: () })
+    }
+
+    fn all_open(&self) -> Vec<OpenTransaction<()>> {
+        self.open.keys().filter_map(|producer| self.open_of(*producer)).collect()
+    }
+
+    fn last_marker(&self, producer: ProducerId) -> Option<Marker> {
+        self.ended.get(&producer).map(|(marker, _)| *marker)
+    }
+}
+
+impl<T> Transactions<T> {
+    /// The open transactions, by producer id.
+    pub fn iter(&self) -> impl Iterator<Item = &OpenTransaction<T>> {
+        self.open.values()
+    }
+
+    pub fn get(&self, producer: ProducerId) -> Option<&OpenTransaction<T>> {
+        self.open.get(&producer)
+    }
+
+    pub(crate) fn written_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.open.values_mut().map(|open| &mut open.written)
+    }
+
+    /// Whether a marker has named a higher epoch.
+    pub(crate) fn is_fenced(&self, producer: ProducerIdentity) -> bool {
+        self.last_marker(producer.id).is_some_and(|marker| marker.producer.epoch > producer.epoch)
+    }
+
+    pub(crate) fn has_ended(&self, producer: ProducerId, number: u64) -> bool {
+        self.last_marker(producer).is_some_and(|marker| marker.number >= number)
+    }
+
+    /// Whether the transaction may write here.
+    ///
+    /// # Errors
+    ///
+    /// INVALID_TXN_STATE if it has ended or another one is open; NOT_ENOUGH_REPLICAS, which clients retry, if too many are.
+    pub(crate) fn admit(&self, producer: ProducerId, number: u64) -> Result<(), ErrorCode> {
+        if self.has_ended(producer, number) && !planted!(EndedTransactionWrites) {
+            return Err(ErrorCode::InvalidTxnState);
+        }
+        match self.open.get(&producer) {
+            Some(open) if open.tag.number != number => Err(ErrorCode::InvalidTxnState),
+            None if self.open.len() >= OPEN_TRANSACTIONS_MAX => Err(ErrorCode::NotEnoughReplicas),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// What an admitted transaction has written. `first.written` is the value if this write opens it.
+    pub(crate) fn write(&mut self, first: OpenTransaction<T>) -> &mut T {
+        &mut self.open.entry(first.producer.id).or_insert(first).written
+    }
+
+    /// Applies a marker. Returns what the transaction wrote, if it was open.
+    pub(crate) fn end(&mut self, marker: Marker, now: Wall) -> Option<T> {
+        let id = marker.producer.id;
+        if !self.has_ended(id, marker.number) {
+            self.remember(marker, now);
+        }
+        let is_its_marker = self.open.get(&id)?.tag.number == marker.number || planted!(MarkerEndsNextTransaction);
+        is_its_marker.then(|| self.open.remove(&id)).flatten().map(|open| open.written)
+    }
+
+    fn remember(&mut self, marker: Marker, at: Wall) {
+        let id = marker.producer.id;
+        if let Some((_, before)) = self.ended.insert(id, (marker, at)) {
+            self.ended_by_age.remove(&(before, id));
+        }
+        if self.ended.len() > ENDED_TRANSACTIONS_MAX {
+            self.forget_oldest_marker();
+        }
+        self.ended_by_age.insert((at, id));
+    }
+
+    /// Whether [`Transactions::forget_markers`] would forget any.
+    pub fn has_markers_before(&self, before: Wall) -> bool {
+        self.ended_by_age.first().is_some_and(|(at, _)| *at < before)
+    }
+
+    pub(crate) fn forget_markers(&mut self, before: Wall) {
+        while self.has_markers_before(before) {
+            self.forget_oldest_marker();
+        }
+    }
+
+    fn forget_oldest_marker(&mut self) {
+        if let Some((_, id)) = self.ended_by_age.pop_first() {
+            self.ended.remove(&id);
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>, encode: impl Fn(&T, &mut Vec<u8>)) {
+        let open = self.open.values().filter(|_| !planted!(ImageWithoutOpenTransactions));
+        out.put_count(open.clone().count());
+        for open in open {
+            open.producer.encode(out);
+            open.tag.encode(out);
+            out.put_i64(open.since.0);
+            encode(&open.written, out);
+        }
+        out.put_count(self.ended.len());
+        for (marker, at) in self.ended.values() {
+            marker.encode(out);
+            out.put_i64(at.0);
+        }
+    }
+
+    pub(crate) fn decode(
+        from: &mut Decoder<'_>,
+        decode: impl Fn(&mut Decoder<'_>) -> Result<T, CodecError>,
+    ) -> Result<Self, CodecError> {
+        let mut all = Self { open: BTreeMap::new(), ended: BTreeMap::new(), ended_by_age: BTreeSet::new() };
+        for _ in 0..from.count(35)? {
+            let (producer, tag) = (ProducerIdentity::decode(from)?, TransactionTag::decode(from)?);
+            all.write(OpenTransaction { producer, tag, since: Wall(from.i64()?), written: decode(from)? });
+        }
+        for _ in 0..from.count(31)? {
+            all.remember(Marker::decode(from)?, Wall(from.i64()?));
+        }
+        Ok(all)
+    }
+}
+
+impl ProducerIdentity {
+    /// From the numbers of a request.
+    pub fn new(id: i64, epoch: i16) -> Self {
+        Self { id: ProducerId(id), epoch: ProducerEpoch(epoch) }
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.id.0);
+        out.put_i16(self.epoch.0);
+    }
+
+    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self::new(from.i64()?, from.i16()?))
+    }
+}
+
+impl Marker {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        self.producer.encode(out);
+        out.put_bool(self.fences);
+        out.put_u64(self.number);
+        out.put_bool(self.is_commit);
+        out.put_i32(self.coordinator_epoch);
+    }
+
+    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let (producer, fences) = (ProducerIdentity::decode(from)?, from.bool()?);
+        Ok(Self { producer, fences, number: from.u64()?, is_commit: from.bool()?, coordinator_epoch: from.i32()? })
+    }
+}

@@ -1,0 +1,189 @@
+//! The aborted transactions of a partition, which read_committed consumers skip (KIP-98).
+//!
+//! The state lists the newest ones. When the list is long enough, the next abort marker takes it into the log, behind the
+//! value that Kafka defines. The state then keeps two offsets of that *page*. Pages are replicated, repaired and deleted with
+//! the log, so there is no index file.
+//!
+//! Invariant: every abort marker from `known_from` on is in the list or in one page, and no page lies before a marker in it.
+
+use std::{collections::VecDeque, ops::Range};
+
+use bytes::Bytes;
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{Offset, ProducerId},
+    limits::ABORTED_PAGES_MAX,
+    time::Wall,
+};
+use kauri_protocol::records::{BatchBuilder, BatchKind, BatchView, Compression, Producer};
+
+use crate::participant::Marker;
+
+/// Kafka's value of a marker: a version and the coordinator's epoch.
+const MARKER_VALUE_BYTES: usize = 6;
+
+/// One aborted transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Aborted {
+    pub producer: ProducerId,
+    /// Of its first record.
+    pub first: Offset,
+    pub marker: Offset,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Page {
+    /// The smallest first offset in it.
+    first: Offset,
+    /// The marker that holds it, which is also the last one in it.
+    marker: Offset,
+}
+
+/// See the module head.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AbortedIndex {
+    known_from: Offset,
+    pages: VecDeque<Page>,
+    newest: Vec<Aborted>,
+}
+
+impl Aborted {
+    /// Whether a consumer of these offsets meets its records or its marker.
+    pub fn overlaps(&self, offsets: &Range<Offset>) -> bool {
+        self.marker >= offsets.start && self.first < offsets.end
+    }
+
+    /// The page in the marker at `offset`. `None` if `batch` is not that marker.
+    pub fn read_page(batch: Bytes, offset: Offset) -> Option<Vec<Self>> {
+        let batch = BatchView::new(batch).ok()?;
+        if batch.header().base_offset != offset.0 || !batch.header().attributes.is_control() {
+            return None;
+        }
+        let value = batch.records(usize::MAX).ok()?.next()?.ok()?.value?;
+        decode_rows(&mut Decoder::new(value.get(MARKER_VALUE_BYTES..)?)).ok()
+    }
+}
+
+impl AbortedIndex {
+    /// The listed transactions that overlap the offsets, and the offsets of the pages that may hold more.
+    /// `None` if the index no longer goes back that far.
+    pub fn find(&self, offsets: &Range<Offset>) -> Option<(Vec<Aborted>, Vec<Offset>)> {
+        if offsets.start < self.known_from {
+            return None;
+        }
+        let pages = self.pages.range(self.pages.partition_point(|page| page.marker < offsets.start)..);
+        let pages =
+            pages.filter(|page| if planted!(AbortedOnlyWithinFetch) { page.marker } else { page.first } < offsets.end);
+        let rows = self.newest.iter().filter(|row| row.overlaps(offsets));
+        let rows = rows.filter(|row| !planted!(AbortedOnlyWithinFetch) || row.marker < offsets.end);
+        Some((rows.copied().collect(), pages.map(|page| page.marker).collect()))
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.pages.len() >= ABORTED_PAGES_MAX
+    }
+
+    /// Returns the page that the transaction's marker has to hold; it is empty for most.
+    pub(super) fn insert(&mut self, aborted: Aborted, page_rows: u16) -> Vec<Aborted> {
+        self.newest.push(aborted);
+        if self.newest.len() < page_rows.into() {
+            return Vec::new();
+        }
+        let first = self.newest.iter().map(|row| row.first).fold(aborted.first, Offset::min);
+        self.pages.push_back(Page { first, marker: aborted.marker });
+        std::mem::take(&mut self.newest)
+    }
+
+    /// Markers before the offset have left the log.
+    pub(super) fn forget_before(&mut self, offset: Offset) {
+        self.known_from = self.known_from.max(offset);
+        self.pages.drain(..self.pages.partition_point(|page| page.marker < offset));
+        self.newest.retain(|row| row.marker >= offset);
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.known_from.0);
+        out.put_count(self.pages.len());
+        for page in &self.pages {
+            out.put_i64(page.first.0);
+            out.put_i64(page.marker.0);
+        }
+        encode_rows(&self.newest, out);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let known_from = Offset(from.i64()?);
+        let pages = from.list(16, |from| Ok(Page { first: Offset(from.i64()?), marker: Offset(from.i64()?) }))?;
+        Ok(Self { known_from, pages: pages.into(), newest: decode_rows(from)? })
+    }
+}
+
+/// The control batch of a marker, before it has an offset.
+pub(super) fn marker_batch(marker: Marker, stamp: Wall, page: &[Aborted]) -> BatchView {
+    let key = [0, 0, 0, marker.is_commit.into()];
+    let mut value = vec![0, 0];
+    value.put_i32(marker.coordinator_epoch);
+    if !page.is_empty() {
+        encode_rows(page, &mut value);
+    }
+    let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::TransactionMarker);
+    let producer = Producer { id: marker.producer.id.0, epoch: marker.producer.epoch.0, base_sequence: -1 };
+    let batch = builder.append(stamp.0, Some(&key), Some(&value), &[]).and_then(|_| builder.build(producer));
+    batch.and_then(BatchView::new).expect("a marker is one small record")
+}
+
+fn encode_rows(rows: &[Aborted], out: &mut Vec<u8>) {
+    out.put_count(rows.len());
+    for row in rows {
+        out.put_i64(row.producer.0);
+        out.put_i64(row.first.0);
+        out.put_i64(row.marker.0);
+    }
+}
+
+fn decode_rows(from: &mut Decoder<'_>) -> Result<Vec<Aborted>, CodecError> {
+    from.list(24, |from| {
+        Ok(Aborted { producer: ProducerId(from.i64()?), first: Offset(from.i64()?), marker: Offset(from.i64()?) })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::participant::ProducerIdentity;
+
+    proptest! {
+        #[test]
+        fn list_and_pages_name_what_a_plain_list_does(
+            steps in proptest::collection::vec((1..5i64, 1..60i64), 0..60),
+            page_rows in 1..8u16,
+            (start, from, length) in (0..100i64, 0..200i64, 1..30i64),
+        ) {
+            let (mut index, mut all, mut log, mut offset) = (AbortedIndex::default(), Vec::new(), BTreeMap::new(), 0);
+            for (gap, records) in steps {
+                offset += gap;
+                let row = Aborted { producer: ProducerId(gap), first: Offset(offset - records), marker: Offset(offset) };
+                all.push(row);
+                let marker = Marker { producer: ProducerIdentity::new(gap, 0), fences: false, number: 1, is_commit: false, coordinator_epoch: 1 };
+                let batch = marker_batch(marker, Wall(0), &index.insert(row, page_rows));
+                log.insert(row.marker, Bytes::from([&batch.patch_header(offset, 1, None)[..], &batch.body()].concat()));
+            }
+            index.forget_before(Offset(start));
+            let mut image = Vec::new();
+            index.encode(&mut image);
+            let offsets = Offset(from)..Offset(from + length);
+            let found = AbortedIndex::decode(&mut Decoder::new(&image)).unwrap().find(&offsets);
+            prop_assert_eq!(found.is_some(), from >= start);
+            if let Some((newest, pages)) = found {
+                let paged = pages.iter().flat_map(|page| Aborted::read_page(log[page].clone(), *page).unwrap());
+                let found: Vec<Aborted> = paged.filter(|row| row.overlaps(&offsets)).chain(newest).collect();
+                all.retain(|row| row.overlaps(&offsets));
+                prop_assert_eq!(found, all);
+            }
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Adds the aborted transactions to a fetch response for a read_committed consumer, after its records were read.
+//!
+//! Invariant: the list fits the records. It names every aborted transaction with a batch among them, and none whose marker
+//! compaction has removed: the consumer would skip that producer's committed batches as well. If retention or compaction
+//! passed the records meanwhile, the response drops them and the consumer fetches again.
+
+use std::ops::Range;
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::fetch::{AbortedTransaction, FetchPartitionData},
+    wire::Records,
+};
+
+use crate::{
+    broker::{
+        Broker, View,
+        logs::{ReadOutcome, ReadStart},
+    },
+    ids::{Offset, RequestId, Waiter},
+    limits::ABORTED_LISTED_MAX,
+    log::segment::{Batches, Read},
+    partition::Aborted,
+};
+
+/// The partitions of one response that have records. It reads one page at a time.
+#[derive(Debug, Default)]
+pub(super) struct AbortedTransactions {
+    parts: Vec<Part>,
+    /// Rows in the lists that are complete.
+    listed: usize,
+}
+
+#[derive(Debug)]
+struct Part {
+    /// Its place in the response.
+    part: u32,
+    /// When the records were read.
+    view: View,
+    /// Of the records; empty until they are there.
+    offsets: Range<Offset>,
+    /// The pages to read; `None` before the index was asked.
+    pages: Option<Vec<Offset>>,
+}
+
+impl AbortedTransactions {
+    /// A read of records from `from` on begins. Parts ascend.
+    pub(super) fn begin(&mut self, part: u32, view: View, from: Offset) {
+        let from = from.max(view.compacted);
+        self.parts.push(Part { part, view, offsets: from..from, pages: None });
+    }
+
+    pub(super) fn records_read(&mut self, part: u32, batches: &Batches) {
+        if let (Ok(place), Some(end)) =
+            (self.parts.binary_search_by_key(&part, |known| known.part), batches.next_offset)
+        {
+            self.parts[place].offsets.end = end;
+        }
+    }
+
+    /// Fills the lists. `false`: a page is being read, and its outcome goes to [`AbortedTransactions::page_read`].
+    pub(super) fn fill(&mut self, broker: &mut Broker, request: RequestId, answers: &mut [FetchPartitionData]) -> bool {
+        while let Some(Part { part, view, offsets, pages }) = self.parts.last_mut() {
+            let answer = &mut answers[*part as usize];
+            if offsets.is_empty() {
+                self.parts.pop();
+                continue;
+            }
+            if self.listed >= ABORTED_LISTED_MAX {
+                self.give_up(answers, ErrorCode::None);
+                continue;
+            }
+            if pages.is_none() {
+                let is_same = broker
+                    .fetch_view_of(view.group, view.leader_epoch)
+                    .is_ok_and(|now| now.compacted == view.compacted);
+                let state = broker.partition_state(view.group).filter(|_| is_same);
+                let Some((rows, found)) = state.and_then(|state| state.aborted().find(offsets)) else {
+                    self.give_up(answers, ErrorCode::None);
+                    continue;
+                };
+                list(answer, rows);
+                *pages = Some(found);
+            }
+            let Some(&from) = pages.iter().flatten().next_back() else {
+                let list = answer.aborted_transactions.get_or_insert_default();
+                list.sort_by_key(|aborted| aborted.first_offset);
+                self.listed += list.len();
+                self.parts.pop();
+                continue;
+            };
+            sometimes!(AbortedPageRead);
+            let read = Read { from, upper: from.plus(1), max_bytes: 0, at_least_one: true };
+            match broker.read(view.group, read, Waiter { request, part: *part }) {
+                ReadStart::Waiting { .. } => return false,
+                ReadStart::Ready(batches) => self.page_read(answers, ReadOutcome::Records(batches)),
+                ReadStart::Empty | ReadStart::OutOfRange => self.give_up(answers, ErrorCode::None),
+                ReadStart::Failed(error) => self.give_up(answers, error),
+            }
+        }
+        true
+    }
+
+    pub(super) fn page_read(&mut self, answers: &mut [FetchPartitionData], outcome: ReadOutcome) {
+        let Part { part, offsets, pages, .. } = self.parts.last_mut().expect("a page was being read");
+        let page = pages.as_mut().and_then(Vec::pop).expect("a page was being read");
+        match outcome {
+            ReadOutcome::Records(batches) => match Aborted::read_page(batches.slices.concat().into(), page) {
+                Some(rows) => list(&mut answers[*part as usize], rows.into_iter().filter(|row| row.overlaps(offsets))),
+                None => self.give_up(answers, ErrorCode::None),
+            },
+            ReadOutcome::Failed(error) => self.give_up(answers, error),
+            ReadOutcome::Found(_) => unreachable!("a fetch does not search"),
+        }
+    }
+
+    /// The last part gets no records.
+    fn give_up(&mut self, answers: &mut [FetchPartitionData], error: ErrorCode) {
+        let answer = &mut answers[self.parts.pop().expect("the caller works on one").part as usize];
+        (answer.error_code, answer.records, answer.aborted_transactions) =
+            (error, Some(Records::new()), Some(Vec::new()));
+    }
+}
+
+fn list(answer: &mut FetchPartitionData, rows: impl IntoIterator<Item = Aborted>) {
+    let listed =
+        rows.into_iter().map(|row| AbortedTransaction { producer_id: row.producer.0, first_offset: row.first.0 });
+    answer.aborted_transactions.get_or_insert_default().extend(listed);
+}

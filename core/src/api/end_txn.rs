@@ -1,0 +1,58 @@
+//! EndTxn: commits or aborts a transaction. The response follows the decision; the markers follow the response.
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{EndTxnRequest, EndTxnResponse},
+};
+
+use super::{
+    Progress, RequestContext, done, init_producer_id::with_producer_id, transactions, transactions::TransactionEvent,
+    wait,
+};
+use crate::{
+    broker::Broker,
+    coordinator::transaction::{Action, LAST_EPOCH, Reply},
+    ids::ProducerId,
+    participant::ProducerIdentity,
+    time::Now,
+};
+
+/// The first version that raises the epoch (KIP-890).
+const RAISES_EPOCH_FROM: i16 = 5;
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: EndTxnRequest) -> Progress {
+    if context.version >= RAISES_EPOCH_FROM && request.producer_epoch >= LAST_EPOCH.0 {
+        return with_producer_id(broker, now, context, request, end);
+    }
+    // No earlier epoch runs out, so the spare id is never used.
+    end(broker, now, context, request, Ok(ProducerId::NONE))
+}
+
+fn end(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: EndTxnRequest,
+    spare: Result<ProducerId, ErrorCode>,
+) -> Progress {
+    let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
+    let submitted = spare.and_then(|spare| {
+        let spare = (context.version >= RAISES_EPOCH_FROM).then_some(spare);
+        let action = Action::End { producer, is_commit: request.committed, spare };
+        transactions::submit(broker, now, context, &request.transactional_id, action)
+    });
+    match submitted {
+        Ok(()) => wait((), |_, _, context, (), TransactionEvent(outcome)| finish(context, outcome)),
+        Err(error) => finish(context, Err(error)),
+    }
+}
+
+fn finish(context: &RequestContext, outcome: Result<Reply, ErrorCode>) -> Progress {
+    let mut response = EndTxnResponse::default();
+    match outcome {
+        Ok(Reply::Producer(next)) => (response.producer_id, response.producer_epoch) = (next.id.0, next.epoch.0),
+        Ok(_) => {}
+        Err(error) => response.error_code = transactions::code_for(context, error),
+    }
+    done(context, &response)
+}

@@ -1,0 +1,71 @@
+//! What the APIs of the transaction coordinator have in common.
+
+use kauri_protocol::{api::ApiKey, error::ErrorCode};
+
+use super::RequestContext;
+use crate::{
+    broker::{Broker, Event},
+    coordinator::{
+        AnyReply,
+        runtime::Caller,
+        transaction::{Action, Reply, TransactionCommand, TransactionsState},
+    },
+    ids::{GroupId, Waiter},
+    limits::TRANSACTIONAL_ID_BYTES_MAX,
+    participant::ProducerIdentity,
+    time::Now,
+};
+
+/// The transaction coordinator's reply to a command.
+#[derive(Debug)]
+pub(super) struct TransactionEvent(pub(super) Result<Reply, ErrorCode>);
+
+impl TryFrom<Event> for TransactionEvent {
+    type Error = Event;
+
+    fn try_from(event: Event) -> Result<Self, Event> {
+        let Event::Coordinator { outcome, .. } = event else { return Err(event) };
+        Ok(Self(outcome.map(AnyReply::of::<TransactionsState>)))
+    }
+}
+
+/// The partition that holds the id, if this node coordinates it and can write.
+pub(super) fn coordinated(broker: &Broker, id: &str) -> Result<GroupId, ErrorCode> {
+    if id.is_empty() || id.len() > TRANSACTIONAL_ID_BYTES_MAX {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    broker.coordinated_with_room::<TransactionsState>(id)
+}
+
+/// Proposes a command. A [`TransactionEvent`] follows.
+pub(super) fn submit(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    id: &str,
+    action: Action,
+) -> Result<(), ErrorCode> {
+    let partition = coordinated(broker, id)?;
+    // Within one epoch, only its connection tells a late request from a new one.
+    if let Action::Join { producer, .. } | Action::End { producer, spare: None, .. } = action {
+        let is_commit = matches!(action, Action::End { is_commit: true, .. });
+        let attempt = (context.id.connection, (context.api as u64) << 1 | u64::from(is_commit));
+        if is_current(broker, partition, id, producer) && !broker.admits_request(partition, producer, attempt) {
+            return Err(ErrorCode::ConcurrentTransactions);
+        }
+    }
+    let caller = Caller::Client(Waiter { request: context.id, part: 0 });
+    broker.submit_to_transactions(now, partition, TransactionCommand { id: id.into(), action }, caller);
+    Ok(())
+}
+
+fn is_current(broker: &Broker, partition: GroupId, id: &str, producer: ProducerIdentity) -> bool {
+    let known = broker.coordinator::<TransactionsState>(partition).and_then(|state| state.get(id));
+    known.is_some_and(|known| known.producer == producer)
+}
+
+/// The code that the request's version has for an error.
+pub(super) fn code_for(context: &RequestContext, error: ErrorCode) -> ErrorCode {
+    let knows_fenced = context.version >= if context.api == ApiKey::InitProducerId { 4 } else { 2 };
+    if error == ErrorCode::ProducerFenced && !knows_fenced { ErrorCode::InvalidProducerEpoch } else { error }
+}

@@ -1,0 +1,99 @@
+//! TxnOffsetCommit: offsets that stay pending until their transaction ends (KIP-98, KIP-447).
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+        offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponseTopic},
+    },
+};
+
+use super::{Progress, RequestContext, done, groups, groups::GroupEvent, offset_commit, wait};
+use crate::{
+    broker::Broker,
+    codec::{self, Encode},
+    coordinator::group::{commands::CommitOffsets, names::GroupName, offsets::Positions},
+    ids::Waiter,
+    participant::ProducerIdentity,
+    time::Now,
+};
+
+/// The first version that knows TRANSACTION_ABORTABLE.
+const ABORTABLE_FROM: i16 = 4;
+/// The first version that adds the group to the transaction itself (KIP-890).
+const JOINS_TRANSACTION_FROM: i16 = 5;
+
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    mut request: TxnOffsetCommitRequest,
+) -> Progress {
+    let topics = std::mem::take(&mut request.topics).into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|sent| OffsetCommitRequestPartition {
+            partition_index: sent.partition_index,
+            committed_offset: sent.committed_offset,
+            committed_leader_epoch: sent.committed_leader_epoch,
+            committed_metadata: sent.committed_metadata,
+        });
+        OffsetCommitRequestTopic { name: topic.name, partitions: partitions.collect() }
+    });
+    let (results, positions) = offset_commit::positions(broker, &topics.collect::<Vec<_>>());
+    if positions.is_empty() {
+        return finish(context, results, ErrorCode::None);
+    }
+    match commit(broker, now, context, &request, positions) {
+        Ok(()) => wait(results, |_, _, context, results, GroupEvent { outcome, .. }| {
+            finish(context, results, outcome.err().unwrap_or(ErrorCode::None))
+        }),
+        Err(error) => finish(context, results, error),
+    }
+}
+
+fn commit(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: &TxnOffsetCommitRequest,
+    topics: Positions,
+) -> Result<(), ErrorCode> {
+    let group = GroupName::new(&request.group_id);
+    let partition = offset_commit::coordinated_with_room(broker, &group, &topics)?;
+    // In every version: a late copy within the same transaction would move offsets back.
+    let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
+    if !broker.admits_request(partition, producer, (context.id.connection, fingerprint(&topics))) {
+        return Err(ErrorCode::CoordinatorLoadInProgress);
+    }
+    let (member, instance) = (groups::member(&request.member_id), groups::instance(request.group_instance_id.as_ref()));
+    let commit = CommitOffsets { generation: request.generation_id, member, instance, topics };
+    let id = (request.transactional_id.as_str(), if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 });
+    broker.commit_in_transaction(
+        now,
+        id,
+        (partition, producer),
+        (group, commit),
+        Waiter { request: context.id, part: 0 },
+    );
+    Ok(())
+}
+
+/// Equal for the same offsets in any order.
+fn fingerprint(topics: &Positions) -> u64 {
+    let hashes = topics.iter().flat_map(|(_, partitions)| partitions).map(|(_, position)| {
+        let mut bytes = Vec::new();
+        bytes.put_u64(position.log.0);
+        bytes.put_i64(position.offset.0);
+        codec::hash(&bytes)
+    });
+    hashes.fold(0, u64::wrapping_add)
+}
+
+fn finish(context: &RequestContext, topics: Vec<OffsetCommitResponseTopic>, error: ErrorCode) -> Progress {
+    let error = match error {
+        ErrorCode::InvalidTxnState if context.version >= ABORTABLE_FROM => ErrorCode::TransactionAbortable,
+        ErrorCode::NotLeaderOrFollower => ErrorCode::NotCoordinator,
+        ErrorCode::NotEnoughReplicas => ErrorCode::CoordinatorLoadInProgress,
+        error => error,
+    };
+    done(context, &TxnOffsetCommitResponse { topics: offset_commit::with_error(topics, error), ..Default::default() })
+}

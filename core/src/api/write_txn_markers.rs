@@ -1,0 +1,76 @@
+//! WriteTxnMarkers: an operator aborts a transaction that a partition shows as open (`kafka-transactions abort`, KIP-664).
+//!
+//! The coordinator aborts the whole transaction, as after a timeout, unless it has decided already. Kafka writes a marker to
+//! this partition only, and lets the others commit. Nobody but a coordinator can commit.
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+        write_txn_markers::{WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult},
+    },
+};
+
+use super::{Progress, RequestContext, done, wait, waits_for};
+use crate::{broker::Broker, ids::Waiter, participant::ProducerIdentity, time::Now};
+
+/// Transactions that one request may abort. The tool names one.
+const ABORTS_MAX: usize = 100;
+
+#[derive(Debug, Default)]
+struct Pending {
+    response: WriteTxnMarkersResponse,
+    /// For each part: the place of its marker, topic and partition.
+    places: Vec<(usize, usize, usize)>,
+    ended: usize,
+}
+
+waits_for! {
+    enum Event {
+        Aborted { part: u32, result: Result<(), ErrorCode> },
+    }
+}
+
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: WriteTxnMarkersRequest,
+) -> Progress {
+    let mut pending = Pending::default();
+    for marker in request.markers {
+        let (producer, mut topics) = (ProducerIdentity::new(marker.producer_id, marker.producer_epoch), Vec::new());
+        for topic in marker.topics {
+            let mut partitions = Vec::new();
+            for partition_index in topic.partition_indexes {
+                let started = if marker.transaction_result || pending.places.len() == ABORTS_MAX {
+                    Err(ErrorCode::InvalidRequest)
+                } else {
+                    let waiter = Waiter { request: context.id, part: pending.places.len() as u32 };
+                    broker.abort_transaction(now, (&topic.name, partition_index), producer, waiter)
+                };
+                if started.is_ok() {
+                    pending.places.push((pending.response.markers.len(), topics.len(), partitions.len()));
+                }
+                let error_code = started.err().unwrap_or(ErrorCode::None);
+                partitions.push(WritableTxnMarkerPartitionResult { partition_index, error_code });
+            }
+            topics.push(WritableTxnMarkerTopicResult { name: topic.name, partitions });
+        }
+        pending.response.markers.push(WritableTxnMarkerResult { producer_id: marker.producer_id, topics });
+    }
+    respond_if_complete(context, pending)
+}
+
+fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
+    if pending.ended == pending.places.len() {
+        return done(context, &pending.response);
+    }
+    wait(pending, |_, _, context, mut pending, Event::Aborted { part, result }| {
+        let (marker, topic, partition) = pending.places[part as usize];
+        let error_code = result.err().unwrap_or(ErrorCode::None);
+        pending.response.markers[marker].topics[topic].partitions[partition].error_code = error_code;
+        pending.ended += 1;
+        respond_if_complete(context, pending)
+    })
+}

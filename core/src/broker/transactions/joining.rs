@@ -1,0 +1,226 @@
+//! Writes that wait for the number of their transaction, on the leader of a participant.
+//!
+//! Invariant: the writes of one producer epoch reach the log in the order of their arrival, and each only after the
+//! coordinator has applied that the participant is in the transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kauri_protocol::ErrorCode;
+
+use super::{calls::Purpose, messages::Request};
+use crate::{
+    broker::{Broker, Event, proposals::Proposal, replica::ProposalOrigin},
+    command::TransactionTag,
+    coordinator::{
+        group::{
+            commands::{Action as GroupAction, CommitInTransaction, CommitOffsets, GroupCommand},
+            names::GroupName,
+            state::GroupsState,
+        },
+        partition_for,
+        transaction::{Action, Reply, TransactionCommand, TransactionalId, TransactionsState},
+    },
+    ids::{GroupId, Term, Waiter},
+    limits::{TRANSACTION_WAIT, TRANSACTION_WAITING_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX},
+    participant::ProducerIdentity,
+    time::{Monotonic, Now},
+};
+
+/// What a transaction writes to a participant.
+#[derive(Debug)]
+pub(in crate::broker) enum Write {
+    Batch(Proposal),
+    Offsets { group: GroupName, commit: CommitOffsets, waiter: Waiter },
+}
+
+type Key = (GroupId, ProducerIdentity);
+
+#[derive(Debug, Default)]
+pub(super) struct Joins {
+    waiting: BTreeMap<Key, Join>,
+    deadlines: BTreeSet<(Monotonic, Key)>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Join {
+    id: TransactionalId,
+    /// Without its number.
+    tag: TransactionTag,
+    term: Term,
+    call: u64,
+    deadline: Monotonic,
+    /// The first one caused the call.
+    writes: Vec<Write>,
+}
+
+impl Write {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Batch(proposal) => proposal.data.len(),
+            Self::Offsets { group, commit, .. } => {
+                let names = group.as_str().len()
+                    + commit.member.as_ref().map_or(0, |member| member.as_str().len())
+                    + commit.instance.as_ref().map_or(0, |instance| instance.as_str().len());
+                let positions = commit.topics.iter().flat_map(|(_, partitions)| partitions);
+                names + positions.map(|entry| size_of_val(entry) + entry.1.metadata.len()).sum::<usize>()
+            }
+        }
+    }
+}
+
+impl Joins {
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        self.deadlines.first().map(|(at, _)| *at)
+    }
+
+    fn take(&mut self, key: Key) -> Option<Join> {
+        let join = self.waiting.remove(&key)?;
+        self.deadlines.remove(&(join.deadline, key));
+        self.bytes -= join.writes.iter().map(Write::bytes).sum::<usize>();
+        Some(join)
+    }
+}
+
+impl Broker {
+    /// Sends offsets of a transaction to a group coordinator that this node leads. An [`Event::Coordinator`] follows.
+    /// `version` is Kafka's transaction.version.
+    pub(crate) fn commit_in_transaction(
+        &mut self,
+        now: Now,
+        (id, version): (&str, u8),
+        key: Key,
+        (group, commit): (GroupName, CommitOffsets),
+        waiter: Waiter,
+    ) {
+        self.write_in_transaction(now, (id, version), key, Write::Offsets { group, commit, waiter });
+    }
+
+    /// A leader begins to serve. It asks the coordinator before it adds to a transaction that is open already.
+    pub(in crate::broker) fn inherit_transactions(&mut self, group: GroupId) {
+        let open = self.participant(group).map(|state| state.all_open()).unwrap_or_default();
+        let replica = self.replicas.get_mut(&group).expect("it is led here");
+        replica.inherited_transactions = open.iter().map(|open| open.producer.id).collect();
+    }
+
+    /// Proposes a write to a participant that this node leads, once the number of its transaction is known.
+    pub(in crate::broker) fn write_in_transaction(
+        &mut self,
+        now: Now,
+        (id, version): (&str, u8),
+        key: Key,
+        write: Write,
+    ) {
+        let (group, producer) = key;
+        let Some(term) = self.led_term(group) else { return self.fail_write(write, ErrorCode::NotLeaderOrFollower) };
+        if self.transactions.joins.waiting.get(&key).is_some_and(|join| join.term != term) {
+            self.fail_join(key, ErrorCode::NotLeaderOrFollower);
+        }
+        // The state of a leader that does not serve yet may lack a marker.
+        let state = self.participant(group).filter(|_| self.replicas[&group].is_serving());
+        let open = state.and_then(|state| state.open_of(producer.id)).filter(|open| open.producer == producer);
+        let open = open.filter(|_| !self.replicas[&group].inherited_transactions.contains(&producer.id));
+        let after = state.map_or(u64::MAX, |state| state.last_marker(producer.id).map_or(0, |marker| marker.number));
+        let joins = &mut self.transactions.joins;
+        if let Some(open) = open.filter(|_| !joins.waiting.contains_key(&key)) {
+            return self.propose_write(key, TransactionTag { version, ..open.tag }, write);
+        }
+        if joins.bytes >= TRANSACTION_WAITING_BYTES_MAX {
+            return self.fail_write(write, ErrorCode::NotEnoughReplicas);
+        }
+        if let Some(join) = joins.waiting.get_mut(&key) {
+            joins.bytes += write.bytes();
+            return join.writes.push(write);
+        }
+        if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
+            return self.fail_write(write, ErrorCode::InvalidProducerIdMapping);
+        }
+        let Some(coordinator) = partition_for::<TransactionsState>(&self.image, id) else {
+            return self.fail_write(write, ErrorCode::NotEnoughReplicas);
+        };
+        let id = TransactionalId::from(id);
+        let action = Action::Join { producer, participants: vec![group], adds: version >= 2 };
+        let request = Request::Command { command: TransactionCommand { id: id.clone(), action }, after };
+        let purpose = Purpose::Join { participant: group, producer };
+        let call = self.transactions.calls.start(now.monotonic, coordinator, request, purpose);
+        let (tag, deadline) = (TransactionTag { number: 0, coordinator, version }, now.monotonic + TRANSACTION_WAIT);
+        let joins = &mut self.transactions.joins;
+        joins.bytes += write.bytes();
+        joins.deadlines.insert((deadline, key));
+        joins.waiting.insert(key, Join { id, tag, term, call, deadline, writes: vec![write] });
+    }
+
+    pub(super) fn join_ended(
+        &mut self,
+        now: Now,
+        group: GroupId,
+        producer: ProducerIdentity,
+        result: Result<Reply, ErrorCode>,
+    ) {
+        let key = (group, producer);
+        let Some(term) = self.transactions.joins.waiting.get(&key).map(|join| join.term) else { return };
+        let number = match result {
+            _ if self.led_term(group) != Some(term) => return self.fail_join(key, ErrorCode::NotLeaderOrFollower),
+            Ok(Reply::Joined(number)) => Some(number),
+            Err(ErrorCode::InvalidTxnState) => None,
+            Err(ErrorCode::ProducerFenced) => return self.fail_join(key, ErrorCode::InvalidProducerEpoch),
+            Err(error @ (ErrorCode::InvalidProducerIdMapping | ErrorCode::PolicyViolation)) => {
+                return self.fail_join(key, error);
+            }
+            Ok(_) | Err(_) => return self.fail_join(key, ErrorCode::NotEnoughReplicas),
+        };
+        match self.participant(group).and_then(|state| state.open_of(producer.id)) {
+            // `kauri recover` went back to before its marker.
+            Some(open) if number.is_some_and(|number| number > open.tag.number) => self.resolve(now, group, open, None),
+            Some(_) if number.is_none() => {}
+            Some(_) | None => {
+                self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer.id);
+            }
+        }
+        let Join { id, tag, writes, .. } = self.transactions.joins.take(key).expect("it was just looked at");
+        for (place, write) in writes.into_iter().enumerate() {
+            match number {
+                Some(number) => self.propose_write(key, TransactionTag { number, ..tag }, write),
+                None if place == 0 => self.fail_write(write, ErrorCode::InvalidTxnState),
+                // It arrived after the call, perhaps in the next transaction.
+                None => self.write_in_transaction(now, (&id, tag.version), key, write),
+            }
+        }
+    }
+
+    pub(super) fn expire_joins(&mut self, now: Now) {
+        while let Some(&(_, key)) = self.transactions.joins.deadlines.first().filter(|(at, _)| *at <= now.monotonic) {
+            self.fail_join(key, ErrorCode::NotEnoughReplicas);
+        }
+    }
+
+    fn propose_write(&mut self, (group, producer): Key, tag: TransactionTag, write: Write) {
+        match write {
+            Write::Batch(proposal) => self.queue_proposal(group, Proposal { transaction: Some(tag), ..proposal }),
+            Write::Offsets { group: name, commit, waiter } if self.coordinators.leads(group) => {
+                let action = GroupAction::CommitInTransaction(CommitInTransaction { producer, tag, commit });
+                self.submit::<GroupsState>(group, &GroupCommand { group: name, action }, waiter);
+            }
+            write @ Write::Offsets { .. } => self.fail_write(write, ErrorCode::NotLeaderOrFollower),
+        }
+    }
+
+    fn fail_join(&mut self, key: Key, error: ErrorCode) {
+        let join = self.transactions.joins.take(key).expect("the caller looked it up");
+        self.transactions.calls.cancel(join.call);
+        join.writes.into_iter().for_each(|write| self.fail_write(write, error));
+    }
+
+    /// `error` is in the terms of Produce.
+    fn fail_write(&mut self, write: Write, error: ErrorCode) {
+        match write {
+            Write::Batch(Proposal { owner: ProposalOrigin::Produce(Waiter { request, part }), .. }) => {
+                self.events.push_back((request, Event::Appended { part, outcome: Err(error) }));
+            }
+            Write::Batch(_) => unreachable!("only producers send batches"),
+            Write::Offsets { waiter: Waiter { request, part }, .. } => {
+                self.events.push_back((request, Event::Coordinator { part, outcome: Err(error) }));
+            }
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Keeps out the late copy of a transactional request.
+//!
+//! A client times out, closes its connection and repeats the request on a new one. If the first copy arrives afterwards, it
+//! acts on the producer's next transaction (KAFKA-17754). So a leader remembers each producer's connection. It refuses a
+//! request on any other connection with a retriable error, and moves to that connection when a refused request comes again.
+//! Nobody repeats a late copy, because its connection is closed.
+//!
+//! Invariant: forgetting a connection costs its producer one retry, and admits nothing more.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::{
+    broker::{Broker, Machine},
+    ids::{ConnectionId, GroupId, ProducerEpoch, ProducerId, Term},
+    limits::{PRODUCER_BATCHES, PRODUCERS_MAX},
+    participant::ProducerIdentity,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct ProducerConnections(BTreeMap<(GroupId, ProducerId), Known>);
+
+#[derive(Debug)]
+struct Known {
+    term: Term,
+    epoch: ProducerEpoch,
+    connection: Option<ConnectionId>,
+    /// Since the last admitted request, and all of one connection.
+    refused: VecDeque<Attempt>,
+}
+
+/// A request's connection, and a number that is equal for its repetitions.
+type Attempt = (ConnectionId, u64);
+
+impl ProducerConnections {
+    /// `is_new`: the group's state has not seen this epoch, so no earlier transaction of it can have left a late request.
+    fn admits(
+        &mut self,
+        group: GroupId,
+        term: Term,
+        producer: ProducerIdentity,
+        is_new: bool,
+        attempt: Attempt,
+    ) -> bool {
+        let (key, connection) = ((group, producer.id), attempt.0);
+        if self.0.len() >= PRODUCERS_MAX && !self.0.contains_key(&key) {
+            self.0.pop_first();
+        }
+        let new = || Known {
+            term,
+            epoch: producer.epoch,
+            connection: is_new.then_some(connection),
+            refused: VecDeque::new(),
+        };
+        let known = self.0.entry(key).or_insert_with(new);
+        if known.term != term || known.epoch < producer.epoch {
+            *known = new();
+        }
+        if producer.epoch < known.epoch {
+            // The epoch decides such a request.
+            return true;
+        }
+        if known.connection == Some(connection) || known.refused.contains(&attempt) {
+            known.connection = Some(connection);
+            known.refused.clear();
+            return true;
+        }
+        sometimes!(ConnectionChallenged);
+        known.refused.retain(|refused| refused.0 == connection);
+        if known.refused.len() == 2 * PRODUCER_BATCHES {
+            known.refused.pop_front();
+        }
+        known.refused.push_back(attempt);
+        planted!(LateRequestAccepted)
+    }
+}
+
+impl Broker {
+    /// Whether a request to a group that this node leads may run. If not, the handler responds with a retriable error.
+    pub(crate) fn admits_request(&mut self, group: GroupId, producer: ProducerIdentity, attempt: Attempt) -> bool {
+        let replica = &self.replicas[&group];
+        let has_seen = match (&replica.machine, self.participant(group)) {
+            (Machine::Partition(partition), _) if partition.state.knows(producer) => true,
+            (_, Some(state)) => {
+                state.open_of(producer.id).is_some_and(|open| open.producer == producer)
+                    // From version 2 on, a marker has the epoch of the next transaction.
+                    || state.last_marker(producer.id).is_some_and(|marker| marker.producer == producer && !marker.fences)
+            }
+            // A transaction coordinator has handed the epoch out.
+            (_, None) => true,
+        };
+        let is_new = !has_seen && replica.is_serving();
+        self.transactions.connections.admits(group, replica.group.term(), producer, is_new, attempt)
+    }
+
+    /// A transaction coordinator hands out a new epoch on this connection.
+    pub(crate) fn bind_producer(&mut self, group: GroupId, producer: ProducerIdentity, connection: ConnectionId) {
+        if let Some(term) = self.led_term(group) {
+            self.transactions.connections.admits(group, term, producer, true, (connection, 0));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether each (term, epoch, connection, request) is admitted, for an epoch that the state knows if it is 0.
+    fn admitted<const N: usize>(requests: [(u64, i16, u64, u64); N]) -> [bool; N] {
+        let mut connections = ProducerConnections::default();
+        requests.map(|(term, epoch, connection, request)| {
+            let producer = ProducerIdentity::new(1, epoch);
+            connections.admits(GroupId(1), Term(term), producer, epoch > 0, (ConnectionId(connection), request))
+        })
+    }
+
+    #[test]
+    fn a_producer_moves_to_a_connection_by_repeating_a_request_there() {
+        let requests =
+            [(1, 1, 7, 0), (1, 1, 8, 1), (1, 1, 8, 2), (1, 1, 8, 1), (1, 1, 8, 2), (1, 1, 7, 1), (1, 1, 7, 2)];
+        assert_eq!(admitted(requests), [true, false, false, true, true, false, false]);
+    }
+
+    #[test]
+    fn a_late_repetition_does_not_count_after_the_producer_has_moved_on() {
+        assert_eq!(admitted([(1, 0, 7, 1), (1, 0, 8, 1), (1, 0, 8, 1), (1, 0, 7, 1)]), [false, false, true, false]);
+    }
+
+    #[test]
+    fn a_new_leadership_knows_no_connection_and_a_new_epoch_takes_any() {
+        assert_eq!(admitted([(1, 0, 7, 1), (1, 0, 7, 1), (2, 0, 7, 2), (2, 1, 9, 3)]), [false, true, false, true]);
+    }
+}
