@@ -281,6 +281,16 @@ impl Cluster {
         ready
     }
 
+    /// The version in which a request would go to a broker that is connected.
+    pub(crate) fn version_at(&self, target: Target, api: kauri_protocol::api::ApiKey) -> Option<i16> {
+        let place = match target {
+            Target::Any => return None,
+            Target::Node(node) => Place::Node(node),
+            Target::Coordinator(node) => Place::Coordinator(node),
+        };
+        self.links[self.by_place.get(&place)?].connection.version(api)
+    }
+
     /// Learns where a broker is that metadata may not name yet.
     pub(crate) fn learn_node(&mut self, endpoint: NodeEndpoint) {
         self.metadata.learn_nodes(&[endpoint]);

@@ -36,6 +36,9 @@
 //!
 //! Consumers that share the work of a topic are members of a [`group`]: [`tokio::group::Handle`] is one.
 //!
+//! [`tokio::transaction::Handle`] writes records and a group's offsets atomically. `examples/copy.rs` is a loop that consumes,
+//! transforms and produces exactly once.
+//!
 //! Without tokio, whoever owns the sockets runs this loop for any of the state machines: hand every
 //! [`Input`](io::Input) to `handle`, then call `poll`, carry out its [`Effects`](io::Effects), take results, and come
 //! back with the next input or at `next_deadline`. Every change (`send`, `assign`, ...) is followed by a `poll`.

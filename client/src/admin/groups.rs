@@ -1,6 +1,7 @@
 //! Consumer groups: which there are, who their members are, and what they have committed.
 //!
-//! Each group is asked about at its coordinator, which is looked for first, and again when it moves.
+//! Each group is asked about at its coordinator, which is looked for first, and again when it moves. The same task asks
+//! about a transactional id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{AdminAnswer, AdminError, Progress, again};
+use super::{AdminAnswer, AdminError, Progress, again, transactions};
 use crate::{
     cluster::CallError,
     connection::SendError,
@@ -67,6 +68,8 @@ pub(super) enum GroupAction {
     },
     /// As a client that is no member; the group must have none.
     Commit(GroupOffsets),
+    DescribeTransaction,
+    FenceProducer,
 }
 
 #[derive(Debug)]
@@ -81,13 +84,19 @@ pub(super) struct GroupTask {
 impl GroupTask {
     pub(super) fn new(group: &str, action: GroupAction) -> Self {
         let group = Str::from(group);
-        Self { coordinator: Coordinator::new(group.clone()), group, action, uncertain: false }
+        let coordinator = match action {
+            GroupAction::DescribeTransaction | GroupAction::FenceProducer => Coordinator::of_transaction(group.clone()),
+            _ => Coordinator::new(group.clone()),
+        };
+        Self { coordinator, group, action, uncertain: false }
     }
 
     pub(super) fn request(&self) -> Request {
         let group = self.group.clone();
         match &self.action {
             GroupAction::Describe => DescribeGroupsRequest { groups: vec![group], ..Default::default() }.into(),
+            GroupAction::DescribeTransaction => transactions::describe(group),
+            GroupAction::FenceProducer => transactions::fence(group),
             GroupAction::Delete => DeleteGroupsRequest { groups_names: vec![group] }.into(),
             GroupAction::Offsets { by_group, .. } => fetch_request(group, None, *by_group).into(),
             GroupAction::Commit(offsets) => {
@@ -131,6 +140,11 @@ impl GroupTask {
                     wrong.map(|(topic, partition, _)| format!("partition {partition} of topic {topic}").into());
                 (wrong.map_or(ErrorCode::None, |(_, _, error)| error), message, AdminAnswer::GroupOffsetsSet)
             }
+            Response::DescribeTransactions(response) => {
+                let Some(told) = response.transaction_states.into_iter().next() else { return again(None) };
+                (told.error_code, None, AdminAnswer::Transaction(transactions::description(told)))
+            }
+            Response::InitProducerId(response) => (response.error_code, None, AdminAnswer::ProducerFenced),
             _ => unreachable!("a response is decoded as its request's API"),
         };
         match error {

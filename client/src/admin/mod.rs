@@ -1,4 +1,4 @@
-//! Administration: topics, configurations, the cluster, offsets, consumer groups.
+//! Administration: topics, configurations, the cluster, offsets, consumer groups, transactions.
 //!
 //! Owns the operations in progress. Invariant: every operation ends exactly once, at its deadline at the latest. An
 //! operation is tried again after an error that may pass; that is safe for all of them, but what an attempt without an
@@ -14,6 +14,7 @@ mod describe_configs;
 mod describe_log_dirs;
 mod describe_topics;
 mod groups;
+mod transactions;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,7 +23,9 @@ use std::{
 
 use kauri_protocol::{
     error::ErrorCode,
-    messages::{DescribeClusterRequest, DescribeLogDirsRequest, ListGroupsRequest, Request, Response},
+    messages::{
+        DescribeClusterRequest, DescribeLogDirsRequest, ListGroupsRequest, ListTransactionsRequest, Request, Response,
+    },
     wire::Str,
 };
 
@@ -43,6 +46,7 @@ pub use self::{
     describe_log_dirs::LogDirectory,
     describe_topics::{PartitionDescription, TopicDescription},
     groups::{GroupDescription, GroupListing, GroupMember, GroupOffsets},
+    transactions::{TransactionDescription, TransactionListing},
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
@@ -89,6 +93,9 @@ pub enum AdminAnswer {
     /// The first offset that is left.
     RecordsDeleted(i64),
     LogDirectories(Vec<LogDirectory>),
+    Transactions(Vec<TransactionListing>),
+    Transaction(TransactionDescription),
+    ProducerFenced,
 }
 
 #[derive(Debug)]
@@ -110,6 +117,7 @@ enum Task {
     DescribeCluster,
     ListOffsets { open: BTreeMap<SearchId, (Str, i32)>, done: BTreeMap<(Str, i32), SearchResult> },
     ListGroups { node: i32 },
+    ListTransactions { node: i32, states: Vec<Str> },
     DescribeLogDirs { node: i32 },
     Group(Box<GroupTask>),
     AddPartitions(AddPartitions),
@@ -304,6 +312,26 @@ impl Admin {
         self.start_group(now, group, GroupAction::Commit(offsets), timeout)
     }
 
+    /// Ends with [`AdminAnswer::Transactions`]: the ids that this broker coordinates, in these states or in any.
+    pub fn list_transactions(&mut self, now: Now, node: i32, states: &[&str], timeout: Duration) -> OperationId {
+        self.start(
+            now,
+            Task::ListTransactions { node, states: states.iter().copied().map(Str::from).collect() },
+            timeout,
+        )
+    }
+
+    /// Ends with [`AdminAnswer::Transaction`].
+    pub fn describe_transaction(&mut self, now: Now, id: &str, timeout: Duration) -> OperationId {
+        self.start_group(now, id, GroupAction::DescribeTransaction, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::ProducerFenced`]. The producer with this transactional id can write nothing more, and its
+    /// transaction is aborted unless its commit was decided.
+    pub fn fence_producer(&mut self, now: Now, id: &str, timeout: Duration) -> OperationId {
+        self.start_group(now, id, GroupAction::FenceProducer, timeout)
+    }
+
     fn start_group(&mut self, now: Now, group: &str, action: GroupAction, timeout: Duration) -> OperationId {
         self.start(now, Task::Group(Box::new(GroupTask::new(group, action))), timeout)
     }
@@ -393,6 +421,10 @@ impl Admin {
             Task::DescribeCluster => (Target::Any, DescribeClusterRequest::default().into()),
             Task::ListOffsets { .. } => return,
             Task::ListGroups { node } => (Target::Node(*node), ListGroupsRequest::default().into()),
+            Task::ListTransactions { node, states } => (
+                Target::Node(*node),
+                ListTransactionsRequest { state_filters: states.clone(), ..Default::default() }.into(),
+            ),
             Task::DescribeLogDirs { node } => (Target::Node(*node), DescribeLogDirsRequest { topics: None }.into()),
             Task::Group(task) => match task.coordinator.reach(now, &mut self.cluster) {
                 Some(target) => (target, task.request()),
@@ -538,6 +570,7 @@ impl Operation {
                 Err(error) => done_or_again(error),
             },
             (Task::ListGroups { .. }, Response::ListGroups(response)) => groups::take_list(response),
+            (Task::ListTransactions { .. }, Response::ListTransactions(response)) => transactions::take_list(response),
             (Task::DescribeLogDirs { .. }, Response::DescribeLogDirs(response)) => {
                 match describe_log_dirs::take(response) {
                     Ok(directories) => Progress::Done(Ok(AdminAnswer::LogDirectories(directories))),
@@ -589,6 +622,7 @@ impl Operation {
                 | Task::DescribeCluster
                 | Task::ListOffsets { .. }
                 | Task::ListGroups { .. }
+                | Task::ListTransactions { .. }
                 | Task::DescribeLogDirs { .. }
                 | Task::Group(_)
                 | Task::DeleteRecords(_) => {}
@@ -619,6 +653,7 @@ impl Operation {
             | Task::DescribeCluster
             | Task::ListOffsets { .. }
             | Task::ListGroups { .. }
+            | Task::ListTransactions { .. }
             | Task::DescribeLogDirs { .. }
             | Task::Group(_)
             | Task::AddPartitions(_)

@@ -227,6 +227,11 @@ impl Consumer {
         self.partitions.get(&(Str::from(topic), partition))?.high_watermark
     }
 
+    /// Where a read_committed consumer has to stop, as of the last fetch: before the oldest open transaction.
+    pub fn last_stable_offset(&self, topic: &str, partition: i32) -> Option<i64> {
+        self.partitions.get(&(Str::from(topic), partition))?.last_stable_offset
+    }
+
     /// Why an assigned partition is not read at present although nothing is wrong for good, and since when.
     pub fn failing(&self, topic: &str, partition: i32) -> Option<Failing> {
         let known = self.partitions.get(&(Str::from(topic), partition))?;
@@ -614,6 +619,7 @@ impl Consumer {
             ErrorCode::None => {
                 partition.succeeded();
                 partition.high_watermark = Some(answer.high_watermark);
+                partition.last_stable_offset = Some(answer.last_stable_offset).filter(|offset| *offset >= 0);
                 let records = answer.records.unwrap_or_default().to_bytes();
                 match partition.push(records, answer.aborted_transactions.unwrap_or_default()) {
                     Ok(true) => self.arrivals.push_back((place.clone(), partition.generation)),

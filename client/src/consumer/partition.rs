@@ -64,6 +64,7 @@ pub(super) struct Partition {
     /// What may pass and has not yet.
     pub(super) failing: Option<Failing>,
     pub(super) high_watermark: Option<i64>,
+    pub(super) last_stable_offset: Option<i64>,
     chunks: VecDeque<Chunk>,
     pub(super) buffered_bytes: usize,
 }
@@ -89,6 +90,7 @@ impl Partition {
             missing_told: false,
             failing: None,
             high_watermark: None,
+            last_stable_offset: None,
             chunks: VecDeque::new(),
             buffered_bytes: 0,
         };

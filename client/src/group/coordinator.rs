@@ -1,4 +1,4 @@
-//! Which broker coordinates a group.
+//! Which broker coordinates a group, or a transactional id.
 //!
 //! Asks just any broker, again and again until the coordinator is found and can be reached. What is known is forgotten as
 //! soon as the broker denies it or its connection breaks: then another one has probably taken over.
@@ -26,7 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// See the module head.
 #[derive(Debug)]
 pub(crate) struct Coordinator {
-    group: Str,
+    key: Str,
+    key_type: i8,
     node: Option<i32>,
     call: Option<CallId>,
     not_before: Monotonic,
@@ -43,7 +44,8 @@ pub(crate) struct Coordinator {
 impl Coordinator {
     pub(crate) fn new(group: Str) -> Self {
         Self {
-            group,
+            key: group,
+            key_type: 0,
             node: None,
             call: None,
             not_before: Monotonic::default(),
@@ -53,6 +55,10 @@ impl Coordinator {
             sought: false,
             last: None,
         }
+    }
+
+    pub(crate) fn of_transaction(id: Str) -> Self {
+        Self { key_type: 1, ..Self::new(id) }
     }
 
     pub(crate) fn last_failure(&self) -> Option<&str> {
@@ -98,11 +104,11 @@ impl Coordinator {
         if self.call.is_some() || self.not_before > now.monotonic {
             return;
         }
-        let mut request = FindCoordinatorRequest::default();
+        let mut request = FindCoordinatorRequest { key_type: self.key_type, ..Default::default() };
         if self.by_key {
-            request.key = self.group.clone();
+            request.key = self.key.clone();
         } else {
-            request.coordinator_keys = vec![self.group.clone()];
+            request.coordinator_keys = vec![self.key.clone()];
         }
         self.call = Some(cluster.call_within(now, Target::Any, request, TIMEOUT.min(cluster.config().request_timeout)));
     }

@@ -74,6 +74,22 @@ pub enum Rebalance {
     Lost(BTreeSet<(Str, i32)>),
 }
 
+/// Who commits offsets in a transaction. The group refuses them from a member that has missed a rebalance (KIP-447).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupMetadata {
+    pub group: Str,
+    pub member_id: Str,
+    pub instance_id: Option<Str>,
+    pub generation: i32,
+}
+
+impl GroupMetadata {
+    /// For a consumer that assigns partitions itself. Only the transactional id fences it.
+    pub fn without_member(group: &str) -> Self {
+        Self { group: group.into(), member_id: Str::default(), instance_id: None, generation: -1 }
+    }
+}
+
 /// Partitions that are being given back.
 #[derive(Debug)]
 struct Release {
@@ -136,6 +152,8 @@ pub struct GroupConsumer {
     rebalances: VecDeque<Rebalance>,
     /// What the application has and may still be working on, and where that begins.
     in_hand: Option<(Place, i64)>,
+    /// Who this member was when it gave the last record out.
+    handed_out_to: GroupMetadata,
     /// Since when the application has something.
     busy_since: Option<Monotonic>,
     commit_at: Monotonic,
@@ -148,6 +166,7 @@ pub struct GroupConsumer {
 impl GroupConsumer {
     pub fn new(cluster: ClusterConfig, consumer: ConsumerConfig, config: GroupConfig) -> Self {
         assert!(!config.assignors.is_empty(), "the group must know how to share partitions out");
+        let starts = Starts::new(consumer.read_committed);
         let mut consumer = Consumer::new(cluster, consumer);
         consumer.subscribe(&config.topics);
         Self {
@@ -155,7 +174,8 @@ impl GroupConsumer {
             coordinator: Coordinator::new(config.group.clone()),
             membership: Membership::new(&config),
             commits: Commits::default(),
-            starts: Starts::default(),
+            starts,
+            handed_out_to: GroupMetadata::without_member(&config.group),
             reading: BTreeMap::new(),
             starting: BTreeSet::new(),
             release: None,
@@ -188,6 +208,22 @@ impl GroupConsumer {
     /// The member's id and the group's generation, as long as it is a member.
     pub fn membership(&self) -> Option<(&Str, i32)> {
         self.membership.identity().map(|identity| (&identity.member_id, identity.generation))
+    }
+
+    /// For a transaction that commits the offset of the last record: the membership in which that record was given out.
+    pub fn group_metadata(&self) -> &GroupMetadata {
+        &self.handed_out_to
+    }
+
+    /// Goes back to the committed offsets, as is needed after a transaction has aborted. The partitions are told as
+    /// [`Rebalance::Assigned`] again. One without a committed offset begins at [`GroupConfig::start`].
+    pub fn rewind(&mut self) {
+        for (place, _) in std::mem::take(&mut self.reading) {
+            self.consumer.unassign(&place.0, place.1);
+            self.starting.insert(place);
+        }
+        self.starts.cancel();
+        (self.in_hand, self.changed) = (None, true);
     }
 
     /// What the group is known to have committed for a partition that this member reads.
@@ -392,6 +428,16 @@ impl GroupConsumer {
     }
 
     fn hand_out(&mut self, place: Place, offset: i64) {
+        let known = &mut self.handed_out_to;
+        match self.membership.identity() {
+            Some(now) if (now.generation, &now.member_id) == (known.generation, &known.member_id) => {}
+            Some(now) => {
+                (known.generation, known.member_id) = (now.generation, now.member_id.clone());
+                known.instance_id.clone_from(&now.instance_id);
+            }
+            // The group refuses this generation.
+            None => known.generation = i32::MAX,
+        }
         self.in_hand = Some((place, offset));
         self.busy_since = Some(self.polled.monotonic);
     }

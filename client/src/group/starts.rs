@@ -36,9 +36,15 @@ pub(super) struct Starts {
     /// Whether brokers read one group's fields, which version 8 replaced by a list.
     by_group: bool,
     misunderstood: Misunderstood,
+    /// Waits for the offsets of open transactions (KIP-447).
+    require_stable: bool,
 }
 
 impl Starts {
+    pub(super) fn new(require_stable: bool) -> Self {
+        Self { require_stable, ..Self::default() }
+    }
+
     pub(super) fn advance(
         &mut self,
         now: Now,
@@ -60,6 +66,7 @@ impl Starts {
             |(name, partition_indexes): (&Str, _)| OffsetFetchRequestTopic { name: name.clone(), partition_indexes };
         let topics = Some(topics.into_iter().map(topic).collect());
         let request = fetch_request(identity.group.clone(), topics, self.by_group);
+        let request = OffsetFetchRequest { require_stable: self.require_stable, ..request };
         self.call = Some(cluster.call(now, target, request));
     }
 

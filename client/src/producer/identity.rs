@@ -24,6 +24,8 @@ pub(super) enum IdentityState {
     },
     Asked(CallId),
     Known(Identity),
+    /// A transaction coordinator gave it, and only that can raise the epoch.
+    Given(Identity),
 }
 
 impl IdentityState {
@@ -34,7 +36,7 @@ impl IdentityState {
     pub(super) fn current(&self) -> Option<Identity> {
         match self {
             Self::NotNeeded | Self::Wanted { .. } | Self::Asked(_) => None,
-            Self::Known(identity) => Some(*identity),
+            Self::Known(identity) | Self::Given(identity) => Some(*identity),
         }
     }
 
@@ -45,7 +47,7 @@ impl IdentityState {
 
     /// The identity is of no use any more. When its epochs are used up, a new id is asked for.
     pub(super) fn give_up(&mut self, identity: Identity) {
-        if self.current() == Some(identity) {
+        if matches!(self, Self::Known(known) if *known == identity) {
             *self = match identity.epoch.checked_add(1) {
                 Some(epoch) => Self::Known(Identity { epoch, ..identity }),
                 None => Self::Wanted { not_before: Monotonic::default() },
@@ -65,7 +67,7 @@ impl IdentityState {
     pub(super) fn next_deadline(&self, now: Monotonic) -> Option<Monotonic> {
         match self {
             Self::Wanted { not_before } => Some(*not_before).filter(|at| *at > now),
-            Self::NotNeeded | Self::Asked(_) | Self::Known(_) => None,
+            Self::NotNeeded | Self::Asked(_) | Self::Known(_) | Self::Given(_) => None,
         }
     }
 

@@ -12,6 +12,7 @@ mod partition;
 mod partitioner;
 mod record;
 mod results;
+mod transaction;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,7 +26,7 @@ use kauri_protocol::{
         ProduceRequest, ProduceResponse, Response,
         produce::{PartitionProduceData, TopicProduceData},
     },
-    records::{BatchBuilder, HEADER_BYTES},
+    records::{BatchBuilder, BatchKind, HEADER_BYTES},
     wire::Str,
 };
 
@@ -33,6 +34,7 @@ pub use self::{
     config::{Acks, IN_FLIGHT_LIMIT, ProducerConfig},
     partitioner::{murmur2, partition_of_key},
     record::{Delivered, FailureReason, Outcome, ProduceFailure, ProducerRecord, RecordHeader, SendError, SendId},
+    transaction::{TransactionConfig, TransactionError, TransactionalProducer},
 };
 use self::{
     identity::IdentityState,
@@ -82,6 +84,10 @@ pub struct Producer {
     config: ProducerConfig,
     cluster: Cluster,
     identity: IdentityState,
+    /// Set by a [`TransactionalProducer`], which owns the identity then.
+    transactional_id: Option<Str>,
+    /// Responses to its calls.
+    other_answers: VecDeque<(CallId, Result<Response, CallError>)>,
     topics: BTreeMap<Str, Topic>,
     partitions: Vec<Partition>,
     /// When partitions have something to do.
@@ -119,6 +125,8 @@ impl Producer {
                 cluster
             },
             config,
+            transactional_id: None,
+            other_answers: VecDeque::new(),
             topics: BTreeMap::new(),
             partitions: Vec::new(),
             timers: BTreeSet::new(),
@@ -320,7 +328,8 @@ impl Producer {
         let slot = self.partitions.len();
         known.insert(index, slot);
         let (name, _) = self.topics.get_key_value(topic).expect("it was just found");
-        self.partitions.push(Partition::new(name.clone(), index));
+        let kind = if self.transactional_id.is_some() { BatchKind::Transactional } else { BatchKind::Plain };
+        self.partitions.push(Partition::new(name.clone(), index, kind));
         slot
     }
 
@@ -527,7 +536,7 @@ impl Producer {
                 .into_iter()
                 .map(|(name, partition_data)| TopicProduceData { name, partition_data })
                 .collect(),
-            ..Default::default()
+            transactional_id: self.transactional_id.clone(),
         }
     }
 
@@ -540,7 +549,10 @@ impl Producer {
                 continue;
             }
             // Not there if the records were given up.
-            let Some(in_flight) = self.calls.remove(&call) else { continue };
+            let Some(in_flight) = self.calls.remove(&call) else {
+                self.other_answers.extend(self.transactional_id.is_some().then_some((call, answer)));
+                continue;
+            };
             self.forget_in_flight(in_flight.node);
             match answer {
                 Ok(Response::Produce(response)) => self.take_response(now, call, in_flight.slots, &response),

@@ -13,7 +13,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use kauri_protocol::{
     error::ErrorCode,
-    records::{BatchBuilder, BatchError, BatchView, NO_PRODUCER, Producer},
+    records::{BatchBuilder, BatchError, BatchKind, BatchView, NO_PRODUCER, Producer},
     wire::Str,
 };
 
@@ -103,6 +103,7 @@ struct Batch {
 pub(super) struct Partition {
     pub(super) topic: Str,
     pub(super) index: i32,
+    kind: BatchKind,
     open: Option<Open>,
     queue: VecDeque<Batch>,
     in_flight: usize,
@@ -126,10 +127,11 @@ impl Batch {
 }
 
 impl Partition {
-    pub(super) fn new(topic: Str, index: i32) -> Self {
+    pub(super) fn new(topic: Str, index: i32, kind: BatchKind) -> Self {
         Self {
             topic,
             index,
+            kind,
             open: None,
             queue: VecDeque::new(),
             in_flight: 0,
@@ -167,7 +169,7 @@ impl Partition {
             None => {
                 charge += BATCH_OVERHEAD_BYTES;
                 fresh.insert(Open {
-                    builder: BatchBuilder::new(config.compression),
+                    builder: BatchBuilder::with_kind(config.compression, self.kind),
                     records: Vec::new(),
                     created: now.monotonic,
                     charge: 0,
@@ -408,7 +410,7 @@ impl Partition {
             | ErrorCode::InvalidProducerEpoch
             | ErrorCode::ProducerFenced
             | ErrorCode::InvalidProducerIdMapping
-                if self.identity.is_some() =>
+                if self.identity.is_some() && self.kind == BatchKind::Plain =>
             {
                 self.abandoned = true;
                 self.queue
@@ -508,6 +510,7 @@ impl Partition {
             self.fail(0, FailureReason::Closed, results);
         }
         self.in_flight = 0;
+        (self.identity, self.abandoned) = (None, false);
     }
 }
 
@@ -553,7 +556,7 @@ mod tests {
         let now = Now::default();
         let identity = Some(Identity { id: 7, epoch: 0 });
         let mut results = Results::default();
-        let mut partition = Partition::new(Str::from("t"), 0);
+        let mut partition = Partition::new(Str::from("t"), 0, BatchKind::Plain);
         let mut sequences = Vec::new();
         for record in 0..4 {
             partition.append(now, &config, SendId(record), 0, None, Some(b"v"), &[], 10).unwrap();

@@ -35,6 +35,9 @@ pub enum SendError {
     RecordTooLarge { bytes: usize, bytes_max: usize },
     #[error("{0} is not a valid partition")]
     InvalidPartition(i32),
+    /// The commit says why.
+    #[error("no transaction is open, or it has failed")]
+    NoTransaction,
     #[error(transparent)]
     Record(#[from] BatchError),
 }

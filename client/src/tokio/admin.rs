@@ -10,6 +10,7 @@ use crate::{
     admin::{
         Admin, AdminAnswer, AdminError, ClusterDescription, ConfigEntry, ConfigResource, CreatedTopic,
         GroupDescription, GroupListing, GroupOffsets, LogDirectory, NewTopic, OperationId, TopicDescription,
+        TransactionDescription, TransactionListing,
     },
     cluster::ClusterConfig,
     io::{Effects, Input, Monotonic, Now},
@@ -214,6 +215,30 @@ impl Handle {
     pub async fn set_group_offsets(&self, group: &str, offsets: GroupOffsets) -> Result<(), AdminError> {
         match self.run(|admin, now, timeout| admin.set_group_offsets(now, group, offsets, timeout)).await? {
             AdminAnswer::GroupOffsetsSet => Ok(()),
+            other => unexpected(&other),
+        }
+    }
+
+    /// The transactional ids that one broker coordinates; see [`Admin::list_transactions`].
+    pub async fn list_transactions(&self, node: i32, states: &[&str]) -> Result<Vec<TransactionListing>, AdminError> {
+        match self.run(|admin, now, timeout| admin.list_transactions(now, node, states, timeout)).await? {
+            AdminAnswer::Transactions(transactions) => Ok(transactions),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::describe_transaction`].
+    pub async fn describe_transaction(&self, id: &str) -> Result<TransactionDescription, AdminError> {
+        match self.run(|admin, now, timeout| admin.describe_transaction(now, id, timeout)).await? {
+            AdminAnswer::Transaction(transaction) => Ok(transaction),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::fence_producer`].
+    pub async fn fence_producer(&self, id: &str) -> Result<(), AdminError> {
+        match self.run(|admin, now, timeout| admin.fence_producer(now, id, timeout)).await? {
+            AdminAnswer::ProducerFenced => Ok(()),
             other => unexpected(&other),
         }
     }

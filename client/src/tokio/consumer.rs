@@ -121,6 +121,12 @@ impl Handle {
         self.task.with(|task, _| task.consumer.high_watermark(topic, partition))
     }
 
+    /// See [`Consumer::last_stable_offset`].
+    #[must_use]
+    pub fn last_stable_offset(&self, topic: &str, partition: i32) -> Option<i64> {
+        self.task.with(|task, _| task.consumer.last_stable_offset(topic, partition))
+    }
+
     /// The next record of any partition, as soon as there is one. An error is about one partition; the others go on.
     /// Nothing is lost if the future is dropped.
     pub async fn next(&self) -> Result<ConsumedRecord, PartitionError> {

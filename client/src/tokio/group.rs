@@ -8,7 +8,7 @@ use super::driver::{Machine, Owner, Shared, after_turns};
 use crate::{
     cluster::ClusterConfig,
     consumer::{ConsumedBatch, ConsumedRecord, ConsumerConfig, PartitionError, Start},
-    group::{CommitError, CommitId, GroupConfig, GroupConsumer, GroupError, Rebalance},
+    group::{CommitError, CommitId, GroupConfig, GroupConsumer, GroupError, GroupMetadata, Rebalance},
     io::{Effects, Input, Monotonic, Now},
 };
 
@@ -134,6 +134,17 @@ impl Handle {
         timeout: Duration,
     ) -> Result<(), CommitError> {
         self.wait_for_commit(|consumer, now| consumer.commit_offsets(now, offsets, timeout)).await
+    }
+
+    /// See [`GroupConsumer::group_metadata`].
+    #[must_use]
+    pub fn group_metadata(&self) -> GroupMetadata {
+        self.with(|consumer| consumer.group_metadata().clone())
+    }
+
+    /// See [`GroupConsumer::rewind`].
+    pub fn rewind(&self) {
+        self.change(GroupConsumer::rewind);
     }
 
     /// See [`GroupConsumer::subscribe`].

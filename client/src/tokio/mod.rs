@@ -10,3 +10,4 @@ mod driver;
 pub mod group;
 pub mod producer;
 mod socket;
+pub mod transaction;
