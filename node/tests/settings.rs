@@ -85,6 +85,7 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
         (Key::OffsetsRetention, "1440", "1_440"),
         (Key::RetentionCheckInterval, "60000", "60_000"),
         (Key::ProducerIdExpiration, "3600000", "3_600_000"),
+        (Key::TransactionMaxTimeout, "3600000", "3_600_000"),
         (Key::CompactionCheckInterval, "1000", "1_000"),
         (Key::LogFormat, "json", "\"json\""),
         (Key::LogLevel, "debug", "\"debug\""),

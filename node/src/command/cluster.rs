@@ -1,6 +1,6 @@
 //! How client commands reach a cluster.
 
-use std::{future::Future, time::Duration};
+use std::{collections::BTreeSet, future::Future, time::Duration};
 
 use clap::Args;
 use kauri_client::{
@@ -10,9 +10,12 @@ use kauri_client::{
 };
 use kauri_core::config::Endpoint;
 use kauri_protocol::error::ErrorCode;
-use tokio::runtime::Builder;
+use tokio::{runtime::Builder, task::JoinSet};
 
 use super::failure::Failure;
+
+/// A node that does not answer holds a list up for so long.
+const NODE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The flags that all client commands have.
 #[derive(Clone, Debug, Args)]
@@ -35,6 +38,11 @@ impl Cluster {
         Duration::from_secs(self.timeout.into())
     }
 
+    /// The same cluster with at most this timeout.
+    pub(super) fn within(&self, timeout: Duration) -> Self {
+        Self { timeout: self.timeout.min(timeout.as_secs().try_into().unwrap_or(u32::MAX)), ..self.clone() }
+    }
+
     /// To be called within a runtime.
     pub(super) fn admin(&self) -> admin::Handle {
         self.admin_within(self.timeout())
@@ -43,6 +51,48 @@ impl Cluster {
     /// The same, for calls that may take so long each.
     pub(super) fn admin_within(&self, timeout: Duration) -> admin::Handle {
         admin::Handle::start(self.config(), timeout)
+    }
+
+    /// What all nodes list, sorted, and the nodes that may know more and do not answer. Whoever leads a partition of the
+    /// coordinators' topic knows what is there; where nobody does, its replicas would.
+    pub(super) async fn list_from_coordinators<T, F>(
+        &self,
+        topic: &str,
+        list: impl Fn(admin::Handle, i32) -> F,
+    ) -> Result<(Vec<T>, BTreeSet<i32>), Failure>
+    where
+        T: Ord + Send + 'static,
+        F: Future<Output = Result<Vec<T>, AdminError>> + Send + 'static,
+    {
+        let admin = self.admin();
+        let nodes = admin.describe_cluster().await.map_err(Failure::Cluster)?.nodes;
+        let topics = admin.describe_topics([topic]).await.map_err(Failure::Cluster)?;
+        let mut silent = BTreeSet::new();
+        // The topic is created on first use.
+        for partition in topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values()) {
+            match partition.leader {
+                Some(leader) => silent.extend([leader]),
+                None => silent.extend(partition.replicas),
+            }
+        }
+        let mut answers = JoinSet::new();
+        for node in nodes.into_keys() {
+            let listed = list(self.admin_within(self.timeout().min(NODE_PATIENCE)), node);
+            answers.spawn(async move { (node, listed.await) });
+        }
+        let mut all = Vec::new();
+        while let Some(answer) = answers.join_next().await {
+            match answer.expect("a task that lists does not panic") {
+                (node, Ok(more)) => {
+                    silent.remove(&node);
+                    all.extend(more);
+                }
+                (_, Err(AdminError::TimedOut { .. })) => {}
+                (_, Err(error)) => return Err(Failure::Cluster(error)),
+            }
+        }
+        all.sort();
+        Ok((all, silent))
     }
 
     /// A topic that must exist.

@@ -44,6 +44,9 @@ pub(super) struct Consume {
     /// Stop at the end offsets that the topic has when the command starts
     #[arg(long)]
     exit: bool,
+    /// Skip aborted transactions, and wait for open ones; --exit stops before those
+    #[arg(long)]
+    read_committed: bool,
     /// Print JSON objects
     #[arg(long)]
     json: bool,
@@ -58,11 +61,13 @@ impl Consume {
 
     async fn consume(self) -> Result<(), Failure> {
         let assigned = partitions(&self.cluster, &self.topic, &self.partition).await?;
-        let ends = match self.exit {
-            true => Some(Ends::find(&self.cluster, &self.topic, &assigned).await?),
-            false => None,
+        let config = ConsumerConfig { read_committed: self.read_committed, ..ConsumerConfig::default() };
+        let consumer = Handle::start(self.cluster.config(), config);
+        let ends = match (self.exit, self.read_committed) {
+            (true, false) => Some(Ends::find(&self.cluster, &self.topic, &assigned).await?),
+            (true, true) => Some(Ends::stable(&self.cluster, &consumer, &self.topic, &assigned).await?),
+            (false, _) => None,
         };
-        let consumer = Handle::start(self.cluster.config(), ConsumerConfig::default());
         assigned.iter().for_each(|partition| consumer.assign(&self.topic, *partition, self.offset));
 
         let timeout = self.cluster.timeout();
@@ -154,6 +159,17 @@ impl Ends {
         let mut ends = BTreeMap::new();
         for ((_, partition), result) in found {
             let end = result.map_err(|error| Failure::NoEnd { topic: topic.to_owned(), partition, error })?;
+            ends.insert(partition, end.map_or(0, |found| found.offset));
+        }
+        Ok(Self(ends))
+    }
+
+    /// Their last stable offsets, which a read_committed consumer finds as the latest ones.
+    async fn stable(cluster: &Cluster, consumer: &Handle, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
+        let mut ends = BTreeMap::new();
+        for &partition in partitions {
+            let end = consumer.find_offset(topic, partition, OffsetAt::Latest, cluster.timeout()).await;
+            let end = end.map_err(|error| Failure::NoEnd { topic: topic.to_owned(), partition, error })?;
             ends.insert(partition, end.map_or(0, |found| found.offset));
         }
         Ok(Self(ends))

@@ -1,4 +1,4 @@
-//! `kauri doctor`: why partitions cannot be written, and what to do.
+//! `kauri doctor`: why partitions cannot be written, what holds their consumers back, and what to do.
 //!
 //! Owns the judgement, which is a function of what was seen: [`Seen::findings`]. Looks and asks, and changes nothing. What a
 //! node keeps to itself, such as a slow disk, is in its metrics.
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    say,
+    say, transaction,
 };
 
 /// Partitions that are named one by one.
@@ -29,6 +29,9 @@ const NAMED_MAX: usize = 20;
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// An election is over by then: what has no leader now is looked at once more.
 const ELECTION: Duration = Duration::from_secs(4);
+
+/// A transaction that is younger is not worth a finding.
+const OLD_TRANSACTION_SECONDS: i64 = 10;
 
 /// Says why partitions cannot be written, and what to do
 #[derive(Debug, Args)]
@@ -59,7 +62,8 @@ impl Doctor {
             tokio::time::sleep(ELECTION).await;
             seen = self.look(&admin, &nodes).await?;
         }
-        let findings = seen.findings();
+        let mut findings = seen.findings();
+        findings.extend(self.old_transactions(&seen).await);
         let stopped: BTreeSet<&Place> =
             findings.iter().filter(|finding| finding.cause.stops()).flat_map(|finding| &finding.partitions).collect();
         if self.json {
@@ -80,6 +84,23 @@ impl Doctor {
             })?;
         }
         if stopped.is_empty() { Ok(()) } else { Err(Failure::NotWritable(stopped.len())) }
+    }
+
+    /// Coordinators that do not answer show in the other findings.
+    async fn old_transactions(&self, seen: &Seen) -> Vec<Finding> {
+        let cluster = self.cluster.within(NODE_TIMEOUT);
+        let old = transaction::older_than(&cluster, OLD_TRANSACTION_SECONDS).await.unwrap_or_default();
+        let findings = old.into_iter().map(|found| {
+            let places = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
+            let (id, seconds) = (found.id.to_string(), transaction::age_seconds(&found).unwrap_or_default());
+            let cause = if found.state == "Ongoing" {
+                Cause::OpenTransaction { id, seconds, timeout: found.timeout.as_secs() }
+            } else {
+                Cause::MarkersMissing { id, seconds }
+            };
+            Finding { cause, partitions: places.filter(|place| seen.partitions.contains_key(place)).collect() }
+        });
+        findings.filter(|finding| !finding.partitions.is_empty()).collect()
     }
 
     async fn look(&self, admin: &admin::Handle, nodes: &admin::Handle) -> Result<Seen, Failure> {
@@ -161,11 +182,15 @@ enum Cause {
     DisksFull { nodes: Vec<i32> },
     /// It can be written, and lacks a replica.
     NotInSync { nodes: Vec<i32> },
+    /// It can be written, and a transaction holds its last stable offset back.
+    OpenTransaction { id: String, seconds: i64, timeout: u64 },
+    /// The same, and the transaction is decided.
+    MarkersMissing { id: String, seconds: i64 },
 }
 
 impl Cause {
     const fn stops(&self) -> bool {
-        !matches!(self, Self::NotInSync { .. })
+        !matches!(self, Self::NotInSync { .. } | Self::OpenTransaction { .. } | Self::MarkersMissing { .. })
     }
 
     const fn name(&self) -> &'static str {
@@ -175,6 +200,8 @@ impl Cause {
             Self::LeaderOutOfReach { .. } => "leader-out-of-reach",
             Self::DisksFull { .. } => "disks-full",
             Self::NotInSync { .. } => "not-in-sync",
+            Self::OpenTransaction { .. } => "open-transaction",
+            Self::MarkersMissing { .. } => "markers-missing",
         }
     }
 
@@ -190,6 +217,14 @@ impl Cause {
             Self::DisksFull { nodes } => format!("the disks of the nodes {} are full", list(nodes)),
             Self::NotInSync { nodes } => {
                 format!("they can be written, but the replicas on the nodes {} are down or behind", list(nodes))
+            }
+            Self::OpenTransaction { id, seconds, timeout } => format!(
+                "read_committed consumers wait for the transaction of {id}, which is open for {seconds} s and times out after {timeout} s"
+            ),
+            Self::MarkersMissing { id, seconds } => {
+                format!(
+                    "the transaction of {id} began {seconds} s ago and is decided, but some of its markers are not written"
+                )
             }
         }
     }
@@ -210,6 +245,10 @@ impl Cause {
                 "make room: `kauri topic configure TOPIC --set retention.bytes=...`, `kauri topic delete-records`, or a larger disk"
             }
             Self::NotInSync { .. } => "start the nodes that are down; their replicas catch up automatically",
+            Self::OpenTransaction { .. } => {
+                "check its producer; wait for the timeout, or use `kauri transaction abort ID`"
+            }
+            Self::MarkersMissing { .. } => "make all these partitions writable; the markers follow automatically",
         }
     }
 }

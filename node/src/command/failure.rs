@@ -61,8 +61,14 @@ pub(crate) enum Failure {
     Group { action: &'static str, group: String, error: AdminError },
     #[error("group {0} does not exist")]
     NoGroup(String),
-    #[error("groups may be missing, because these nodes do not answer: {}; start them, or ask `kauri doctor`", list(.nodes))]
-    GroupsMissing { nodes: BTreeSet<i32> },
+    #[error("{what} may be missing, because these nodes do not answer: {}; start them, or ask `kauri doctor`", list(.nodes))]
+    ListIncomplete { what: &'static str, nodes: BTreeSet<i32> },
+    #[error("the transaction of {id} could not be {action}: {error}")]
+    Transaction { action: &'static str, id: String, error: AdminError },
+    #[error("transactional id {0} does not exist; `kauri transaction list` shows those that do")]
+    NoTransactionalId(String),
+    #[error("nothing was changed; give --yes to abort the transaction and fence its producer")]
+    NoConsentToAbort,
     #[error("group {group} could not be {action}: it has members; stop its consumers first")]
     GroupHasMembers { action: &'static str, group: String },
     #[error("nothing was changed; give --yes to reset the group's offsets")]
@@ -140,6 +146,7 @@ impl Failure {
             | Self::DataDirectory(DataDirectoryError::Locked { .. })
             | Self::NoConsent
             | Self::NoConsentToReset
+            | Self::NoConsentToAbort
             | Self::NoConsentToDelete
             | Self::NoConsentToDeleteInternal { .. }
             | Self::GroupHasMembers { .. }
@@ -160,7 +167,9 @@ impl Failure {
             | Self::NoConfig { .. }
             | Self::Group { .. }
             | Self::NoGroup(_)
-            | Self::GroupsMissing { .. }
+            | Self::ListIncomplete { .. }
+            | Self::Transaction { .. }
+            | Self::NoTransactionalId(_)
             | Self::NoPartition { .. }
             | Self::NoEnd { .. }
             | Self::Input(_)

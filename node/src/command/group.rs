@@ -1,9 +1,6 @@
 //! `kauri group`: shows consumer groups and how far behind they are, sets their offsets, and deletes them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::{
@@ -14,16 +11,12 @@ use kauri_client::{
 use kauri_core::coordinator::group::GROUPS_TOPIC;
 use kauri_protocol::{error::ErrorCode, wire::Str};
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
     say,
 };
-
-/// A node that does not answer holds the others' groups up for so long.
-const NODE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Shows consumer groups, sets their offsets, and deletes them
 #[derive(Debug, Args)]
@@ -145,7 +138,9 @@ impl Group {
 
 impl List {
     async fn run(self) -> Result<(), Failure> {
-        let (groups, silent) = self.groups().await?;
+        let list = |admin: admin::Handle, node| async move { admin.list_groups(node).await };
+        let (mut groups, silent) = self.cluster.list_from_coordinators(GROUPS_TOPIC, list).await?;
+        groups.dedup_by(|a, b| a.group == b.group);
         if self.json {
             let object = |group: &GroupListing| json!({ "group": &*group.group, "state": &*group.state, "protocol_type": &*group.protocol_type });
             say(&format!("{:#}\n", groups.iter().map(object).collect::<Value>()))?;
@@ -153,42 +148,7 @@ impl List {
             let width = groups.iter().map(|group| group.group.chars().count()).max().unwrap_or_default();
             say(&groups.iter().map(|group| format!("{:width$}  {}\n", group.group, group.state)).collect::<String>())?;
         }
-        if silent.is_empty() { Ok(()) } else { Err(Failure::GroupsMissing { nodes: silent }) }
-    }
-
-    /// The groups that are known, and the nodes that may know more and do not answer. Whoever leads a partition of the
-    /// groups' topic knows those that are there; where nobody does, its replicas would.
-    async fn groups(&self) -> Result<(Vec<GroupListing>, BTreeSet<i32>), Failure> {
-        let admin = self.cluster.admin();
-        let nodes = admin.describe_cluster().await.map_err(Failure::Cluster)?.nodes;
-        let topics = admin.describe_topics([GROUPS_TOPIC]).await.map_err(Failure::Cluster)?;
-        let mut silent = BTreeSet::new();
-        // There is no such topic before there are groups.
-        for partition in topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values()) {
-            match partition.leader {
-                Some(leader) => silent.extend([leader]),
-                None => silent.extend(partition.replicas),
-            }
-        }
-        let mut answers = JoinSet::new();
-        for node in nodes.into_keys() {
-            let admin = admin::Handle::start(self.cluster.config(), self.cluster.timeout().min(NODE_PATIENCE));
-            answers.spawn(async move { (node, admin.list_groups(node).await) });
-        }
-        let mut groups = Vec::new();
-        while let Some(answer) = answers.join_next().await {
-            match answer.expect("a task that lists groups does not panic") {
-                (node, Ok(more)) => {
-                    silent.remove(&node);
-                    groups.extend(more);
-                }
-                (_, Err(AdminError::TimedOut { .. })) => {}
-                (_, Err(error)) => return Err(Failure::Cluster(error)),
-            }
-        }
-        groups.sort();
-        groups.dedup_by(|a, b| a.group == b.group);
-        Ok((groups, silent))
+        if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "groups", nodes: silent }) }
     }
 }
 

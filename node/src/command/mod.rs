@@ -22,6 +22,7 @@ mod running;
 mod server;
 mod status;
 mod topic;
+mod transaction;
 
 use std::{
     io::{self, Write},
@@ -57,6 +58,7 @@ enum Command {
     Server(Box<server::Server>),
     Topic(topic::Topic),
     Group(group::Group),
+    Transaction(transaction::Transaction),
     Produce(produce::Produce),
     Consume(consume::Consume),
     Bench(bench::Bench),
@@ -76,6 +78,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Server(server) => server.run(new_core),
         Command::Topic(topic) => topic.run(),
         Command::Group(group) => group.run(),
+        Command::Transaction(transaction) => transaction.run(),
         Command::Produce(produce) => produce.run(),
         Command::Consume(consume) => consume.run(),
         Command::Bench(bench) => bench.run(),

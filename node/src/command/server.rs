@@ -101,6 +101,9 @@ pub(super) struct Server {
     /// How long partitions remember idempotent producers that write nothing [default: 86400000]
     #[arg(long, value_name = "MS")]
     producer_id_expiration_ms: Option<String>,
+    /// The longest transaction.timeout.ms that a producer may have [default: 900000]
+    #[arg(long, value_name = "MS")]
+    transaction_max_timeout_ms: Option<String>,
     /// How often compaction checks for work [default: 15000]
     #[arg(long, value_name = "MS")]
     compaction_check_interval_ms: Option<String>,
@@ -199,6 +202,7 @@ impl Server {
             .with_flag(Key::OffsetsRetention, self.offsets_retention_minutes)
             .with_flag(Key::RetentionCheckInterval, self.retention_check_interval_ms)
             .with_flag(Key::ProducerIdExpiration, self.producer_id_expiration_ms)
+            .with_flag(Key::TransactionMaxTimeout, self.transaction_max_timeout_ms)
             .with_flag(Key::CompactionCheckInterval, self.compaction_check_interval_ms)
             .with_flag(Key::LogFormat, self.log_format)
             .with_flag(Key::LogLevel, self.log_level)

@@ -26,6 +26,7 @@ pub enum Key {
     OffsetsRetention,
     RetentionCheckInterval,
     ProducerIdExpiration,
+    TransactionMaxTimeout,
     CompactionCheckInterval,
     LogFormat,
     LogLevel,
@@ -41,7 +42,7 @@ pub(crate) enum Kind {
 }
 
 impl Key {
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::Node,
         Self::DataDirectory,
         Self::Nodes,
@@ -65,6 +66,7 @@ impl Key {
         Self::OffsetsRetention,
         Self::RetentionCheckInterval,
         Self::ProducerIdExpiration,
+        Self::TransactionMaxTimeout,
         Self::CompactionCheckInterval,
         Self::LogFormat,
         Self::LogLevel,
@@ -96,6 +98,7 @@ impl Key {
             Self::OffsetsRetention => "offsets_retention_minutes",
             Self::RetentionCheckInterval => "retention_check_interval_ms",
             Self::ProducerIdExpiration => "producer_id_expiration_ms",
+            Self::TransactionMaxTimeout => "transaction_max_timeout_ms",
             Self::CompactionCheckInterval => "compaction_check_interval_ms",
             Self::LogFormat => "log_format",
             Self::LogLevel => "log_level",
@@ -131,6 +134,7 @@ impl Key {
             | Self::OffsetsRetention
             | Self::RetentionCheckInterval
             | Self::ProducerIdExpiration
+            | Self::TransactionMaxTimeout
             | Self::CompactionCheckInterval => Kind::Number,
             Self::DataDirectory
             | Self::Listen

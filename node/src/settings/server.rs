@@ -127,6 +127,7 @@ impl ServerSettings {
         values.replace_time(&mut config.offsets_retention, Key::OffsetsRetention, MINUTE)?;
         values.replace_time(&mut config.retention_check, Key::RetentionCheckInterval, MILLISECOND)?;
         values.replace_time(&mut config.producer_id_expiration, Key::ProducerIdExpiration, MILLISECOND)?;
+        values.replace_time(&mut config.transaction_max_timeout, Key::TransactionMaxTimeout, MILLISECOND)?;
         values.replace_time(&mut config.compaction_check, Key::CompactionCheckInterval, MILLISECOND)?;
         config.check()?;
         values.check_addresses(&config.peers)?;

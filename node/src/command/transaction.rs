@@ -1,0 +1,194 @@
+//! `kauri transaction`: shows transactions, and aborts one that holds consumers back.
+
+use std::collections::BTreeSet;
+
+use clap::{Args, Subcommand};
+use kauri_client::admin::{AdminError, TransactionDescription, TransactionListing};
+use kauri_core::coordinator::transaction::TRANSACTIONS_TOPIC;
+use kauri_protocol::error::ErrorCode;
+use serde_json::{Value, json};
+
+use super::{
+    cluster::{Cluster, block_on},
+    failure::Failure,
+    say,
+};
+
+/// The states in which a transaction holds the last stable offset of its partitions back.
+const RUNNING: [&str; 3] = ["Ongoing", "PrepareCommit", "PrepareAbort"];
+
+/// Shows transactions, and aborts them
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+                        kauri transaction list --open\n  \
+                        kauri transaction describe billing-1\n  \
+                        kauri transaction abort billing-1 --yes")]
+pub(super) struct Transaction {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    List(List),
+    Describe(Describe),
+    Abort(Abort),
+}
+
+/// Lists transactional ids with the state of their last transaction
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kauri transaction list\n  kauri transaction list --open --json\n\n\
+                        Exits with 1 if ids may be missing, because nodes that know them do not answer.")]
+struct List {
+    /// Only those whose transaction is not complete
+    #[arg(long)]
+    open: bool,
+    /// Print a JSON array
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// Shows the age, the timeout and the partitions of transactions
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kauri transaction describe billing-1\n  kauri transaction describe billing-1 billing-2 --json"
+)]
+struct Describe {
+    /// Transactional ids
+    #[arg(required = true)]
+    ids: Vec<String>,
+    /// Print a JSON array
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// Aborts a transaction in all its partitions, and fences its producer
+#[derive(Debug, Args)]
+#[command(after_help = "A transaction whose commit is decided stays committed. Without --yes nothing is changed.\n\n\
+                        Examples:\n  kauri transaction abort billing-1 --yes")]
+struct Abort {
+    /// The transactional id
+    id: String,
+    /// Do it
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+impl Transaction {
+    pub(super) fn run(self) -> Result<(), Failure> {
+        block_on(async {
+            match self.action {
+                Action::List(list) => list.run().await,
+                Action::Describe(describe) => describe.run().await,
+                Action::Abort(abort) => abort.run().await,
+            }
+        })
+    }
+}
+
+impl List {
+    async fn run(self) -> Result<(), Failure> {
+        let (all, silent) = list(&self.cluster, if self.open { &RUNNING } else { &[] }).await?;
+        if self.json {
+            let object =
+                |it: &TransactionListing| json!({ "id": &*it.id, "state": &*it.state, "producer_id": it.producer_id });
+            say(&format!("{:#}\n", all.iter().map(object).collect::<Value>()))?;
+        } else {
+            let width = all.iter().map(|it| it.id.chars().count()).max().unwrap_or_default();
+            say(&all.iter().map(|it| format!("{:width$}  {}\n", it.id, it.state)).collect::<String>())?;
+        }
+        if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "transactions", nodes: silent }) }
+    }
+}
+
+impl Describe {
+    async fn run(self) -> Result<(), Failure> {
+        let (admin, mut all) = (self.cluster.admin(), Vec::new());
+        for id in &self.ids {
+            all.push(admin.describe_transaction(id).await.map_err(|error| failure("described", id, error))?);
+        }
+        if self.json {
+            say(&format!("{:#}\n", all.iter().map(object).collect::<Value>()))
+        } else {
+            say(&all.iter().map(text).collect::<String>())
+        }
+    }
+}
+
+impl Abort {
+    async fn run(self) -> Result<(), Failure> {
+        let (admin, failure) = (self.cluster.admin(), |error| failure("aborted", &self.id, error));
+        let found = admin.describe_transaction(&self.id).await.map_err(failure)?;
+        if found.state != "Ongoing" {
+            return say(&format!("{} has no open transaction: its state is {}\n", self.id, found.state));
+        }
+        say(&text(&found))?;
+        if !self.yes {
+            return Err(Failure::NoConsentToAbort);
+        }
+        admin.fence_producer(&self.id).await.map_err(failure)?;
+        say(&format!("{} has no open transaction any more, and its producer is fenced\n", self.id))
+    }
+}
+
+/// The transactional ids in these states, and the nodes that may know more and do not answer.
+async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<TransactionListing>, BTreeSet<i32>), Failure> {
+    let list =
+        |admin: kauri_client::tokio::admin::Handle, node| async move { admin.list_transactions(node, states).await };
+    let (mut all, silent) = cluster.list_from_coordinators(TRANSACTIONS_TOPIC, list).await?;
+    all.dedup_by(|a, b| a.id == b.id);
+    Ok((all, silent))
+}
+
+/// The transactions that have been running for at least `seconds`, oldest first, as far as their coordinators answer.
+pub(super) async fn older_than(cluster: &Cluster, seconds: i64) -> Result<Vec<TransactionDescription>, Failure> {
+    let (admin, mut old) = (cluster.admin(), Vec::new());
+    for listed in list(cluster, &RUNNING).await?.0 {
+        let found = admin.describe_transaction(&listed.id).await;
+        old.extend(found.ok().filter(|found| age_seconds(found) >= Some(seconds)));
+    }
+    old.sort_by_key(|found| found.started);
+    Ok(old)
+}
+
+/// Of a transaction that is not complete.
+pub(super) fn age_seconds(found: &TransactionDescription) -> Option<i64> {
+    let started = found.started.filter(|_| RUNNING.contains(&found.state.as_str()))?;
+    let now = i64::try_from(std::time::UNIX_EPOCH.elapsed().ok()?.as_millis()).ok()?;
+    Some((now - started).max(0) / 1000)
+}
+
+fn failure(action: &'static str, id: &str, error: AdminError) -> Failure {
+    match error {
+        AdminError::Refused { error: ErrorCode::TransactionalIdNotFound, .. } => {
+            Failure::NoTransactionalId(id.to_owned())
+        }
+        error => Failure::Transaction { action, id: id.to_owned(), error },
+    }
+}
+
+fn text(found: &TransactionDescription) -> String {
+    let TransactionDescription { id, state, producer_id, producer_epoch, timeout, partitions, .. } = found;
+    let age = age_seconds(found).map_or_else(String::new, |age| format!(" for {age} s"));
+    let partitions: String = partitions.iter().map(|(topic, index)| format!("  {topic}-{index}\n")).collect();
+    format!("{id}: {state}{age}, timeout {timeout:?}, producer {producer_id}, epoch {producer_epoch}\n{partitions}")
+}
+
+fn object(found: &TransactionDescription) -> Value {
+    let partitions = found.partitions.iter().map(|(topic, index)| json!({ "topic": &**topic, "partition": index }));
+    json!({
+        "id": &*found.id,
+        "state": &*found.state,
+        "producer_id": found.producer_id,
+        "producer_epoch": found.producer_epoch,
+        "timeout_ms": found.timeout.as_millis(),
+        "started": found.started,
+        "partitions": partitions.collect::<Vec<_>>(),
+    })
+}
