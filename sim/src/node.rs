@@ -234,8 +234,8 @@ impl<C> Process<C> {
 /// Nodes look for damage this often, so that a run sees it found and repaired.
 const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Of the topic that holds consumer groups.
-const GROUPS_PARTITIONS: i32 = 2;
+/// Of the topics of coordinators.
+const COORDINATOR_PARTITIONS: i32 = 2;
 
 /// Node ids as the cluster sees them: counted from 1, for a zero that was forgotten should show.
 pub(crate) fn node_id(index: usize) -> NodeId {
@@ -273,7 +273,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     configuration.preferred_leader_after = std::time::Duration::from_nanos(preferred_leader_after.0);
     configuration.scrub_interval = SCRUB_INTERVAL;
     // Idle groups of Raft cost time, and find nothing.
-    configuration.groups_partitions = GROUPS_PARTITIONS;
+    configuration.coordinator_partitions = COORDINATOR_PARTITIONS;
     configuration.group_initial_delay = std::time::Duration::from_millis(500);
     // No run lasts as long as offsets are kept. Clocks that jump must not make any difference.
     configuration.offsets_retention_check = std::time::Duration::from_secs(2);

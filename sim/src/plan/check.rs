@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
-    coordinator::group::GROUPS_TOPIC,
+    coordinator::{group::GROUPS_TOPIC, transaction::TRANSACTIONS_TOPIC},
     limits::{METADATA_VOTERS_MAX, SEGMENT_CHUNK_BYTES, WAL_BLOCK_BYTES, WAL_FILES_MIN},
     metadata::topic::TopicName,
 };
@@ -22,7 +22,7 @@ pub(super) const WAL_FILE_BYTES_MIN: u64 = 64 << 10;
 /// Nodes may still come back from the last fault so long after the chaos.
 const LATE_MAX: Span = Span::seconds(10);
 /// Clients that have topics of their own call them so, with a number behind it.
-const CLIENT_TOPICS: [&str; 4] = ["keeper-", "trimmer-", "updater-", "pipelined-"];
+const CLIENT_TOPICS: [&str; 5] = ["keeper-", "trimmer-", "updater-", "pipelined-", "transactor-"];
 
 impl Plan {
     /// The first reason why it cannot be run, or nobody could learn anything from that, if there is one. A text is checked
@@ -67,7 +67,7 @@ impl Plan {
     }
 
     fn check_topics(&self) -> Result<(), PlanError> {
-        let mut names = BTreeSet::from([GROUPS_TOPIC.into()]);
+        let mut names = BTreeSet::from([GROUPS_TOPIC.into(), TRANSACTIONS_TOPIC.into()]);
         for topic in &self.workload.topics {
             let name = TopicName::new(&topic.name).map_err(|_| PlanError::Topic(topic.name.clone()))?;
             if topic.replicas as usize > self.nodes.len() {
@@ -82,13 +82,13 @@ impl Plan {
     }
 
     fn check_faults(&self) -> Result<(), PlanError> {
-        let Workload { keepers, trimmers, updaters, members, committers, pipelined, .. } = &self.workload;
+        let Workload { keepers, trimmers, updaters, members, committers, pipelined, transactors, .. } = &self.workload;
         let know_nothing = keepers.is_empty() && trimmers.is_empty() && updaters.is_empty() && pipelined.is_empty();
         let disasters = self.faults.iter().filter(|fault| matches!(fault.fault, Fault::Disaster { .. })).count();
         if disasters > 1 {
             return Err(PlanError::Disasters);
         }
-        if disasters > 0 && !(know_nothing && members.is_empty() && committers.is_empty()) {
+        if disasters > 0 && !(know_nothing && members.is_empty() && committers.is_empty() && transactors.is_empty()) {
             return Err(PlanError::Disaster);
         }
         for timed in &self.faults {

@@ -6,7 +6,7 @@
 use super::{
     ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget, DiskFault,
     Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan, ProbePlan,
-    ProducerPlan, Swarm, TimedFault, TopicPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
+    ProducerPlan, Swarm, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
 };
 use kauri_core::{
     limits::OFFSETS_RETENTION,
@@ -272,7 +272,7 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
         dated: Dated::Never,
     });
     let trimmers = trimmers.collect();
-    let (updaters, members, committers, pipelined, hostiles) = Default::default();
+    let (updaters, members, committers, pipelined, transactors, hostiles) = Default::default();
     Workload {
         topics,
         producers,
@@ -284,6 +284,7 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
         members,
         committers,
         pipelined,
+        transactors,
         hostiles,
     }
 }
@@ -342,6 +343,17 @@ fn draw_pipelined(seed: u64) -> Vec<PipelinedPlan> {
     producers.collect()
 }
 
+/// Half of all seeds have transactions.
+fn draw_transactors(seed: u64) -> Vec<TransactorPlan> {
+    let mut dice = Dice::new(seed, "plan transactors", 0, 0);
+    let transactor = match dice.below(8) {
+        0..=2 => TransactorPlan { client: ClientKind::Plain, pause: Span::milliseconds(*dice.pick(&[30, 100, 300])) },
+        3 => TransactorPlan { client: ClientKind::Sdk, pause: Span::milliseconds(*dice.pick(&[200, 1_000])) },
+        _ => return Vec::new(),
+    };
+    vec![transactor]
+}
+
 /// By how much clients do less than they could. What goes wrong hangs on faults, and on what is under way when they come;
 /// runs with little traffic take less time, and so more faults are seen in an hour. Some have a lot of it all the same.
 fn draw_slowness(seed: u64) -> u64 {
@@ -356,6 +368,7 @@ impl Workload {
         self.committers = draw_committers(seed);
         self.updaters = draw_updaters(seed);
         self.pipelined = draw_pipelined(seed);
+        self.transactors = draw_transactors(seed);
     }
 
     /// The first producer goes on as before, because every run has to write enough to be worth judging.

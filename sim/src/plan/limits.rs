@@ -202,6 +202,7 @@ fn check_workload(workload: &Workload) -> Result<(), OutOfRange> {
         members,
         committers,
         pipelined,
+        transactors,
         hostiles,
     } = workload;
     for TopicPlan { name, partitions, first, replicas } in topics {
@@ -253,6 +254,9 @@ fn check_workload(workload: &Workload) -> Result<(), OutOfRange> {
         part.keep("changes", *changes, PAUSES)?;
         part.keep("value_bytes", *value_bytes, 0..=BATCH_BYTES_MAX / 10)?;
     }
+    for (number, transactor) in transactors.iter().enumerate() {
+        Part(&format_args!("transactor {number}")).keep("pause", transactor.pause, PAUSES)?;
+    }
     for (number, HostilePlan { pause }) in hostiles.iter().enumerate() {
         Part(&format_args!("hostile {number}")).keep("pause", *pause, PAUSES)?;
     }
@@ -268,6 +272,7 @@ fn sent_bytes(chaos: Span, workload: &Workload) -> u64 {
     let pipelined = workload.pipelined.iter().map(|p| (p.pause, 16 * (p.value_bytes + REQUEST_BYTES)));
     let asked = workload.probes.iter().map(|p| p.pause).chain(workload.keepers.iter().map(|k| k.pause));
     let asked = asked.chain(workload.members.iter().map(|m| m.pause)).chain(workload.hostiles.iter().map(|h| h.pause));
+    let asked = asked.chain(workload.transactors.iter().map(|t| t.pause));
     let asked = asked.chain(workload.committers.iter().map(|c| c.pause)).map(|pause| (pause, REQUEST_BYTES));
     let all = produced.chain(trimmed).chain(updated).chain(pipelined).chain(asked);
     all.map(|(pause, bytes)| chaos.0 / pause.0 * bytes).sum()

@@ -118,6 +118,8 @@ pub struct Workload {
     pub committers: Vec<CommitterPlan>,
     /// Producers that conclude from responses what real client libraries do, and whose topics change while they write.
     pub pipelined: Vec<PipelinedPlan>,
+    /// Clients that write to topics of their own in transactions, and read them as read_committed consumers.
+    pub transactors: Vec<TransactorPlan>,
     /// Clients that break the protocol.
     pub hostiles: Vec<HostilePlan>,
 }
@@ -206,6 +208,14 @@ pub struct MemberPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommitterPlan {
     /// Between two requests on average.
+    pub pause: Span,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransactorPlan {
+    /// A plain one also crashes, times out and sends late requests. The SDK runs two copy loops in one consumer group.
+    pub client: ClientKind,
+    /// Between two requests, or two input records, on average.
     pub pause: Span,
 }
 
@@ -398,10 +408,11 @@ impl Plan {
             members,
             committers,
             pipelined,
+            transactors,
             hostiles,
         } = &self.workload;
         let with_records = producers.len() + consumers.len() + probes.len();
-        let with_topics = keepers.len() + trimmers.len() + updaters.len();
+        let with_topics = keepers.len() + trimmers.len() + updaters.len() + transactors.len();
         1 + with_records + with_topics + members.len() + committers.len() + pipelined.len() + hostiles.len()
     }
 

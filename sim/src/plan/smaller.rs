@@ -88,8 +88,13 @@ impl Plan {
         place -= workload.committers.len();
         if place < workload.pipelined.len() {
             workload.pipelined.remove(place);
+            return Some(plan);
+        }
+        place -= workload.pipelined.len();
+        if place < workload.transactors.len() {
+            workload.transactors.remove(place);
         } else {
-            workload.hostiles.remove(place - workload.pipelined.len());
+            workload.hostiles.remove(place - workload.transactors.len());
         }
         Some(plan)
     }

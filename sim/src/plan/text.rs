@@ -10,7 +10,7 @@ use kauri_core::{
 use super::{
     ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget, DiskFault,
     Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan, ProbePlan,
-    ProducerPlan, TimedFault, TopicPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
+    ProducerPlan, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
     check::WAL_FILE_BYTES_MIN,
     disk_fault,
     fields::{Fields, LineError},
@@ -42,7 +42,7 @@ pub enum PlanError {
     Topic(String),
     #[error(
         "the name \"{0}\" is taken: by another topic, from which it may differ in '.' and '_' alone, by the cluster itself, or by \
-         the topics of keepers, trimmers, updaters and pipelined producers"
+         the topics of keepers, trimmers, updaters, transactors and pipelined producers"
     )]
     TopicNameTaken(String),
     #[error(
@@ -64,7 +64,7 @@ pub enum PlanError {
     #[error("one disaster is all that a run can judge")]
     Disasters,
     #[error(
-        "a disaster takes what keepers, trimmers, updaters, members, committers and pipelined producers know: leave them \
+        "a disaster takes what keepers, trimmers, updaters, members, committers, transactors and pipelined producers know: leave them \
          or it out"
     )]
     Disaster,
@@ -146,6 +146,9 @@ impl fmt::Display for Plan {
         for PipelinedPlan { library, pause, changes, value_bytes } in &self.workload.pipelined {
             let library = library.name();
             writeln!(f, "pipelined library={library} pause={pause} changes={changes} value_bytes={value_bytes}")?;
+        }
+        for TransactorPlan { client, pause } in &self.workload.transactors {
+            writeln!(f, "transactor client={} pause={pause}", client.name())?;
         }
         for HostilePlan { pause } in &self.workload.hostiles {
             writeln!(f, "hostile pause={pause}")?;
@@ -402,6 +405,7 @@ struct Parts {
     members: Vec<MemberPlan>,
     committers: Vec<CommitterPlan>,
     pipelined: Vec<PipelinedPlan>,
+    transactors: Vec<TransactorPlan>,
     hostiles: Vec<HostilePlan>,
     budget: Option<DiskBudget>,
     rare: Option<RareSites>,
@@ -507,6 +511,9 @@ impl Parts {
                 changes: f.take("changes")?,
                 value_bytes: f.take("value_bytes")?,
             }),
+            "transactor" => self
+                .transactors
+                .push(TransactorPlan { client: f.take_with("client", ClientKind::parse)?, pause: f.take("pause")? }),
             "hostile" => self.hostiles.push(HostilePlan { pause: f.take("pause")? }),
             other => return Err(LineError::Kind(other.to_owned())),
         }
@@ -585,6 +592,7 @@ impl FromStr for Plan {
                 members: parts.members,
                 committers: parts.committers,
                 pipelined: parts.pipelined,
+                transactors: parts.transactors,
                 hostiles: parts.hostiles,
             },
             budget: parts.budget.unwrap_or_default(),

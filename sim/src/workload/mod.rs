@@ -1,6 +1,6 @@
 //! The clients of a plan: one that creates the topics, idempotent producers, consumers, probes, keepers of topics, trimmers
-//! of logs, keepers of values, members of a group, producers that conclude what client libraries do, and clients that
-//! break the protocol.
+//! of logs, keepers of values, members of a group, producers that conclude what client libraries do, transactional
+//! producers, and clients that break the protocol.
 //!
 //! Some are Kauri's SDK, the very state machines that applications run; some speak the protocol directly. All write down
 //! what they did and saw. Invariant: no client looks into a node.
@@ -94,6 +94,14 @@ fn numbered_from(plan: &Plan, first: usize, suffix: &str) -> Vec<Box<dyn Client>
     }
     for (number, producer) in (first..).zip(&plan.workload.pipelined) {
         clients.push(Box::new(plain::pipelined::PipelinedProducer::new(plan, number, producer, suffix)));
+    }
+    for (number, transactor) in (first..).zip(&plan.workload.transactors) {
+        clients.push(match transactor.client {
+            ClientKind::Sdk => Box::new(sdk::copier::Copiers::new(plan, number, transactor.pause, suffix)),
+            ClientKind::Plain => {
+                Box::new(Errands::new(plain::transactor::Transactor::new(plan, number, suffix), transactor.pause))
+            }
+        });
     }
     for (number, hostile) in (first..).zip(&plan.workload.hostiles) {
         clients.push(Box::new(plain::hostile::Hostile::new(plan, number, hostile)));

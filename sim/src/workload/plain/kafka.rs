@@ -94,6 +94,11 @@ impl<T> Kafka<T> {
         self.wire.request(now, node, request, version, What::Own(what));
     }
 
+    /// See [`Wire::use_lone_connection`].
+    pub(super) fn use_lone_connection(&mut self) {
+        self.wire.use_lone_connection();
+    }
+
     pub(super) fn handle(&mut self, input: ClientInput, history: &mut History) {
         if let Err(error) = self.wire.handle(input, &mut self.heard) {
             history.refuse(format!("{}: {error}", self.name));

@@ -14,6 +14,7 @@ pub(super) mod pipelined;
 pub(super) mod probe;
 pub(super) mod producer;
 mod routes;
+pub(super) mod transactor;
 pub(super) mod trimmer;
 pub(super) mod updater;
 mod wire;

@@ -12,6 +12,8 @@ use crate::{
     time::{Instant, Span},
 };
 
+const LONE: usize = 1 << 20;
+
 /// What became of a request, which the client remembers as `what`.
 #[derive(Debug)]
 pub(super) enum Heard<T> {
@@ -27,7 +29,9 @@ pub(super) struct Wire<T> {
     pub(super) patience: Span,
     next_socket: u64,
     next_correlation: i32,
+    /// By node. Lone connections have keys above all nodes.
     connections: BTreeMap<usize, Connection<T>>,
+    is_next_lone: bool,
     dials: Vec<(ClientSocket, String)>,
     sends: Vec<(ClientSocket, Vec<Bytes>)>,
     closes: Vec<ClientSocket>,
@@ -58,6 +62,7 @@ impl<T> Wire<T> {
             next_socket: 0,
             next_correlation: 0,
             connections: BTreeMap::new(),
+            is_next_lone: false,
             dials: Vec::new(),
             sends: Vec::new(),
             closes: Vec::new(),
@@ -70,9 +75,15 @@ impl<T> Wire<T> {
         self
     }
 
+    /// The next request gets a connection of its own, which is closed after the response.
+    pub(super) fn use_lone_connection(&mut self) {
+        self.is_next_lone = true;
+    }
+
     /// Sends a request to a node, over a new connection if there is none.
     pub(super) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
-        let connection = self.connections.entry(node).or_insert_with(|| {
+        let key = if std::mem::take(&mut self.is_next_lone) { LONE + self.next_socket as usize } else { node };
+        let connection = self.connections.entry(key).or_insert_with(|| {
             let socket = ClientSocket(self.next_socket);
             self.next_socket += 1;
             self.dials.push((socket, host(node)));
@@ -103,7 +114,7 @@ impl<T> Wire<T> {
                 Ok(())
             }
             ClientInput::Frame { socket, frame } => {
-                let Some((_, connection)) = self.find(socket) else { return Ok(()) };
+                let Some((key, connection)) = self.find(socket) else { return Ok(()) };
                 let pending = connection.pending.pop_front().ok_or("an answer came that nobody asked for")?;
                 let mut body = Reader::new(frame);
                 let header = ResponseHeader::decode(&mut body, pending.api, pending.version)
@@ -112,6 +123,10 @@ impl<T> Wire<T> {
                     return Err(format!("request {} was answered as {}", pending.correlation, header.correlation_id));
                 }
                 heard.push(Heard::Answer { what: pending.what, version: pending.version, body });
+                if key >= LONE {
+                    self.closes.push(socket);
+                    self.lose(key, heard);
+                }
                 Ok(())
             }
             ClientInput::Down { socket } => {

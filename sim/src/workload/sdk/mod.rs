@@ -4,6 +4,7 @@
 //! SDK's own driver does not decide as well.
 
 pub(super) mod consumer;
+pub(super) mod copier;
 pub(super) mod member;
 pub(super) mod producer;
 
@@ -102,6 +103,20 @@ impl Sockets {
             out.closes.push(self.socket(connection));
         }
         self.effects = effects;
+    }
+
+    /// For one of several processes on a machine, each with its own number.
+    fn of_process(number: u32) -> Self {
+        Self { process: number << 20, ..Self::default() }
+    }
+
+    fn has(&self, input: &ClientInput) -> bool {
+        match input {
+            ClientInput::Connected { socket } | ClientInput::Frame { socket, .. } | ClientInput::Down { socket } => {
+                self.name(*socket).is_some()
+            }
+            ClientInput::Heal => false,
+        }
     }
 
     /// The process ends: its machine closes its connections.

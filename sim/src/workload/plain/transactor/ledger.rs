@@ -1,0 +1,160 @@
+//! What a client knows of its transactions, and the checks of what a read_committed consumer is shown.
+//!
+//! Invariant: a transaction has one result. The first response or read that shows it settles it, and all later ones must
+//! agree. That finds aborted reads, torn transactions, lost and repeated records, and offsets that disagree with records.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use kauri_protocol::{
+    messages::fetch::FetchPartitionData,
+    records::{Batches, Record},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// No commit was sent.
+    Open,
+    /// One was, and may take effect.
+    InDoubt,
+    Committed,
+    Aborted,
+}
+
+/// A record that was acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct Written {
+    transaction: usize,
+    key: u8,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    states: Vec<State>,
+    /// By partition and offset.
+    records: BTreeMap<(i32, i64), Written>,
+    /// By consumer group and transaction: the last offset that was acknowledged.
+    offsets: BTreeMap<(usize, usize), i64>,
+}
+
+impl Ledger {
+    pub(super) fn begin(&mut self) -> usize {
+        self.states.push(State::Open);
+        self.states.len() - 1
+    }
+
+    pub(super) fn wrote(&mut self, transaction: usize, partition: i32, offset: i64, key: u8) -> Result<(), String> {
+        match self.records.insert((partition, offset), Written { transaction, key }) {
+            Some(other) => Err(format!(
+                "transaction {transaction} got offset {offset} of partition {partition}, which {other:?} has"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn sent_offset(&mut self, transaction: usize, group: usize, offset: i64) {
+        self.offsets.insert((group, transaction), offset);
+    }
+
+    pub(super) fn sent_commit(&mut self, transaction: usize) {
+        if self.states[transaction] == State::Open {
+            self.states[transaction] = State::InDoubt;
+        }
+    }
+
+    /// `by`: what shows the result.
+    pub(super) fn settle(
+        &mut self,
+        transaction: usize,
+        is_committed: bool,
+        by: impl FnOnce() -> String,
+    ) -> Result<(), String> {
+        let state = &mut self.states[transaction];
+        *state = match (*state, is_committed) {
+            (State::InDoubt | State::Committed, true) => State::Committed,
+            (State::Open | State::InDoubt | State::Aborted, false) => State::Aborted,
+            (state, _) => return Err(format!("transaction {transaction} is {state:?}, but {}", by())),
+        };
+        Ok(())
+    }
+
+    /// Judges a fetch from `from` on. Returns where the next one begins.
+    pub(super) fn read(&mut self, from: i64, told: &FetchPartitionData, is_compacted: bool) -> Result<i64, String> {
+        let partition = told.partition_index;
+        let (records, next) = committed_records(from, told)?;
+        if told.last_stable_offset > told.high_watermark || next > from.max(told.last_stable_offset) {
+            let (stable, end) = (told.last_stable_offset, told.high_watermark);
+            return Err(format!("a fetch ends at {next}, with last stable offset {stable} and high watermark {end}"));
+        }
+        for (offset, record) in &records {
+            // No client commits before all its records are acknowledged.
+            let is_it = |it: &&Written| {
+                record.value.as_deref() == Some(&value(it.transaction)) && record.key.as_deref() == Some(&[it.key])
+            };
+            let written = self.records.get(&(partition, *offset)).filter(is_it);
+            let written = written
+                .ok_or_else(|| format!("partition {partition} shows {record:?}, which was not acknowledged there"))?;
+            self.settle(written.transaction, true, || format!("partition {partition} shows its record at {offset}"))?;
+        }
+        let missing = self.of(partition, from..next).filter(|(offset, _)| !records.contains_key(offset));
+        let missing =
+            missing.filter(|(offset, it)| !(is_compacted && self.may_be_replaced(partition, *offset, it.key)));
+        for (offset, written) in missing.collect::<Vec<_>>() {
+            self.settle(written.transaction, false, || format!("partition {partition} hides its record at {offset}"))?;
+        }
+        Ok(next)
+    }
+
+    /// Judges a group's stable offset: no transaction that was sent before it is open any more.
+    pub(super) fn fetched_offset(&mut self, group: usize, offset: i64) -> Result<(), String> {
+        let sent: Vec<(usize, i64)> =
+            self.offsets.range((group, 0)..(group + 1, 0)).map(|(key, it)| (key.1, *it)).collect();
+        for (transaction, sent) in sent.into_iter().rev() {
+            self.settle(transaction, sent == offset, || format!("it sent offset {sent}, and the group has {offset}"))?;
+            if sent == offset {
+                return Ok(());
+            }
+        }
+        if offset == -1 {
+            Ok(())
+        } else {
+            Err(format!("the group has offset {offset}, which no transaction sent last"))
+        }
+    }
+
+    fn of(&self, partition: i32, offsets: Range<i64>) -> impl Iterator<Item = (i64, Written)> {
+        self.records.range((partition, offsets.start)..(partition, offsets.end)).map(|(key, it)| (key.1, *it))
+    }
+
+    fn may_be_replaced(&self, partition: i32, offset: i64, key: u8) -> bool {
+        let may_commit = |it: Written| matches!(self.states[it.transaction], State::InDoubt | State::Committed);
+        self.of(partition, offset + 1..i64::MAX).any(|(_, it)| it.key == key && may_commit(it))
+    }
+}
+
+/// The value of a transaction's records.
+pub(super) fn value(transaction: usize) -> [u8; 8] {
+    (transaction as u64).to_be_bytes()
+}
+
+/// What Kafka's consumer hands out of a response, and its next offset.
+fn committed_records(from: i64, told: &FetchPartitionData) -> Result<(BTreeMap<i64, Record>, i64), String> {
+    let mut listed = told.aborted_transactions.clone().ok_or("the list of aborted transactions is null")?;
+    let (mut aborted, mut records, mut next) = (Vec::new(), BTreeMap::new(), from);
+    for batch in Batches::new(told.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default()) {
+        let read = batch.and_then(|batch| {
+            batch.validate_crc()?;
+            Ok((*batch.header(), batch.records(usize::MAX)?.collect::<Result<Vec<_>, _>>()?))
+        });
+        let (header, all) = read.map_err(|error| format!("a batch is malformed: {error}"))?;
+        next = next.max(header.next_offset());
+        aborted.extend(listed.extract_if(.., |it| it.first_offset <= header.last_offset()).map(|it| it.producer_id));
+        if header.attributes.is_control() {
+            let is_abort = all.first().is_some_and(|marker| marker.key.as_deref() == Some(&[0; 4]));
+            aborted.retain(|producer| !is_abort || *producer != header.producer.id);
+        } else if !aborted.contains(&header.producer.id) {
+            records
+                .extend(all.into_iter().filter(|record| record.offset >= from).map(|record| (record.offset, record)));
+        }
+    }
+    Ok((records, next))
+}

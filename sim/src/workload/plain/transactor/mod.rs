@@ -1,0 +1,613 @@
+//! Two transactional producers that write to one topic of their own, and a read_committed consumer of it.
+//!
+//! Each producer speaks version 1 or 2 of transactions, and commits offsets of its own consumer group. It aborts, crashes in
+//! the middle, pauses beyond its timeout, and lets a fenced instance go on. Requests that were acknowledged arrive once more,
+//! later, on a connection that nobody uses. The [`ledger`] judges what comes of it.
+
+mod ledger;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kauri_core::limits::{OFFSETS_RETENTION, TRANSACTIONAL_ID_EXPIRATION};
+use kauri_protocol::{
+    ErrorCode, Reader, Str,
+    messages::{
+        add_partitions_to_txn::AddPartitionsToTxnTopic,
+        create_topics::{CreatableTopic, CreatableTopicConfig},
+        fetch::{FetchPartition, FetchTopic},
+        metadata::MetadataRequestTopic,
+        offset_fetch::OffsetFetchRequestTopic,
+        produce::{PartitionProduceData, TopicProduceData},
+        txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+        *,
+    },
+    records::{BatchBuilder, BatchKind, Compression, Producer},
+};
+
+use self::ledger::Ledger;
+use super::{super::partitions::Partitions, errands::Errand, kafka::Kafka, wire};
+use crate::{
+    client::node_of,
+    dice::Dice,
+    plan::Plan,
+    time::{Instant, Span},
+};
+
+const PRODUCERS: usize = 2;
+/// Acknowledged requests that may arrive again.
+const SENT_MAX: usize = 12;
+const NO_TIMESTAMP: i64 = -1;
+
+/// Whom a request goes to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::workload) enum Target {
+    Leader(i32),
+    Coordinator(usize),
+    Group(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::workload) enum Operation {
+    /// `resumes`: as the same instance, after an error (KIP-360).
+    Init {
+        resumes: bool,
+    },
+    AddPartition(i32),
+    Produce {
+        partition: i32,
+        key: u8,
+    },
+    AddOffsets,
+    CommitOffset(i64),
+    End {
+        is_commit: bool,
+    },
+    FetchOffset,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::workload) enum Step {
+    Create,
+    Find(Target),
+    Producer(usize, Operation),
+    Read { partition: i32, from: i64 },
+    Late,
+}
+
+#[derive(Debug, Default)]
+struct Instance {
+    is_version_2: bool,
+    id: i64,
+    epoch: i16,
+    sequences: BTreeMap<i32, i32>,
+    transaction: usize,
+    todo: VecDeque<Operation>,
+    /// The first of them has had an attempt without a response.
+    is_repeated: bool,
+    paused_until: Instant,
+    last_offset: i64,
+}
+
+pub(in crate::workload) struct Transactor {
+    kafka: Kafka<Step>,
+    partitions: i32,
+    replicas: i16,
+    is_compacted: bool,
+    timeout: Span,
+    /// Most clocks may leap so far that offsets and transactional ids expire.
+    may_expire: bool,
+    exists: bool,
+    nodes: BTreeMap<Target, usize>,
+    instances: [Instance; PRODUCERS],
+    ledger: Ledger,
+    /// Where the consumer goes on in each partition.
+    positions: BTreeMap<i32, i64>,
+    asking: Option<(Target, Request, i16)>,
+    sent: VecDeque<(Target, Request, i16)>,
+    /// Since the chaos is over: the partitions that are not read to their end yet.
+    unread: Option<Vec<i32>>,
+    last_error: Option<ErrorCode>,
+    has_failed: bool,
+}
+
+impl Transactor {
+    pub(in crate::workload) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
+        let mut dice = Dice::new(plan.seed, "transactor", number, 0);
+        let instances = [(); PRODUCERS].map(|()| Instance {
+            is_version_2: dice.coin(),
+            todo: [Operation::Init { resumes: false }].into(),
+            ..Instance::default()
+        });
+        Self {
+            partitions: *dice.pick(&[1, 2, 4]),
+            // A topic with fewer may be gone with a disk.
+            replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
+            is_compacted: dice.coin(),
+            timeout: *dice.pick(&[Span::seconds(3), Span::seconds(10), Span::seconds(60)]),
+            may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION.min(TRANSACTIONAL_ID_EXPIRATION)),
+            kafka: Kafka::new(
+                format!("transactor-{number}{suffix}"),
+                plan.nodes.len(),
+                Partitions::of(&plan.workload),
+                dice,
+            ),
+            exists: false,
+            nodes: BTreeMap::new(),
+            instances,
+            ledger: Ledger::default(),
+            positions: BTreeMap::new(),
+            asking: None,
+            sent: VecDeque::new(),
+            unread: None,
+            last_error: None,
+            has_failed: false,
+        }
+    }
+
+    fn topic(&self) -> Str {
+        Str::from(self.kafka.name.clone())
+    }
+
+    /// The transactional id of a producer, and the name of its group.
+    fn name(&self, producer: usize) -> Str {
+        Str::from(format!("{}-{producer}", self.kafka.name))
+    }
+
+    fn choose(&mut self, now: Instant) -> Step {
+        if !self.exists {
+            return Step::Create;
+        }
+        if let Some(unread) = &self.unread {
+            let busy = (0..PRODUCERS).find_map(|producer| Some((producer, *self.instances[producer].todo.front()?)));
+            let read =
+                || Step::Read { partition: unread[0], from: self.positions.get(&unread[0]).copied().unwrap_or(0) };
+            return busy.map_or_else(read, |(producer, operation)| Step::Producer(producer, operation));
+        }
+        let producer = self.kafka.dice.index(PRODUCERS);
+        let draw = self.kafka.dice.below(100);
+        if draw < 6 && !self.sent.is_empty() {
+            return Step::Late;
+        }
+        if draw < 20 || now < self.instances[producer].paused_until {
+            let partition = self.kafka.dice.below(self.partitions as u64) as i32;
+            let position = self.positions.get(&partition).copied().unwrap_or(0);
+            let from =
+                if self.kafka.dice.below(4) == 0 { self.kafka.dice.range(0, position as u64) as i64 } else { position };
+            return Step::Read { partition, from };
+        }
+        let instance = &mut self.instances[producer];
+        match self.kafka.dice.below(150) {
+            0 => {
+                instance.paused_until =
+                    now + *self.kafka.dice.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)])
+            }
+            1 | 2 => {
+                // The instance is replaced, and does not know it: its next request arrives behind those of its successor.
+                let next = instance
+                    .todo
+                    .front()
+                    .copied()
+                    .filter(|next| !matches!(next, Operation::Init { .. } | Operation::FetchOffset));
+                if let Some(next) = next {
+                    let request = self.request(producer, next);
+                    self.remember(request);
+                }
+                self.restart(producer, false);
+            }
+            _ => {}
+        }
+        if self.instances[producer].todo.is_empty() {
+            let is_commit = self.kafka.dice.below(3) > 0;
+            self.plan(producer, is_commit);
+        }
+        Step::Producer(producer, self.instances[producer].todo[0])
+    }
+
+    /// Appends the operations of one transaction.
+    fn plan(&mut self, producer: usize, is_commit: bool) {
+        let (instance, dice) = (&mut self.instances[producer], &mut self.kafka.dice);
+        instance.transaction = self.ledger.begin();
+        for _ in 0..dice.range(1, 4) {
+            let partition = dice.below(self.partitions as u64) as i32;
+            if !instance.is_version_2 && !instance.todo.contains(&Operation::AddPartition(partition)) {
+                instance.todo.push_back(Operation::AddPartition(partition));
+            }
+            instance.todo.push_back(Operation::Produce { partition, key: dice.below(6) as u8 });
+        }
+        for round in 0..dice.below(3) {
+            instance.todo.extend((round == 0 && !instance.is_version_2).then_some(Operation::AddOffsets));
+            instance.last_offset += 1;
+            instance.todo.push_back(Operation::CommitOffset(instance.last_offset));
+        }
+        instance.todo.push_back(Operation::End { is_commit });
+        instance.todo.extend((dice.coin() || self.unread.is_some()).then_some(Operation::FetchOffset));
+    }
+
+    fn restart(&mut self, producer: usize, resumes: bool) {
+        let instance = &mut self.instances[producer];
+        (instance.todo, instance.is_repeated) = ([Operation::Init { resumes }, Operation::FetchOffset].into(), false);
+    }
+
+    fn remember(&mut self, request: (Target, Request, i16)) {
+        if self.sent.len() == SENT_MAX {
+            self.sent.pop_front();
+        }
+        self.sent.push_back(request);
+    }
+
+    fn target(producer: usize, operation: Operation) -> Target {
+        match operation {
+            Operation::Produce { partition, .. } => Target::Leader(partition),
+            Operation::CommitOffset(_) | Operation::FetchOffset => Target::Group(producer),
+            _ => Target::Coordinator(producer),
+        }
+    }
+
+    fn request(&mut self, producer: usize, operation: Operation) -> (Target, Request, i16) {
+        let (name, transactional_id, group_id) = (self.topic(), self.name(producer), self.name(producer));
+        let Instance { is_version_2, id: producer_id, epoch: producer_epoch, transaction, .. } =
+            self.instances[producer];
+        let dice = &mut self.kafka.dice;
+        let mut version = |oldest, newest, of_2| if is_version_2 { of_2 } else { dice.range(oldest, newest) as i16 };
+        let (request, version) = match operation {
+            Operation::Init { resumes } => {
+                let (producer_id, producer_epoch) = if resumes { (producer_id, producer_epoch) } else { (-1, -1) };
+                let (transactional_id, transaction_timeout_ms) =
+                    (Some(transactional_id), (self.timeout.0 / 1_000_000) as i32);
+                let request =
+                    InitProducerIdRequest { transactional_id, transaction_timeout_ms, producer_id, producer_epoch };
+                (request.into(), version(if resumes { 3 } else { 0 }, 5, 5))
+            }
+            Operation::AddPartition(partition) => {
+                let request = AddPartitionsToTxnRequest {
+                    v3_and_below_transactional_id: transactional_id,
+                    v3_and_below_producer_id: producer_id,
+                    v3_and_below_producer_epoch: producer_epoch,
+                    v3_and_below_topics: vec![AddPartitionsToTxnTopic { name, partitions: vec![partition] }],
+                };
+                (request.into(), version(0, 3, 3))
+            }
+            Operation::Produce { partition, key } => {
+                let base_sequence = self.instances[producer].sequences.get(&partition).copied().unwrap_or(0);
+                let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::Transactional);
+                builder
+                    .append(NO_TIMESTAMP, Some(&[key]), Some(&ledger::value(transaction)), &[])
+                    .expect("it is small");
+                let records = builder.build(Producer { id: producer_id, epoch: producer_epoch, base_sequence }).ok();
+                let topic_data = vec![TopicProduceData {
+                    name,
+                    partition_data: vec![PartitionProduceData { index: partition, records }],
+                }];
+                let request = ProduceRequest {
+                    transactional_id: Some(transactional_id),
+                    acks: -1,
+                    timeout_ms: 5_000,
+                    topic_data,
+                };
+                (request.into(), version(3, 11, 12))
+            }
+            Operation::AddOffsets => (
+                AddOffsetsToTxnRequest { transactional_id, producer_id, producer_epoch, group_id }.into(),
+                version(0, 4, 4),
+            ),
+            Operation::CommitOffset(committed_offset) => {
+                let partitions = vec![TxnOffsetCommitRequestPartition { committed_offset, ..Default::default() }];
+                let topics = vec![TxnOffsetCommitRequestTopic { name, partitions }];
+                let request = TxnOffsetCommitRequest {
+                    transactional_id,
+                    group_id,
+                    producer_id,
+                    producer_epoch,
+                    topics,
+                    ..Default::default()
+                };
+                (request.into(), version(0, 4, 5))
+            }
+            Operation::End { is_commit: committed } => {
+                if committed {
+                    self.ledger.sent_commit(transaction);
+                }
+                (EndTxnRequest { transactional_id, producer_id, producer_epoch, committed }.into(), version(0, 4, 5))
+            }
+            Operation::FetchOffset => {
+                let topics = Some(vec![OffsetFetchRequestTopic { name, partition_indexes: vec![0] }]);
+                (OffsetFetchRequest { group_id, topics, require_stable: true, ..Default::default() }.into(), 7)
+            }
+        };
+        (Self::target(producer, operation), request, version)
+    }
+
+    fn create(&self) -> CreateTopicsRequest {
+        let policy = if self.is_compacted { "compact" } else { "delete" };
+        let configs = [
+            ("cleanup.policy", policy),
+            ("retention.ms", "-1"),
+            ("segment.ms", "2000"),
+            ("min.cleanable.dirty.ratio", "0.1"),
+        ];
+        let configs =
+            configs.map(|(name, value)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) });
+        let topic = CreatableTopic {
+            name: self.topic(),
+            num_partitions: self.partitions,
+            replication_factor: self.replicas,
+            configs: configs.into(),
+            ..Default::default()
+        };
+        CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false }
+    }
+
+    fn fetch(&mut self, partition: i32, fetch_offset: i64) -> FetchRequest {
+        let sizes: &[i32] = if self.unread.is_some() { &[3_000, 100_000] } else { &[1, 300, 3_000, 100_000] };
+        let max_bytes = *self.kafka.dice.pick(sizes);
+        let partitions =
+            vec![FetchPartition { partition, fetch_offset, partition_max_bytes: max_bytes, ..Default::default() }];
+        let topics = vec![FetchTopic { topic: self.topic(), partitions, ..Default::default() }];
+        FetchRequest { max_wait_ms: 50, min_bytes: 1, max_bytes, isolation_level: 1, topics, ..Default::default() }
+    }
+
+    fn send(&mut self, now: Instant, node: usize, request: &Request, version: i16, step: Step) {
+        macro_rules! send {
+            ($($api:ident)*) => {
+                match request {
+                    $(Request::$api(request) => self.kafka.request(now, node, request, version, step),)*
+                    other => unreachable!("a producer does not send {other:?}"),
+                }
+            };
+        }
+        send!(InitProducerId AddPartitionsToTxn Produce AddOffsetsToTxn TxnOffsetCommit EndTxn OffsetFetch);
+    }
+
+    fn find(&mut self, now: Instant, target: Target) -> Step {
+        let (node, step) = (self.kafka.any_node(), Step::Find(target));
+        let (key, key_type) = match target {
+            Target::Group(producer) => (self.name(producer), 0),
+            Target::Coordinator(producer) => (self.name(producer), 1),
+            Target::Leader(_) => {
+                let topics = Some(vec![MetadataRequestTopic { name: Some(self.topic()), ..Default::default() }]);
+                let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+                self.kafka.request(now, node, &request, 9, step);
+                return step;
+            }
+        };
+        self.kafka.request(now, node, &FindCoordinatorRequest { key, key_type, ..Default::default() }, 3, step);
+        step
+    }
+
+    /// The error of a response, and its numbers: an offset, or a producer id and an epoch.
+    fn outcome(operation: Operation, version: i16, body: &mut Reader) -> Result<(ErrorCode, i64, i16), String> {
+        let outcome = match operation {
+            Operation::Init { .. } => {
+                let told: InitProducerIdResponse = wire::read(body, version)?;
+                Some((told.error_code, told.producer_id, told.producer_epoch))
+            }
+            Operation::AddPartition(_) => {
+                let told: AddPartitionsToTxnResponse = wire::read(body, version)?;
+                let told =
+                    told.results_by_topic_v3_and_below.iter().flat_map(|topic| &topic.results_by_partition).next();
+                told.map(|told| (told.partition_error_code, 0, 0))
+            }
+            Operation::Produce { .. } => {
+                let told: ProduceResponse = wire::read(body, version)?;
+                let told = told.responses.iter().flat_map(|topic| &topic.partition_responses).next();
+                told.map(|told| (told.error_code, told.base_offset, 0))
+            }
+            Operation::AddOffsets => Some((wire::read::<AddOffsetsToTxnResponse>(body, version)?.error_code, 0, 0)),
+            Operation::CommitOffset(_) => {
+                let told: TxnOffsetCommitResponse = wire::read(body, version)?;
+                told.topics.iter().flat_map(|topic| &topic.partitions).next().map(|told| (told.error_code, 0, 0))
+            }
+            Operation::End { .. } => {
+                let told: EndTxnResponse = wire::read(body, version)?;
+                Some((told.error_code, told.producer_id, told.producer_epoch))
+            }
+            Operation::FetchOffset => {
+                let told: OffsetFetchResponse = wire::read(body, version)?;
+                let partition = told.topics.iter().flat_map(|topic| &topic.partitions).next();
+                let partition = partition.map(|it| (it.error_code, it.committed_offset, 0));
+                if told.error_code.is_error() { Some((told.error_code, 0, 0)) } else { partition }
+            }
+        };
+        outcome.ok_or_else(|| format!("the response to {operation:?} names no partition"))
+    }
+
+    fn take(
+        &mut self,
+        producer: usize,
+        operation: Operation,
+        (error, number, epoch): (ErrorCode, i64, i16),
+    ) -> Result<(), String> {
+        let request = self.asking.take().expect("it was asked for");
+        let instance = &mut self.instances[producer];
+        let transaction = instance.transaction;
+        // The end of the chaos has restarted it meanwhile.
+        if instance.todo.front() != Some(&operation) {
+            return Ok(());
+        }
+        match error {
+            ErrorCode::None => {}
+            // Its transaction has timed out, or a late InitProducerId has fenced it.
+            ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch => {
+                if operation == (Operation::End { is_commit: true }) && !instance.is_repeated {
+                    self.ledger.settle(transaction, false, || "its commit was refused".to_owned())?;
+                }
+                let resumes = !matches!(operation, Operation::Init { .. }) && self.kafka.dice.coin();
+                self.restart(producer, resumes);
+                return Ok(());
+            }
+            ErrorCode::InvalidProducerIdMapping if self.may_expire => {
+                self.restart(producer, false);
+                return Ok(());
+            }
+            error => {
+                instance.is_repeated = true;
+                return self
+                    .failed(Some(request.0), error)
+                    .map_err(|error| format!("{operation:?} of transaction {transaction}: {error}"));
+            }
+        }
+        instance.todo.pop_front();
+        instance.is_repeated = false;
+        match operation {
+            Operation::Init { .. } => {
+                (instance.id, instance.epoch, instance.sequences) = (number, epoch, BTreeMap::new());
+                if self.unread.is_some() {
+                    self.plan(producer, true);
+                }
+                // A late InitProducerId fences the producer, in Kafka too.
+                return Ok(());
+            }
+            Operation::AddPartition(_) | Operation::AddOffsets => {}
+            Operation::Produce { partition, key } => {
+                *instance.sequences.entry(partition).or_default() += 1;
+                self.ledger.wrote(transaction, partition, number, key)?;
+            }
+            Operation::CommitOffset(offset) => self.ledger.sent_offset(transaction, producer, offset),
+            Operation::End { is_commit } => {
+                if instance.is_version_2 {
+                    (instance.id, instance.epoch, instance.sequences) = (number, epoch, BTreeMap::new());
+                }
+                self.ledger.settle(transaction, is_commit, || format!("EndTxn({is_commit}) was acknowledged"))?;
+            }
+            Operation::FetchOffset if self.may_expire && number == -1 => return Ok(()),
+            Operation::FetchOffset => return self.ledger.fetched_offset(producer, number),
+        }
+        self.remember(request);
+        Ok(())
+    }
+
+    fn read(&mut self, partition: i32, from: i64, response: &FetchResponse) -> Result<(), String> {
+        let told =
+            response.responses.iter().flat_map(|topic| &topic.partitions).next().ok_or("it names no partition")?;
+        if told.error_code != ErrorCode::None {
+            return self.failed(Some(Target::Leader(partition)), told.error_code);
+        }
+        let next = self.ledger.read(from, told, self.is_compacted)?;
+        let position = self.positions.entry(partition).or_default();
+        // A fetch that began before the end of the chaos is no part of the last pass.
+        if from <= *position {
+            *position = next;
+        }
+        let is_idle = self.instances.iter().all(|instance| instance.todo.is_empty());
+        if let Some(unread) = self.unread.as_mut().filter(|_| is_idle && *position >= told.high_watermark) {
+            unread.retain(|other| *other != partition);
+        }
+        Ok(())
+    }
+
+    fn failed(&mut self, target: Option<Target>, error: ErrorCode) -> Result<(), String> {
+        (self.last_error, self.has_failed) = (Some(error), true);
+        self.nodes.retain(|known, _| Some(*known) != target);
+        // There are too few nodes just now, or nobody to decide: nothing was done.
+        let passes = matches!(error, ErrorCode::InvalidReplicationFactor | ErrorCode::NotController | ErrorCode::None);
+        if passes || error.is_retriable() { Ok(()) } else { Err(format!("it got {error}")) }
+    }
+}
+
+impl Errand for Transactor {
+    type Step = Step;
+    const RETRY: Span = Span::milliseconds(50);
+
+    fn kafka(&self) -> &Kafka<Step> {
+        &self.kafka
+    }
+
+    fn kafka_mut(&mut self) -> &mut Kafka<Step> {
+        &mut self.kafka
+    }
+
+    fn ask(&mut self, now: Instant) -> Step {
+        self.has_failed = false;
+        let step = self.choose(now);
+        let target = match step {
+            Step::Create => {
+                let node = self.kafka.any_node();
+                self.kafka.request(now, node, &self.create(), 5, step);
+                return step;
+            }
+            Step::Late => {
+                let (target, request, version) =
+                    self.sent.remove(self.kafka.dice.index(self.sent.len())).expect("it is there");
+                let node = self.nodes.get(&target).copied().unwrap_or_else(|| self.kafka.any_node());
+                self.kafka.use_lone_connection();
+                self.send(now, node, &request, version, step);
+                return step;
+            }
+            Step::Producer(producer, operation) => Self::target(producer, operation),
+            Step::Read { partition, .. } => Target::Leader(partition),
+            Step::Find(target) => target,
+        };
+        match (step, self.nodes.get(&target).copied()) {
+            (Step::Producer(producer, operation), Some(node)) => {
+                let (target, request, version) = self.request(producer, operation);
+                self.send(now, node, &request, version, step);
+                self.asking = Some((target, request, version));
+            }
+            (Step::Read { partition, from }, Some(node)) => {
+                let (request, version) = (self.fetch(partition, from), self.kafka.dice.range(4, 12) as i16);
+                self.kafka.request(now, node, &request, version, step);
+            }
+            _ => return self.find(now, target),
+        }
+        step
+    }
+
+    fn answered(&mut self, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+        match step {
+            Step::Create => {
+                let told: CreateTopicsResponse = wire::read(body, version)?;
+                let error = told.topics.first().ok_or("it names no topic")?.error_code;
+                // An earlier attempt may have done it.
+                self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
+                if self.exists { Ok(()) } else { self.failed(None, error) }
+            }
+            Step::Find(target @ Target::Leader(_)) => {
+                let told: MetadataResponse = wire::read(body, version)?;
+                let topic = told.topics.first().ok_or("it names no topic")?;
+                for partition in &topic.partitions {
+                    let leader = told.brokers.iter().find(|broker| broker.node_id == partition.leader_id);
+                    let node = leader.and_then(|leader| node_of(&leader.host));
+                    self.nodes.extend(node.map(|node| (Target::Leader(partition.partition_index), node)));
+                }
+                if self.nodes.contains_key(&target) { Ok(()) } else { self.failed(None, topic.error_code) }
+            }
+            Step::Find(target) => {
+                let told: FindCoordinatorResponse = wire::read(body, version)?;
+                self.nodes.extend(node_of(&told.host).map(|node| (target, node)));
+                if told.error_code == ErrorCode::None { Ok(()) } else { self.failed(Some(target), told.error_code) }
+            }
+            Step::Producer(producer, operation) => {
+                self.take(producer, operation, Self::outcome(operation, version, body)?)
+            }
+            Step::Read { partition, from } => self.read(partition, from, &wire::read(body, version)?),
+            Step::Late => Ok(()),
+        }
+    }
+
+    fn lost(&mut self, step: Step) {
+        self.has_failed = true;
+        self.nodes.clear();
+        if let Step::Producer(producer, _) = step {
+            self.instances[producer].is_repeated = true;
+        }
+    }
+
+    fn knows_whom(&self) -> bool {
+        !self.has_failed
+    }
+
+    /// Each producer starts again and commits once. Then the consumer reads everything, up to the high watermarks.
+    fn heal(&mut self) {
+        (0..PRODUCERS).for_each(|producer| self.restart(producer, false));
+        self.positions.clear();
+        self.unread = Some((0..self.partitions).collect());
+    }
+
+    fn has_done_everything(&self) -> bool {
+        self.unread.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    fn last_error(&self) -> Option<ErrorCode> {
+        self.last_error
+    }
+}
