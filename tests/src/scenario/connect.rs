@@ -1,7 +1,8 @@
 //! Two workers of Kafka Connect in distributed mode copy a file, line by line, through a topic into another file, while nodes
 //! and workers are killed.
 //!
-//! In the end every line has arrived. Connect keeps its own configuration, offsets and status in topics, and shares its work
+//! In the end every line has arrived, and the source, which runs exactly once (KIP-618), has written each line once.
+//! Connect keeps its own configuration, offsets and status in topics, and shares its work
 //! out by a protocol of its own: nothing of that is known here, and nothing is set that its users do not set.
 
 use std::{
@@ -72,7 +73,9 @@ pub(super) fn run(extent: Extent, jars: &str) -> ExitCode {
     }
     let written = writer.finish();
     until("the end of the copy", PATIENCE, || (lines(&to).len() == written).then_some(()));
-    println!("{written} lines: all copied");
+    let stored = until("the topic", PATIENCE, || super::copiers::values(&cluster.bootstrap(), TOPIC, true));
+    assert_eq!(stored.len(), written, "the topic has lines twice");
+    println!("{written} lines: all copied, and each once in the topic");
     cluster.assert_all_running();
     ExitCode::SUCCESS
 }
@@ -98,6 +101,7 @@ impl Worker {
             "bootstrap.servers={}\ngroup.id={GROUP}\nlisteners=http://127.0.0.1:{port}\n\
              key.converter={string}\nvalue.converter={string}\n\
              offset.storage.topic=connect-offsets\nconfig.storage.topic=connect-configs\nstatus.storage.topic=connect-status\n\
+             exactly.once.source.support=enabled\nconsumer.isolation.level=read_committed\n\
              offset.flush.interval.ms=1000\nsession.timeout.ms=10000\nscheduled.rebalance.max.delay.ms=5000\n",
             cluster.bootstrap()
         );

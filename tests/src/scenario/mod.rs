@@ -7,6 +7,7 @@ mod burst;
 mod catch_up;
 mod compaction;
 mod connect;
+mod copiers;
 mod delivery;
 mod doctor;
 mod feed;
@@ -81,6 +82,10 @@ pub fn run(arguments: &[String]) -> ExitCode {
         ["members", "--full", "--", ref command @ ..] if !command.is_empty() => {
             return members::run(Extent::Full, command);
         }
+        ["copiers", copies, rounds, "--", ref command @ ..] if !command.is_empty() => {
+            let (Ok(copies), Ok(rounds)) = (copies.parse(), rounds.parse()) else { return usage() };
+            return copiers::run(copies, rounds, command);
+        }
         ["delivery", ref options @ ..] => return delivery::run(options),
         ["connect", jars] => return connect::run(Extent::Quick, jars),
         ["connect", "--full", jars] => return connect::run(Extent::Full, jars),
@@ -101,6 +106,9 @@ fn usage() -> ExitCode {
     }
     eprintln!(
         "kauri-tests members [--full] -- COMMAND...\n  kills members of a group and nodes; see tests/clients/README.md for what a member is"
+    );
+    eprintln!(
+        "kauri-tests copiers COPIES ROUNDS -- COMMAND...\n  kills programs that copy a topic exactly once, and nodes; see tests/clients/README.md"
     );
     eprintln!(
         "kauri-tests connect [--full] JARS\n  kills workers of Kafka Connect, whose jars are in this directory, and nodes"

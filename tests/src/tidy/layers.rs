@@ -9,7 +9,7 @@ const LAYERS: &[&[&str]] = &[
     &["startup", "broker"],
     &["session"],
     &["partition", "coordinator"],
-    &["metadata"],
+    &["metadata", "participant"],
     &["replication"],
     &["command"],
     &["codec"],

@@ -1,0 +1,183 @@
+//! Programs copy a topic exactly once, while they and the nodes are killed.
+//!
+//! In the end a read_committed consumer sees each input record once, and no transaction is open. What a copier has to do is in
+//! tests/clients/README.md.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::Write,
+    path::{Path, PathBuf},
+    process::{Child, ExitCode, Stdio},
+    sync::mpsc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    cluster::{Cluster, binary, with_parent},
+    kafka::Client,
+    patience::until,
+};
+
+const INPUT: &str = "input";
+const OUTPUT: &str = "output";
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Between two input records.
+const PAUSE: Duration = Duration::from_millis(2);
+/// A program that counts does so by the record's number modulo this.
+const COUNTERS: u64 = 7;
+
+struct Copiers<'a> {
+    command: &'a [&'a str],
+    bootstrap: String,
+    directory: PathBuf,
+    processes: Vec<Child>,
+    /// Copiers that ended by themselves, as after being fenced, and were started again.
+    exits: usize,
+}
+
+pub(super) fn run(copies: usize, rounds: usize, command: &[&str]) -> ExitCode {
+    let mut cluster = Cluster::start_with(3, "group_initial_rebalance_delay_ms = 500\n");
+    let bootstrap = cluster.bootstrap();
+    for topic in [INPUT, OUTPUT] {
+        Client::new(&bootstrap, PATIENCE).create_topic(topic, 6, 3);
+    }
+    let (stop, stopped) = mpsc::channel::<()>();
+    let mut writer = with_parent(&binary());
+    writer.args(["produce", INPUT, "--key-separator", " ", "--timeout", "120", "--bootstrap", &bootstrap]);
+    let mut writer = writer.stdin(Stdio::piped()).spawn().expect("kauri can be run");
+    let writer = thread::spawn(move || {
+        let (mut input, mut written) = (writer.stdin.take().expect("it is piped"), 0);
+        while stopped.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
+            writeln!(input, "{written} {written}").expect("the writer runs");
+            written += 1;
+        }
+        drop(input);
+        assert!(writer.wait().expect("a child can be waited for").success(), "the input was not written");
+        written
+    });
+    let directory = cluster.directory().to_owned();
+    let mut copiers = Copiers { command, bootstrap: bootstrap.clone(), directory, processes: Vec::new(), exits: 0 };
+    copiers.processes = (0..copies).map(|number| copiers.start(number)).collect();
+    copiers.catch_up();
+    for round in 0..rounds {
+        let node = (round % 3 + 1) as i32;
+        cluster.node(node).kill();
+        let after_node = copiers.catch_up();
+        cluster.node(node).start();
+        let number = round % copies;
+        copiers.processes[number].kill().expect("a child can be killed");
+        copiers.processes[number].wait().expect("a child can be waited for");
+        copiers.processes[number] = copiers.start(number);
+        let after_copier = copiers.catch_up();
+        println!(
+            "round {round}: caught up {after_node:.1?} after node {node} was killed, and {after_copier:.1?} after a copier was"
+        );
+        cluster.wait_until_ready();
+    }
+    drop(stop);
+    let written = writer.join().expect("the writer does not panic");
+    copiers.catch_up();
+    until("the end of all transactions", PATIENCE, || {
+        kauri(&bootstrap, &["transaction", "list", "--open"])?.is_empty().then_some(())
+    });
+    let output = until("the output", PATIENCE, || values(&bootstrap, OUTPUT, true));
+    judge(written, &output);
+    let aborted = until("the output", PATIENCE, || values(&bootstrap, OUTPUT, false)).len() - output.len();
+    println!(
+        "{written} records in, {} out, each once; {aborted} aborted records are hidden; {} copiers exited by themselves",
+        output.len(),
+        copiers.exits
+    );
+    cluster.assert_all_running();
+    ExitCode::SUCCESS
+}
+
+/// Each number is there once. So is each count of each counter, if the values have counts.
+fn judge(written: u64, output: &[Vec<u64>]) {
+    let mut numbers: Vec<u64> = output.iter().map(|value| value[0]).collect();
+    numbers.sort_unstable();
+    let wrong = (0..).zip(&numbers).find(|(expected, number)| expected != *number);
+    assert_eq!((wrong, numbers.len() as u64), (None, written), "(expected, found), and the number of records");
+    let mut counts: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+    output.iter().for_each(|value| counts.entry(value[0] % COUNTERS).or_default().extend(value.get(1)));
+    for (counter, mut counts) in counts {
+        counts.sort_unstable();
+        assert!((1..).zip(&counts).all(|(expected, count)| expected == *count), "counter {counter} is not exact");
+    }
+}
+
+/// The output of a command that succeeds.
+fn kauri(bootstrap: &str, arguments: &[&str]) -> Option<String> {
+    let output =
+        with_parent(&binary()).args(arguments).args(["--bootstrap", bootstrap]).output().expect("kauri can be run");
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The numbers in each value of a topic.
+pub(super) fn values(bootstrap: &str, topic: &str, read_committed: bool) -> Option<Vec<Vec<u64>>> {
+    let arguments = ["consume", topic, "--exit", "--read-committed"];
+    let lines = kauri(bootstrap, &arguments[..3 + usize::from(read_committed)])?;
+    let numbers = |line: &str| {
+        let value = line.rsplit('\t').next().unwrap_or_default();
+        value
+            .split(' ')
+            .map(|word| word.parse().unwrap_or_else(|_| panic!("{topic} has the record {line:?}")))
+            .collect()
+    };
+    Some(lines.lines().map(numbers).collect())
+}
+
+impl Copiers<'_> {
+    fn log(&self, number: usize) -> PathBuf {
+        self.directory.join(format!("copier-{number}.log"))
+    }
+
+    fn start(&self, number: usize) -> Child {
+        let log = File::options().create(true).append(true).open(self.log(number)).expect("a log can be opened");
+        let mut command = with_parent(Path::new(self.command[0]));
+        command.args(&self.command[1..]).args([&self.bootstrap, INPUT, OUTPUT, &format!("copier-{number}")]);
+        command.envs(std::env::vars_os());
+        command.env("KAURI_STATE", self.directory.join(format!("copier-{number}"))).stdin(Stdio::null());
+        command.stdout(Stdio::null()).stderr(log).spawn().expect("the copier can be run")
+    }
+
+    /// Waits until the committed output has as many records as the input has now.
+    fn catch_up(&mut self) -> Duration {
+        let began = Instant::now();
+        let wanted =
+            until("the input", PATIENCE, || values(&self.bootstrap, INPUT, false).filter(|all| !all.is_empty())).len();
+        until("the copy of the input so far", PATIENCE, || {
+            for number in 0..self.processes.len() {
+                if self.processes[number].try_wait().expect("a child can be waited for").is_some() {
+                    self.exits += 1;
+                    assert!(self.exits <= 20, "the copiers keep exiting");
+                    self.processes[number] = self.start(number);
+                }
+            }
+            // Reading everything again must leave the copiers some processor time.
+            thread::sleep(Duration::from_millis(300));
+            (values(&self.bootstrap, OUTPUT, true)?.len() >= wanted).then_some(())
+        });
+        began.elapsed()
+    }
+}
+
+impl Drop for Copiers<'_> {
+    fn drop(&mut self) {
+        for number in 0..self.processes.len() {
+            // Whoever ended by itself needs no kill.
+            drop(self.processes[number].kill());
+            drop(self.processes[number].wait());
+            if thread::panicking() || self.exits > 0 {
+                let log = fs::read_to_string(self.log(number)).unwrap_or_default();
+                let lines: Vec<&str> = log.lines().filter(|line| !line.starts_with('\t')).collect();
+                eprintln!(
+                    "the end of the log of copier {number}:\n{}",
+                    lines[lines.len().saturating_sub(12)..].join("\n")
+                );
+            }
+        }
+    }
+}
