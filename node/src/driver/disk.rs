@@ -104,6 +104,7 @@ impl Disk {
     }
 
     /// The same for an operation of the WAL's own queue, which clients wait for: a write is not cut into slices.
+    #[expect(clippy::disallowed_methods, reason = "pacing follows the real disk, and the core never sees this time")]
     pub(super) fn carry_out_for_wal(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
         let DiskAction::Write { file, offset, slices } = action else { return self.carry_out(action) };
         self.pacing.wal_wrote(Instant::now(), slices.iter().map(|slice| slice.len() as u64).sum());
@@ -111,6 +112,7 @@ impl Disk {
     }
 
     /// Syncs the file if it has a slice of unsynced bytes. Returns the size of the next slice. See [`Pacing`].
+    #[expect(clippy::disallowed_methods, reason = "a disk thread may block; its pause follows the time of its sync")]
     fn pace(&self, file: FileName, write_bytes: u64) -> io::Result<u64> {
         let began = Instant::now();
         let slice_bytes = self.pacing.slice_bytes(began, write_bytes);
@@ -477,6 +479,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "pacing takes real instants")]
     fn a_large_write_beside_a_busy_wal_arrives_whole_and_leaves_little_unsynced() {
         let disk = Fixture::new();
         disk.disk.pacing.wal_wrote(Instant::now() + std::time::Duration::from_secs(3600), 4096);

@@ -51,6 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "pacing takes real instants")]
     fn slices_are_small_only_beside_small_wal_writes() {
         let (pacing, now) = (Pacing::default(), Instant::now());
         assert_eq!(pacing.slice_bytes(now, 0), SLICE_BYTES_MAX);
