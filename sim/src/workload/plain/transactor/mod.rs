@@ -179,7 +179,7 @@ impl Transactor {
         match self.kafka.dice.below(150) {
             0 => {
                 instance.paused_until =
-                    now + *self.kafka.dice.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)])
+                    now + *self.kafka.dice.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)]);
             }
             1 | 2 => {
                 // The instance is replaced, and does not know it: its next request arrives behind those of its successor.
