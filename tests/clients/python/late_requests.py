@@ -1,0 +1,160 @@
+"""Replays the late requests of docs/design/transactions.md on the cluster in KAURI_BOOTSTRAP. Exits with 1 if one does harm.
+
+A late request goes once over a connection of its own, as the copy that a client gave up on does. The producer speaks
+transaction version 1 in the oldest versions of its APIs, and retries as Kafka's clients do.
+"""
+
+import socket
+import struct
+import sys
+import time
+
+from confluent_kafka import Consumer, KafkaError, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+from kafka.record.default_records import DefaultRecordBatchBuilder
+
+from scenario import BOOTSTRAP, topic_name
+
+PRODUCE, FIND_COORDINATOR, INIT_PRODUCER_ID, ADD_PARTITIONS, ADD_OFFSETS, END_TXN, TXN_OFFSET_COMMIT = 0, 10, 22, 24, 25, 26, 28
+# COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_ENOUGH_REPLICAS, CONCURRENT_TRANSACTIONS
+RETRIABLE = (14, 15, 19, 51)
+TIMEOUT_SECONDS = 3
+
+
+def string(text):
+    return struct.pack(">h", len(text)) + text.encode()
+
+
+def exchange(connection, key, version, body):
+    frame = struct.pack(">hhi", key, version, 0) + string("late") + body
+    connection.sendall(struct.pack(">i", len(frame)) + frame)
+    (size,) = struct.unpack(">i", connection.recv(4, socket.MSG_WAITALL))
+    return connection.recv(size, socket.MSG_WAITALL)[4:]
+
+
+class Producer:
+    """A transactional id, a topic and a group of one name. A request is (address, key, version, body, place of the error)."""
+
+    def __init__(self, timeout_seconds=60):
+        self.name, self.connections = topic_name("late"), {}
+        admin = AdminClient({"bootstrap.servers": BOOTSTRAP})
+        admin.create_topics([NewTopic(self.name, 1, 3)])[self.name].result()
+        cluster = admin.list_topics(self.name)
+        leader = cluster.brokers[cluster.topics[self.name].partitions[0].leader]
+        self.leader = (leader.host, leader.port)
+        self.group_coordinator, self.coordinator = self.find(0), self.find(1)
+        body = string(self.name) + struct.pack(">i", 1000 * timeout_seconds)
+        self.identity = self.call((self.coordinator, INIT_PRODUCER_ID, 1, body, 4))[6:16]
+        # The topic and its one partition, as requests list them.
+        self.partition = struct.pack(">i", 1) + string(self.name) + struct.pack(">ii", 1, 0)
+
+    def find(self, kind):
+        told = self.call((self.leader, FIND_COORDINATOR, 1, string(self.name) + bytes([kind]), 4))
+        host = 14 + max(struct.unpack_from(">h", told, 6)[0], 0)
+        return told[host:-4].decode(), struct.unpack(">i", told[-4:])[0]
+
+    def call(self, *requests):
+        for address, key, version, body, place in requests:
+            if address not in self.connections:
+                self.connections[address] = socket.create_connection(address)
+            deadline = time.monotonic() + 30
+            while True:
+                told = exchange(self.connections[address], key, version, body)
+                (error,) = struct.unpack_from(">h", told, place)
+                if error not in RETRIABLE or time.monotonic() > deadline:
+                    break
+                time.sleep(0.02)
+            assert error == 0, f"the producer got error {error} for API {key}"
+        return told
+
+    def late(self, request):
+        address, key, version, body, _ = request
+        with socket.create_connection(address) as connection:
+            exchange(connection, key, version, body)
+
+    def add_partition(self):
+        return self.coordinator, ADD_PARTITIONS, 1, string(self.name) + self.identity + self.partition, -2
+
+    def produce(self, sequence, value):
+        builder = DefaultRecordBatchBuilder(2, 0, True, *struct.unpack(">qh", self.identity), sequence, 1 << 20)
+        builder.append(0, None, None, value.encode(), [])
+        batch = bytes(builder.build())
+        body = string(self.name) + struct.pack(">hi", -1, 30_000) + self.partition + struct.pack(">i", len(batch)) + batch
+        return self.leader, PRODUCE, 3, body, len(self.partition)
+
+    def add_offsets(self):
+        return self.coordinator, ADD_OFFSETS, 1, string(self.name) + self.identity + string(self.name), -2
+
+    def offset(self, offset):
+        body = 2 * string(self.name) + self.identity + self.partition + struct.pack(">q", offset) + string("")
+        return self.group_coordinator, TXN_OFFSET_COMMIT, 1, body, -2
+
+    def end(self, commit):
+        return self.coordinator, END_TXN, 1, string(self.name) + self.identity + bytes([commit]), -2
+
+    def expect(self, values, offset=None):
+        # This request succeeds only after the last transaction's markers.
+        self.call(self.add_partition())
+        consumer = Consumer({"bootstrap.servers": BOOTSTRAP, "group.id": self.name, "enable.partition.eof": True, "enable.auto.commit": False})
+        consumer.assign([TopicPartition(self.name, 0, 0)])
+        found = []
+        while not (message := consumer.poll(30)).error():
+            found.append(message.value().decode())
+        assert message.error().code() == KafkaError._PARTITION_EOF, message.error()
+        committed = consumer.committed([TopicPartition(self.name, 0)], 30)[0].offset
+        consumer.close()
+        assert found == values, f"a consumer reads {found} instead of {values}"
+        assert offset in (None, committed), f"offset {committed} is committed instead of {offset}"
+
+
+def late_end(commit):
+    it = Producer()
+    it.call(it.add_partition(), it.produce(0, "a"), it.end(commit), it.add_partition(), it.produce(1, "b"))
+    it.late(it.end(commit))
+    it.call(it.add_partition(), it.produce(2, "c"), it.end(not commit))
+    it.expect(["a"] if commit else ["b", "c"])
+
+
+def late_add_partitions():
+    it = Producer(TIMEOUT_SECONDS)
+    it.call(it.add_partition(), it.produce(0, "a"), it.end(True))
+    # For the markers, and then for the timeout of a transaction that the late request may have opened.
+    time.sleep(1)
+    it.late(it.add_partition())
+    time.sleep(TIMEOUT_SECONDS + 11)
+    it.call(it.add_partition(), it.produce(1, "b"), it.end(True))
+    it.expect(["a", "b"])
+
+
+def late_produce():
+    it = Producer()
+    it.call(it.add_partition(), it.produce(0, "a"), it.end(False), it.add_partition())
+    it.late(it.produce(1, "of the aborted transaction"))
+    it.call(it.produce(1, "b"), it.end(True))
+    it.expect(["b"])
+
+
+def late_offsets():
+    it = Producer()
+    it.call(it.add_offsets(), it.offset(100), it.end(False), it.add_offsets(), it.offset(7))
+    it.late(it.offset(100))
+    it.call(it.end(True))
+    it.expect([], offset=7)
+
+
+cases = {
+    "EndTxn(commit)": lambda: late_end(True),
+    "EndTxn(abort)": lambda: late_end(False),
+    "AddPartitionsToTxn": late_add_partitions,
+    "Produce": late_produce,
+    "TxnOffsetCommit": late_offsets,
+}
+harmful = 0
+for name, case in cases.items():
+    try:
+        case()
+        print(f"a late {name} does no harm")
+    except AssertionError as error:
+        harmful += 1
+        print(f"a late {name} DOES HARM: {error}")
+sys.exit(harmful > 0)
