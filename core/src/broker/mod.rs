@@ -376,10 +376,15 @@ impl Broker {
         self.with_logs(|logs, host| logs.handle(host, now, operation, result))
     }
 
+    /// The owner of the failed operation would take it for done, so nothing is polled any more.
+    fn has_disk_failed(&self) -> bool {
+        matches!(self.exit, Some(Exit::DiskFailed { .. }))
+    }
+
     /// Does everything that the inputs since the last call made possible. May be called again in a turn, after events
     /// were handed out.
     pub(crate) fn advance(&mut self, now: Now, effects: &mut Effects) {
-        if self.distrusted.is_some() {
+        if self.distrusted.is_some() || self.has_disk_failed() {
             return;
         }
         self.tick_if_due(now);
@@ -417,7 +422,7 @@ impl Broker {
 
     /// Ends a turn: what was gathered leaves.
     pub(crate) fn finish(&mut self, now: Now, effects: &mut Effects) {
-        if !self.ends_distrusted(effects) {
+        if !self.ends_distrusted(effects) && !self.has_disk_failed() {
             self.finish_turn(now, effects);
         }
         effects.notices.append(&mut self.notices);
