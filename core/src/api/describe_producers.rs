@@ -1,4 +1,6 @@
-//! DescribeProducers: what the partitions that this node leads remember of idempotent producers.
+//! DescribeProducers: what the replicas on this node remember of idempotent producers (KIP-664).
+//!
+//! A follower responds too, with what it has applied: `kafka-transactions find-hanging` asks a node about all its replicas.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use kauri_protocol::{
 };
 
 use super::{Progress, RequestContext, done};
-use crate::{broker::Broker, ids::LeaderEpoch, limits::PRODUCERS_LISTED_MAX, participant::Participant, time::Now};
+use crate::{broker::Broker, limits::PRODUCERS_LISTED_MAX, participant::Participant, time::Now};
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -39,8 +41,7 @@ fn describe(
     listed: &mut usize,
 ) -> DescribeProducersPartitionResponse {
     let mut answer = DescribeProducersPartitionResponse { partition_index, ..Default::default() };
-    let view = broker.fetch_view(topic, partition_index, LeaderEpoch::UNKNOWN);
-    match view.map(|view| broker.partition_state(view.group)) {
+    match broker.local_group(topic, partition_index).map(|group| broker.partition_state(group)) {
         Ok(Some(state)) if *listed + state.producers().len() > PRODUCERS_LISTED_MAX => {
             answer.error_code = ErrorCode::PolicyViolation;
             answer.error_message =
@@ -64,7 +65,7 @@ fn describe(
         }
         // An internal topic has no records. `kafka-transactions find-hanging` asks for all topics.
         Ok(None) => {}
-        Err(refusal) => answer.error_code = refusal.error,
+        Err(error) => answer.error_code = error,
     }
     answer
 }

@@ -52,6 +52,13 @@ impl Broker {
         Ok(partition.group)
     }
 
+    /// The group of a partition that has a replica here, in any role.
+    pub(crate) fn local_group(&self, topic: &str, index: i32) -> Result<GroupId, ErrorCode> {
+        let partition = self.image.topic_by_name(topic).and_then(|topic| topic.partition(PartitionIndex(index)));
+        let group = partition.ok_or(ErrorCode::UnknownTopicOrPartition)?.group;
+        if self.replicas.contains_key(&group) { Ok(group) } else { Err(ErrorCode::NotLeaderOrFollower) }
+    }
+
     /// The group of a partition whose leader is this node and too new to say where its log ends.
     pub(crate) fn unserved(&self, topic: &str, index: i32, epoch: LeaderEpoch) -> Option<GroupId> {
         let group = self.image.topic_by_name(topic)?.partition(PartitionIndex(index))?.group;

@@ -73,7 +73,8 @@ fn a_leader_says_what_it_remembers_of_producers() {
     assert_eq!((producer.current_txn_start_offset, producer.last_timestamp > 0), (-1, true));
     assert_eq!(partitions[1].error_code, ErrorCode::UnknownTopicOrPartition);
     let follower = *world.nodes.keys().find(|node| **node != leader).unwrap();
-    assert_eq!(ask(&mut world, follower, &[0])[0].error_code, ErrorCode::NotLeaderOrFollower);
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(ask(&mut world, follower, &[0])[0], partitions[0], "kafka-transactions asks followers too");
 }
 
 /// Clients throw their position away on OFFSET_OUT_OF_RANGE. A leader that was deposed and has not heard of it does not

@@ -86,7 +86,7 @@ const KAFKA: &[KafkaApi] = &[
     api(58, "Envelope", (0, 0), "Kafka's nodes talk to each other by it."),
     api(59, "FetchSnapshot", (0, 1), "Kafka's nodes talk to each other by it."),
     api(60, "DescribeCluster", (0, 2), ""),
-    api(61, "DescribeProducers", (0, 0), "What the leader of a partition remembers of idempotent producers, and their open transactions."),
+    api(61, "DescribeProducers", (0, 0), "What a replica remembers of idempotent producers, and their open transactions."),
     api(62, "BrokerRegistration", (0, 4), "Kafka's nodes talk to each other by it."),
     api(63, "BrokerHeartbeat", (0, 1), "Kafka's nodes talk to each other by it."),
     api(64, "UnregisterBroker", (0, 0), "The nodes of a cluster are those of its configuration."),
