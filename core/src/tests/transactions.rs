@@ -16,6 +16,7 @@ use kauri_protocol::{
 
 use super::{client::*, world::World};
 use crate::{
+    config::NodeConfig,
     ids::{ConnectionId, NodeId},
     limits::{ABORTED_LISTED_MAX, ABORTED_PAGE_ROWS},
 };
@@ -68,12 +69,18 @@ struct Story {
     producer: Identity,
 }
 
+fn small(config: &mut NodeConfig) {
+    config.coordinator_partitions = 1;
+    config.producer_id_expiration_check = Duration::from_secs(5);
+}
+
 impl Story {
     fn new() -> Self {
-        let mut world = World::formed_with(1, |config| {
-            config.coordinator_partitions = 1;
-            config.producer_id_expiration_check = Duration::from_secs(5);
-        });
+        Self::with(small)
+    }
+
+    fn with(change_config: fn(&mut NodeConfig)) -> Self {
+        let mut world = World::formed_with(1, change_config);
         world.create_topic(1);
         let connection = world.connect(NodeId(1));
         for key_type in [0, 1] {
@@ -331,4 +338,16 @@ fn a_member_that_lost_its_generation_sends_no_offsets() {
     let member_id = story.call(&request, 0).member_id;
     let told = story.call(&TxnOffsetCommitRequest { member_id, generation_id: -1, ..offsets(story.producer, 1) }, 5);
     assert_eq!(told.topics[0].partitions[0].error_code, ErrorCode::IllegalGeneration);
+}
+
+#[test]
+fn an_idle_producer_is_remembered_while_its_transaction_is_open() {
+    let mut story = Story::with(|config| {
+        small(config);
+        config.producer_id_expiration = Duration::from_secs(10);
+    });
+    story.write(12, 0, "a");
+    story.world.run_for(Duration::from_secs(25));
+    assert_eq!((story.write(12, 0, "a"), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    assert_eq!(story.committed(), stable(&["a"]));
 }

@@ -1,6 +1,10 @@
 //! The responses of the coordinator, case by case, and what holds for any sequence of commands.
 
-use kauri_base::ids::{GroupId, LogIndex, ProducerId, Term};
+use kauri_base::{
+    ids::{GroupId, LogIndex, ProducerId, Term},
+    time::Wall,
+};
+use kauri_protocol::ErrorCode;
 use kauri_replication::command::{ApplyOutput, CommandHeader, Entry, StateMachine, WaiterToken};
 use proptest::prelude::*;
 
@@ -10,7 +14,7 @@ use crate::{
         Coordinator,
         batch::{Batch, ENTRY_KIND},
     },
-    participant::ProducerIdentity,
+    participant::{Marker, ProducerIdentity, Transactions},
 };
 
 #[derive(Default)]
@@ -180,4 +184,14 @@ proptest! {
             prop_assert!(log.known().number == number || results.contains_key(&number));
         }
     }
+}
+
+#[test]
+fn a_participant_admits_no_write_behind_the_marker_of_its_transaction() {
+    let mut participant = Transactions::<()>::default();
+    let producer = ProducerIdentity::new(7, 0);
+    let marker = Marker { producer, fences: false, number: 3, is_commit: false, coordinator_epoch: 1 };
+    participant.end(marker, Wall(0));
+    assert_eq!(participant.admit(producer.id, 3), Err(ErrorCode::InvalidTxnState));
+    assert_eq!(participant.admit(producer.id, 4), Ok(()));
 }
