@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import signal
 import sys
 
 client, bootstrap, source, target, name = sys.argv[1:]
@@ -60,6 +61,9 @@ def kafka_python():
     consumer = KafkaConsumer(bootstrap_servers=bootstrap.split(","), group_id=GROUP, **settings)
     consumer.assign([TopicPartition(source, partition) for partition in own_partitions()])
     while True:
+        # kafka-python 3.0.12 drops a transactional request if the coordinator's port refuses the connection, and then waits for
+        # the response for ever (Sender._maybe_send_pending_request). The process ends, and the test starts it again.
+        signal.alarm(10)
         if batches := consumer.poll(1000):
             producer.begin_transaction()
             for records in batches.values():
