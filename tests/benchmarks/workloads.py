@@ -70,7 +70,7 @@ class Workloads:
         os.sync()
         yield name
         self.client(cluster, "topic", "delete", name)
-        wait_until("its files are gone", lambda: all("__cluster_metadata" in str(path) for path in cluster.record_files()))
+        wait_until("its files are gone", lambda: all(path.parent.name.startswith("__") for path in cluster.record_files()))
         os.sync()
 
     def throughput(self, cluster, size, partitions, seconds):
