@@ -39,6 +39,8 @@ public class TransactionSpeed {
             long began = System.nanoTime();
             producer.beginTransaction();
             producer.send(new ProducerRecord<>(topic, number % 6, null, VALUE));
+            // Without this a run once ended with INVALID_TXN_STATE: the client had sent EndTxn while its only batch was incomplete.
+            producer.flush();
             producer.commitTransaction();
             times[number] = (System.nanoTime() - began) / 1e6;
         }
