@@ -39,7 +39,7 @@ public class TransactionSpeed {
             long began = System.nanoTime();
             producer.beginTransaction();
             producer.send(new ProducerRecord<>(topic, number % 6, null, VALUE));
-            // Without this a run once ended with INVALID_TXN_STATE. Its log suggests that EndTxn overtook the only batch.
+            // Otherwise the client may send EndTxn ahead of the only batch: see docs/transactions.md.
             producer.flush();
             producer.commitTransaction();
             times[number] = (System.nanoTime() - began) / 1e6;

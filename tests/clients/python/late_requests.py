@@ -39,7 +39,9 @@ class Producer:
         self.name, self.connections = topic_name("late"), {}
         admin = AdminClient({"bootstrap.servers": BOOTSTRAP})
         admin.create_topics([NewTopic(self.name, 1, 3)])[self.name].result()
-        cluster = admin.list_topics(self.name)
+        # Apache Kafka responds before its brokers know the topic.
+        while not (cluster := admin.list_topics(self.name)).topics[self.name].partitions:
+            time.sleep(0.1)
         leader = cluster.brokers[cluster.topics[self.name].partitions[0].leader]
         self.leader = (leader.host, leader.port)
         self.group_coordinator, self.coordinator = self.find(0), self.find(1)
