@@ -11,31 +11,37 @@ use kauri_protocol::{
 };
 
 use super::{Progress, RequestContext, respond, respond_in_version};
-use crate::{broker::Broker, ids::FeatureLevel, session::Reply, time::Now};
+use crate::{broker::Broker, metadata::node::TRANSACTION_VERSION, session::Reply, time::Now};
 
-pub(super) fn start(_: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
-    Progress::Done(answer(context, request))
+pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
+    Progress::Done(answer(context, request, broker.image().transaction_version()))
 }
 
-pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest) -> Reply {
+/// `finalized`: the cluster's `transaction.version`; 0 if there is none yet, or this node does not know it.
+pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, finalized: u8) -> Reply {
     let named = context.version < 3
         || (is_software_name(&request.client_software_name) && is_software_name(&request.client_software_version));
     if !named {
         return respond(context, &ApiVersionsResponse { error_code: ErrorCode::InvalidRequest, ..Default::default() });
     }
-    // Every build that can join a cluster serves version 2 of transactions (KIP-890), so it is final from the start.
     let name = Str::from_static("transaction.version");
-    let mut response = ApiVersionsResponse {
-        finalized_features_epoch: FeatureLevel::FIRST.0.into(),
-        finalized_features: vec![FinalizedFeatureKey {
-            name: name.clone(),
-            max_version_level: 2,
-            min_version_level: 2,
-        }],
-        ..ApiVersionsResponse::from_table()
-    };
+    let mut response = ApiVersionsResponse::from_table();
+    if finalized > 0 {
+        // The only feature only grows, so its level can be the epoch.
+        response.finalized_features_epoch = finalized.into();
+        let (name, level) = (name.clone(), finalized.into());
+        response.finalized_features.push(FinalizedFeatureKey {
+            name,
+            max_version_level: level,
+            min_version_level: level,
+        });
+    }
     if context.version >= 4 {
-        response.supported_features.push(SupportedFeatureKey { name, min_version: 0, max_version: 2 });
+        response.supported_features.push(SupportedFeatureKey {
+            name,
+            min_version: 0,
+            max_version: TRANSACTION_VERSION.into(),
+        });
     }
     respond(context, &response)
 }

@@ -93,7 +93,7 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
     if request.context.api != ApiKey::ApiVersions {
         return Reply::Close(CloseReason::NotServing);
     }
-    decode(&mut request).map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body))
+    decode(&mut request).map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body, 0))
 }
 
 /// Tells where a leader is that an error names, once: saves the client a request for metadata (KIP-951).

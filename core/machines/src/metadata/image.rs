@@ -28,6 +28,7 @@ pub struct MetadataImage {
     pub(super) topics: Arc<Topics>,
     pub(super) deleted: Arc<DeletedGroups>,
     pub(super) dynamic_configs: Arc<DynamicConfigs>,
+    pub(super) transaction_version: u8,
 }
 
 /// All topics, by what they are looked up with.
@@ -70,6 +71,11 @@ impl MetadataImage {
     /// The level of the cluster: that of the metadata group. Leaders raise their groups to it.
     pub fn level(&self) -> FeatureLevel {
         self.level
+    }
+
+    /// The finalized `transaction.version`, which every node serves. It only grows, and is 0 until all nodes have registered.
+    pub fn transaction_version(&self) -> u8 {
+        self.transaction_version
     }
 
     /// `None` until the cluster is formed.

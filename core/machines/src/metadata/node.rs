@@ -57,8 +57,12 @@ pub struct Registration {
     pub disk_bytes: Option<NonZeroU64>,
     /// The levels that its build supports.
     pub levels: RangeInclusive<FeatureLevel>,
+    /// The highest `transaction.version` that its build serves (KIP-890).
+    pub transaction_version: u8,
 }
 
+/// The highest `transaction.version` that this build serves.
+pub const TRANSACTION_VERSION: u8 = 2;
 const LISTENERS_MAX: usize = 16;
 
 impl Registration {
@@ -72,6 +76,7 @@ impl Registration {
             capacity: None,
             disk_bytes: None,
             levels: FeatureLevel::FIRST..=FeatureLevel::NEWEST,
+            transaction_version: TRANSACTION_VERSION,
         }
     }
 
@@ -101,7 +106,7 @@ impl Registration {
         out.put_text(&self.peer_address);
         out.put_u32(self.capacity.map_or(0, NonZeroU32::get));
         out.put_u64(self.disk_bytes.map_or(0, NonZeroU64::get));
-        out.put(&[self.levels.start().0, self.levels.end().0]);
+        out.put(&[self.levels.start().0, self.levels.end().0, self.transaction_version]);
     }
 
     pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -115,6 +120,7 @@ impl Registration {
             capacity: NonZeroU32::new(from.u32()?),
             disk_bytes: NonZeroU64::new(from.u64()?),
             levels: FeatureLevel(from.u8()?)..=FeatureLevel(from.u8()?),
+            transaction_version: from.u8()?,
         })
     }
 }

@@ -84,6 +84,8 @@ pub enum Refusal {
     InvalidProducerIdBlock,
     #[error("all producer ids are used up")]
     ProducerIdsExhausted,
+    #[error("the cluster has finalized transaction.version {transaction_version}: start this node with a newer build")]
+    OldBuild { transaction_version: u8 },
 }
 
 /// What a configuration may be instead.
@@ -102,6 +104,8 @@ impl Refusal {
             Self::UnknownDirectory { .. } | Self::ReplacedDirectory { .. } | Self::TooManyReplacements(_) => {
                 ErrorCode::DuplicateBrokerRegistration
             }
+            // Like those, it ends the node.
+            Self::OldBuild { .. } => ErrorCode::DuplicateBrokerRegistration,
             // The other process may be about to be found dead.
             Self::DirectoryInUse { .. } => ErrorCode::BrokerNotAvailable,
             Self::StaleBoot { .. } => ErrorCode::StaleBrokerEpoch,
@@ -210,6 +214,7 @@ impl Refusal {
                 out.put_u8(28);
                 out.put_text(name);
             }
+            Self::OldBuild { transaction_version } => out.put(&[29, *transaction_version]),
         }
     }
 
@@ -259,6 +264,7 @@ impl Refusal {
             26 => Self::FixedPartitions,
             27 => Self::NotDynamic(from.text()?.to_owned()),
             28 => Self::ClusterWideConfig(from.text()?.to_owned()),
+            29 => Self::OldBuild { transaction_version: from.u8()? },
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -301,6 +307,9 @@ mod tests {
             Refusal::NotAList("z".to_owned()),
             Refusal::HasPartitions(4),
             Refusal::FixedPartitions,
+            Refusal::NotDynamic("a".to_owned()),
+            Refusal::ClusterWideConfig("b".to_owned()),
+            Refusal::OldBuild { transaction_version: 2 },
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let mut bytes = Vec::new();

@@ -19,7 +19,7 @@ use super::{
     commands::{MetadataCommand, MetadataOutcome, MetadataResponse},
     dynamic_config::DynamicConfigs,
     image::{MetadataImage, Topics},
-    node::Node,
+    node::{Node, Registration},
     refusal::Refusal,
     topic::{Partition, Replica, Topic},
 };
@@ -89,6 +89,24 @@ impl MetadataState {
             Some(known) if known.boot > offered => Err(Refusal::StaleBoot { node, registered: known.boot, offered }),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Refuses a registration that is malformed, or whose build lacks what clients were told to rely on.
+    pub(super) fn check_registration(&self, registration: &Registration) -> Result<(), Refusal> {
+        if !registration.is_legal() {
+            return Err(Refusal::InvalidEndpoint);
+        }
+        if registration.transaction_version < self.image.transaction_version {
+            return Err(Refusal::OldBuild { transaction_version: self.image.transaction_version });
+        }
+        Ok(())
+    }
+
+    /// Raises `transaction.version` to what all nodes serve. Clients check nothing but this feature (KIP-890).
+    pub(super) fn finalize_features(&mut self) {
+        let served = |node: &Node| node.registration.as_ref().map_or(0, |known| known.transaction_version);
+        let by_all = self.image.nodes().map(served).min().unwrap_or(0);
+        self.image.transaction_version = self.image.transaction_version.max(by_all);
     }
 
     /// What a node is told that belongs to the cluster.
@@ -205,6 +223,7 @@ impl StateMachine for MetadataState {
             node.encode(out);
         }
         self.image.dynamic_configs.encode(out);
+        out.put_u8(self.image.transaction_version);
         out.put_count(self.image.topics.by_id.len());
         for topic in self.image.topics.by_id.values() {
             topic.encode(out);
@@ -225,6 +244,7 @@ impl StateMachine for MetadataState {
         let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
         let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
         let dynamic_configs = DynamicConfigs::decode(from)?;
+        let transaction_version = from.u8()?;
         let defaults = dynamic_configs.topic_defaults();
         let mut topics = Topics::default();
         for _ in 0..from.count(34)? {
@@ -248,6 +268,7 @@ impl StateMachine for MetadataState {
                 nodes: Arc::new(nodes.into_iter().collect()),
                 topics: Arc::new(topics),
                 dynamic_configs: Arc::new(dynamic_configs),
+                transaction_version,
                 deleted: Arc::new(super::image::DeletedGroups(deleted.into_iter().collect())),
             },
             next_group: from.u64()?,

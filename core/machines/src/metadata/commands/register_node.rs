@@ -41,9 +41,7 @@ impl RegisterNode {
         if known.directory != directory {
             return Err(Refusal::UnknownDirectory { node, registered: known.directory, offered: directory });
         }
-        if !registration.is_legal() {
-            return Err(Refusal::InvalidEndpoint);
-        }
+        state.check_registration(&registration)?;
         state.check_boot(node, registration.boot)?;
         let unchanged = known.up && known.registration.as_ref() == Some(&registration);
         if !unchanged {
@@ -51,6 +49,7 @@ impl RegisterNode {
                 node.registration = Some(registration);
                 node.up = true;
             });
+            state.finalize_features();
         }
         Ok(state.registered(node))
     }

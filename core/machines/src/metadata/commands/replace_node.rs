@@ -45,9 +45,7 @@ impl ReplaceNode {
         if known.replaced.len() >= NODE_REPLACEMENTS_MAX {
             return Err(Refusal::TooManyReplacements(node));
         }
-        if !command.registration.is_legal() {
-            return Err(Refusal::InvalidEndpoint);
-        }
+        state.check_registration(&command.registration)?;
         let metadata_replica =
             if planted!(WipedKeepsReplicaIds) { known.metadata_replica } else { take_replica(state) };
         state.change_node(node, version, |node| {
@@ -56,6 +54,7 @@ impl ReplaceNode {
             node.registration = Some(command.registration);
             node.up = true;
         });
+        state.finalize_features();
         replace_replicas(state, node, |id| Replica { id, node, directory });
         Ok(state.registered(node))
     }

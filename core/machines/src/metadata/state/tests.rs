@@ -76,6 +76,22 @@ fn delete(id: u8) -> MetadataCommand {
     MetadataCommand::DeleteTopic(DeleteTopic { topic: topic_id(id), last_term: Term(5) })
 }
 
+#[test]
+fn the_transaction_version_is_final_when_every_node_serves_it() {
+    let old = |node, boot| {
+        let MetadataCommand::RegisterNode(mut command) = register(node, boot) else { unreachable!() };
+        command.registration.transaction_version = 1;
+        MetadataCommand::RegisterNode(command)
+    };
+    let mut replica = Replica::new();
+    let versions = [form(3), register(1, 1), register(2, 1), old(3, 1), register(3, 2)].map(|command| {
+        replica.apply(command).unwrap();
+        replica.state.image().transaction_version()
+    });
+    assert_eq!(versions, [0, 0, 0, 1, 2]);
+    assert_eq!(replica.apply(old(3, 3)), Err(Refusal::OldBuild { transaction_version: 2 }));
+}
+
 struct Replica {
     state: MetadataState,
     index: u64,
