@@ -158,6 +158,10 @@ sites! {
         BatchRefused = "batch-refused",
         /// The same in a partition without records, where the leader knows no producer yet.
         FirstBatchRefused = "first-batch-refused",
+        /// A coordinator sends a marker once more, a second later.
+        MarkerRepeated = "marker-repeated",
+        /// A new transactional id has only a few epochs left.
+        FewEpochsLeft = "few-epochs-left",
     }
 }
 
@@ -191,8 +195,8 @@ pub fn is_taken(site: Rare) -> bool {
         return false;
     }
     PASSED.set(PASSED.get().wrapping_add(1));
-    if site == Rare::FirstBatchRefused {
-        // A partition is empty only once, so half of the chances are used. This sequence has no period that retries
+    if matches!(site, Rare::FirstBatchRefused | Rare::FewEpochsLeft) {
+        // A partition is empty only once, and an id is new only once, so half of the chances are used. This sequence has no period that retries
         // could fall in step with.
         return PASSED.get().count_ones().is_multiple_of(2);
     }

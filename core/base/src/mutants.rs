@@ -58,6 +58,8 @@ mutants! {
     MarkersNotResumed = "markers-not-resumed",
     /// An abort marker commits the offsets of its transaction.
     AbortCommitsOffsets = "abort-commits-offsets",
+    /// When a producer runs out of epochs, the marker of its last transaction names its new producer id.
+    MarkerNamesNewProducer = "marker-names-new-producer",
     /// A transactional request counts although it arrives late, on a connection that its producer has left.
     LateRequestAccepted = "late-request-accepted",
     /// A coordinator drops offsets that are old by its own clock, whatever all others show.

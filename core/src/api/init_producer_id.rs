@@ -14,7 +14,7 @@ use kauri_protocol::{
 use super::{Progress, RequestContext, done, transactions, transactions::TransactionEvent, wait, waits_for};
 use crate::{
     broker::Broker,
-    coordinator::transaction::{Action, Reply},
+    coordinator::transaction::{Action, LAST_EPOCH, Reply},
     ids::ProducerId,
     limits::TRANSACTION_WAIT,
     participant::ProducerIdentity,
@@ -83,7 +83,8 @@ pub(super) fn start(
     }
     with_producer_id(broker, now, context, (id, expected, timeout_ms), |broker, now, context, state, spare| {
         let (id, expected, timeout_ms) = state;
-        match spare {
+        let epoch = if rare!(FewEpochsLeft) { LAST_EPOCH.0 - 3 } else { 0 };
+        match spare.map(|spare| ProducerIdentity::new(spare.0, epoch)) {
             Ok(spare) => submit(broker, now, context, (id, Action::Init { expected, timeout_ms, spare })),
             Err(error) => finish(context, Err(error)),
         }

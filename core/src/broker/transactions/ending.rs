@@ -109,6 +109,10 @@ impl Broker {
                     number: marker.number,
                     participant,
                 };
+                if rare!(MarkerRepeated) {
+                    let later = now.monotonic + TRANSACTION_WAIT;
+                    self.transactions.calls.start(later, participant, Request::Marker(marker), purpose.clone());
+                }
                 self.transactions.calls.start(now.monotonic, participant, Request::Marker(marker), purpose);
             }
             let ending = Ending { term, marker, missing, waiting: VecDeque::new() };

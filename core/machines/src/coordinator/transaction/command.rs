@@ -19,8 +19,9 @@ pub struct TransactionCommand {
 /// `spare` is an unused producer id, for an id that is new or has run out of epochs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A producer starts, or continues from `expected` after an error. It aborts an open transaction.
-    Init { expected: Option<ProducerIdentity>, timeout_ms: u32, spare: ProducerId },
+    /// A producer starts, or continues from `expected` after an error. It aborts an open transaction. A new id starts with
+    /// `spare`, whose epoch is 0 except in simulations.
+    Init { expected: Option<ProducerIdentity>, timeout_ms: u32, spare: ProducerIdentity },
     /// Opens a transaction if there is none, and adds participants to it. Without `adds` it only checks that they are in it.
     Join { producer: ProducerIdentity, participants: Vec<GroupId>, adds: bool },
     /// With `spare` it also raises the epoch (version 2 of transactions).
@@ -82,7 +83,7 @@ impl Command for TransactionCommand {
                 out.put_u8(1);
                 out.put_option(expected.as_ref(), ProducerIdentity::encode);
                 out.put_u32(*timeout_ms);
-                out.put_i64(spare.0);
+                spare.encode(out);
             }
             Action::Join { producer, participants, adds } => {
                 out.put_u8(2);
@@ -124,7 +125,7 @@ impl Command for TransactionCommand {
             1 => Action::Init {
                 expected: from.option(ProducerIdentity::decode)?,
                 timeout_ms: from.u32()?,
-                spare: ProducerId(from.i64()?),
+                spare: ProducerIdentity::decode(from)?,
             },
             2 => Action::Join {
                 producer: ProducerIdentity::decode(from)?,

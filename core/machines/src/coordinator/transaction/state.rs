@@ -74,7 +74,7 @@ impl TransactionsState {
             return Ok(Reply::Producer(new.producer));
         };
         match action {
-            Action::Init { expected, timeout_ms, spare } => return known.init(expected, timeout_ms, spare, term),
+            Action::Init { expected, timeout_ms, spare } => return known.init(expected, timeout_ms, spare.id, term),
             Action::Join { adds: true, .. } if self.bytes >= TRANSACTIONS_BYTES_MAX => return Err(Refusal::Full),
             Action::Join { producer, participants, adds } => {
                 return known.join(producer, &participants, adds, entry.header.stamp);

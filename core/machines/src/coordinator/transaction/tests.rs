@@ -54,7 +54,7 @@ impl Log {
     }
 
     fn init(&mut self, expected: Option<ProducerIdentity>) -> Result<Reply, Refusal> {
-        self.apply(Action::Init { expected, timeout_ms: 1000, spare: self.spare() })
+        self.apply(Action::Init { expected, timeout_ms: 1000, spare: ProducerIdentity::new(self.spare().0, 0) })
     }
 
     fn join(&mut self, producer: ProducerIdentity) -> Result<Reply, Refusal> {

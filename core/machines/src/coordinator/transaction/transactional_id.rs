@@ -76,9 +76,9 @@ impl Transaction {
     /// In an image, at most, without the id's text and the participants.
     pub(super) const BYTES: usize = 96;
 
-    pub(super) fn new(id: ProducerId, timeout_ms: u32) -> Self {
+    pub(super) fn new(producer: ProducerIdentity, timeout_ms: u32) -> Self {
         Self {
-            producer: ProducerIdentity { id, epoch: ProducerEpoch(0) },
+            producer,
             previous: None,
             timeout_ms,
             number: 0,
@@ -249,6 +249,9 @@ impl Transaction {
     fn hand_out(&mut self, spare: ProducerId) -> Reply {
         if self.producer.epoch > LAST_EPOCH {
             self.producer = ProducerIdentity { id: spare, epoch: ProducerEpoch(0) };
+            if let (Phase::Ending(marker), true) = (&mut self.phase, planted!(MarkerNamesNewProducer)) {
+                marker.producer = self.producer;
+            }
         }
         Reply::Producer(self.producer)
     }
