@@ -104,7 +104,8 @@ impl Connection {
     pub fn version(&self, api: ApiKey) -> Option<i16> {
         let theirs = self.versions.as_ref()?.get(&api)?;
         let ours = api.api().supported;
-        let version = ours.max.min(theirs.max);
+        // From Produce 13 on topics have ids only, and the producer knows its topics by name.
+        let version = if api == ApiKey::Produce { 12 } else { ours.max }.min(theirs.max);
         (version >= ours.min && version >= theirs.min).then_some(version)
     }
 

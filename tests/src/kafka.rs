@@ -160,7 +160,7 @@ impl Client {
         let request = ProduceRequest {
             acks: -1,
             timeout_ms: 10_000,
-            topic_data: vec![TopicProduceData { name: topic.into(), partition_data: vec![data] }],
+            topic_data: vec![TopicProduceData { name: topic.into(), partition_data: vec![data], ..Default::default() }],
             ..ProduceRequest::default()
         };
         until(&format!("a batch in {topic}-{partition}"), self.patience, || {

@@ -534,7 +534,7 @@ impl Producer {
             timeout_ms: i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX),
             topic_data: topics
                 .into_iter()
-                .map(|(name, partition_data)| TopicProduceData { name, partition_data })
+                .map(|(name, partition_data)| TopicProduceData { name, partition_data, ..Default::default() })
                 .collect(),
             transactional_id: self.transactional_id.clone(),
         }

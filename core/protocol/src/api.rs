@@ -15,7 +15,7 @@ macro_rules! with_api_table {
     ($callback:ident) => {
         $callback! {
             // librdkafka silently turns compression off when 0 is missing (KAFKA-18659).
-            Produce = 0, supported 3..=12, advertised from 0, flexible from 9,
+            Produce = 0, supported 3..=13, advertised from 0, flexible from 9,
                 produce::{ProduceRequest, ProduceResponse};
             Fetch = 1, supported 4..=16, advertised from 4, flexible from 12,
                 fetch::{FetchRequest, FetchResponse};
@@ -102,7 +102,7 @@ macro_rules! with_api_table {
                 describe_producers::{DescribeProducersRequest, DescribeProducersResponse};
             DescribeTransactions = 65, supported 0..=0, advertised from 0, flexible from 0,
                 describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
-            ListTransactions = 66, supported 0..=1, advertised from 0, flexible from 0,
+            ListTransactions = 66, supported 0..=2, advertised from 0, flexible from 0,
                 list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
             ListConfigResources = 74, supported 0..=1, advertised from 0, flexible from 0,
                 list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};

@@ -7,6 +7,7 @@ use kauri_protocol::{
     messages::{ListTransactionsRequest, ListTransactionsResponse, list_transactions::ListedTransaction},
     wire::Str,
 };
+use regex_lite::{Regex, RegexBuilder};
 
 use super::{Progress, RequestContext, done};
 use crate::{
@@ -28,6 +29,10 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
+/// Matching takes the size of the compiled pattern times the length of the ids, on the core's thread. Both are bounded.
+const PATTERN_BYTES_MAX: usize = 8 << 10;
+const MATCHED_BYTES_MAX: usize = 1 << 20;
+
 pub(super) fn start(
     broker: &mut Broker,
     now: Now,
@@ -38,9 +43,14 @@ pub(super) fn start(
     // Flink aborts the transactions that it finds in this list, so a new leader must not leave its own out.
     let partitions = broker.image().topic_by_name(TRANSACTIONS_TOPIC).map_or(0, |topic| topic.partitions.len());
     if (0..).take(partitions).any(|index| broker.unserved(TRANSACTIONS_TOPIC, index, LeaderEpoch::UNKNOWN).is_some()) {
-        response.error_code = ErrorCode::CoordinatorLoadInProgress;
-        return done(context, &response);
+        return refuse(context, ErrorCode::CoordinatorLoadInProgress);
     }
+    let pattern =
+        match request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()).map(|text| compile(&text)) {
+            None => None,
+            Some(Some(pattern)) => Some(pattern),
+            Some(None) => return refuse(context, ErrorCode::InvalidRegularExpression),
+        };
     let states: BTreeSet<&str> = request.state_filters.iter().map(Str::as_str).collect();
     let producers: BTreeSet<i64> = request.producer_id_filters.into_iter().collect();
     let all = broker.led_coordinators::<TransactionsState>().flat_map(|state| state.iter());
@@ -49,11 +59,29 @@ pub(super) fn start(
             && (producers.is_empty() || producers.contains(&known.producer.id.0))
             && (request.duration_filter < 0 || now.wall.0.saturating_sub(known.started.0) > request.duration_filter)
     });
-    response.transaction_states.extend(wanted.map(|(id, known)| ListedTransaction {
+    let mut wanted: Vec<_> = wanted.collect();
+    if let Some(pattern) = pattern {
+        if wanted.iter().map(|(id, _)| id.len()).sum::<usize>() > MATCHED_BYTES_MAX {
+            return refuse(context, ErrorCode::PolicyViolation);
+        }
+        wanted.retain(|(id, _)| pattern.is_match(id));
+    }
+    response.transaction_states.extend(wanted.into_iter().map(|(id, known)| ListedTransaction {
         transactional_id: Str::from(&**id),
         producer_id: known.producer.id.0,
         transaction_state: Str::from_static(known.phase.name()),
     }));
     response.unknown_state_filters.extend(states.into_iter().filter(|state| !STATES.contains(state)).map(Str::from));
     done(context, &response)
+}
+
+fn refuse(context: &RequestContext, error_code: ErrorCode) -> Progress {
+    done(context, &ListTransactionsResponse { error_code, ..Default::default() })
+}
+
+/// A pattern that matches whole ids.
+fn compile(text: &str) -> Option<Regex> {
+    let build = |text: &str| RegexBuilder::new(text).size_limit(PATTERN_BYTES_MAX).build().ok();
+    // Alone first: `a)|(b` is no pattern, and would be one in parentheses.
+    build(text).and_then(|_| build(&format!("^(?:{text})$")))
 }

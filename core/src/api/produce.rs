@@ -15,12 +15,15 @@ use kauri_protocol::{
 use super::{Progress, RequestContext, done, tell_endpoint, wait, waits_for};
 use crate::{
     broker::{Broker, Leader, Produced, Refusal},
-    ids::{LeaderEpoch, Waiter},
+    ids::{LeaderEpoch, TopicId, Waiter},
     limits::RECORD_ERRORS_MAX,
     partition::AppendOutcome,
     session::{CloseReason, Reply},
     time::Now,
 };
+
+/// The first version that names topics by id (KIP-516).
+const TOPIC_IDS_FROM: i16 = 13;
 
 /// The response as far as it is known, and which places are still open.
 #[derive(Debug)]
@@ -54,7 +57,14 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     let mut open = Vec::new();
     let mut failed = false;
     let mut record_errors_left = if context.version >= 8 { RECORD_ERRORS_MAX } else { 0 };
-    for topic in request.topic_data {
+    for mut topic in request.topic_data {
+        let mut refused = refused;
+        if context.version >= TOPIC_IDS_FROM {
+            match broker.image().topic(TopicId(topic.topic_id)) {
+                Some(known) => topic.name = Str::from(known.name.as_str()),
+                None => refused = refused.or(Some(ErrorCode::UnknownTopicId)),
+            }
+        }
         let mut partitions = Vec::with_capacity(topic.partition_data.len());
         for partition in topic.partition_data {
             let part = u32::try_from(open.len()).expect("a frame holds fewer than 2^32 partitions");
@@ -83,7 +93,11 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
             }
             partitions.push(answer);
         }
-        response.responses.push(TopicProduceResponse { name: topic.name, partition_responses: partitions });
+        response.responses.push(TopicProduceResponse {
+            name: topic.name,
+            topic_id: topic.topic_id,
+            partition_responses: partitions,
+        });
     }
     let open_count = open.iter().flatten().count();
     let is_abortable = transactional_id.is_some() && context.version >= 11;

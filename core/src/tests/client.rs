@@ -224,7 +224,7 @@ pub(super) fn produce_parts(acks: i16, parts: Vec<(i32, Bytes)>) -> ProduceReque
     ProduceRequest {
         acks,
         timeout_ms: 10_000,
-        topic_data: vec![TopicProduceData { name: Str::from(TOPIC), partition_data }],
+        topic_data: vec![TopicProduceData { name: Str::from(TOPIC), partition_data, ..Default::default() }],
         ..Default::default()
     }
 }

@@ -288,7 +288,7 @@ fn produce_frame(batch: Bytes) -> Vec<u8> {
     let request = ProduceRequest {
         acks: -1,
         timeout_ms: 1_000,
-        topic_data: vec![TopicProduceData { name: TOPIC.into(), partition_data: vec![data] }],
+        topic_data: vec![TopicProduceData { name: TOPIC.into(), partition_data: vec![data], ..Default::default() }],
         ..ProduceRequest::default()
     };
     request_frame(&request, 9, 1, None).expect("a small request fits").concat()

@@ -173,7 +173,11 @@ fn write(node: &Node, partitions: i32) {
             let request = ProduceRequest {
                 acks: -1,
                 timeout_ms: 10_000,
-                topic_data: vec![TopicProduceData { name: TOPIC.into(), partition_data: data.collect() }],
+                topic_data: vec![TopicProduceData {
+                    name: TOPIC.into(),
+                    partition_data: data.collect(),
+                    ..Default::default()
+                }],
                 ..ProduceRequest::default()
             };
             let answer = connection.call(&request, 9).expect("a node that runs answers");

@@ -429,7 +429,11 @@ impl Brokers {
                 }
                 partition_responses.push(answer);
             }
-            response.responses.push(TopicProduceResponse { name: topic.name, partition_responses });
+            response.responses.push(TopicProduceResponse {
+                name: topic.name,
+                partition_responses,
+                ..Default::default()
+            });
         }
         (request.acks != 0).then_some(response)
     }

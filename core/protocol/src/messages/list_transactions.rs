@@ -11,6 +11,8 @@ message! {
         producer_id_filters: Vec<i64> [0..],
         /// Only transactions that have run for more milliseconds; -1 for all.
         duration_filter: i64 [1..] = -1,
+        /// A regular expression that the whole id must match (KIP-1152).
+        transactional_id_pattern: Option<Str> [2..],
     }
 }
 

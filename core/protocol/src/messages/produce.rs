@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::leader::{LeaderIdAndEpoch, NodeEndpoint};
 use crate::error::ErrorCode;
-use crate::wire::Str;
+use crate::wire::{Str, Uuid};
 
 message! {
     Produce request -> ProduceResponse
@@ -20,6 +20,7 @@ message! {
 structure! {
     pub struct TopicProduceData {
         name: Str [0..=12, ignorable],
+        topic_id: Uuid [13.., ignorable],
         partition_data: Vec<PartitionProduceData> [0..],
     }
 }
@@ -45,6 +46,7 @@ message! {
 structure! {
     pub struct TopicProduceResponse {
         name: Str [0..=12, ignorable],
+        topic_id: Uuid [13.., ignorable],
         partition_responses: Vec<PartitionProduceResponse> [0..],
     }
 }

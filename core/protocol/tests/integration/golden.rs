@@ -191,6 +191,7 @@ fn a_produce_request_and_its_refusal() {
         topic_data: vec![TopicProduceData {
             name: "t".into(),
             partition_data: vec![PartitionProduceData { index: 2, records: Some(Bytes::from_static(b"abc")) }],
+            ..Default::default()
         }],
         ..ProduceRequest::default()
     };
@@ -213,6 +214,7 @@ fn a_produce_request_and_its_refusal() {
                 current_leader: LeaderIdAndEpoch { leader_id: 3, leader_epoch: 8 },
                 ..PartitionProduceResponse::default()
             }],
+            ..Default::default()
         }],
         ..ProduceResponse::default()
     };

@@ -132,7 +132,11 @@ impl Hostile {
             transactional_id: None,
             acks: *self.dice.pick(&[-1, 0, 1]),
             timeout_ms: 1_000,
-            topic_data: vec![TopicProduceData { name: topic.clone(), partition_data: vec![data] }],
+            topic_data: vec![TopicProduceData {
+                name: topic.clone(),
+                partition_data: vec![data],
+                ..Default::default()
+            }],
         };
         self.frame(&request)
     }

@@ -18,6 +18,9 @@ use crate::{
     time::{Instant, Span},
 };
 
+/// The last version of Produce that has the names of topics.
+pub(super) const PRODUCE_BY_NAME: i16 = 12;
+
 /// What a request was for.
 #[derive(Debug)]
 enum What<T> {

@@ -21,7 +21,7 @@ use kauri_protocol::{
 
 use super::{
     super::partitions::Partitions,
-    kafka::{Kafka, Told, version},
+    kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
     wire,
 };
 use crate::{
@@ -82,7 +82,7 @@ impl Keeper {
         let delete_version = version(&mut dice, DeleteTopicsRequest::API);
         // Older versions would create the topic.
         let metadata_version = version(&mut dice, MetadataRequest::API).max(4);
-        let produce_version = version(&mut dice, ProduceRequest::API);
+        let produce_version = version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let alter_version = version(&mut dice, IncrementalAlterConfigsRequest::API);
         let partitions = Partitions::of(&plan.workload);
         Self {
@@ -151,6 +151,7 @@ impl Keeper {
                     topic_data: vec![TopicProduceData {
                         name,
                         partition_data: vec![PartitionProduceData { index: 0, records }],
+                        ..Default::default()
                     }],
                     ..Default::default()
                 };

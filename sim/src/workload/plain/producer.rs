@@ -21,7 +21,7 @@ use kauri_protocol::{
 
 use super::{
     super::{makes_up, partitions::Partitions},
-    kafka::{Kafka, Told, version},
+    kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
     wire,
 };
 use crate::{
@@ -141,7 +141,7 @@ impl Writer {
             value_bytes: value_bytes.max(Value::BYTES),
             crash: *dice.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
             gives_up: *dice.pick(&[Chance::NEVER, Chance::percent(30)]),
-            produce_version: version(&mut dice, ProduceRequest::API).max(oldest),
+            produce_version: version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME).max(oldest),
             identity_version: version(&mut dice, InitProducerIdRequest::API),
             overtakes: if may_be_unknown { Chance::NEVER } else { overtakes },
             may_be_unknown,
@@ -223,7 +223,11 @@ impl Writer {
             transactional_id: None,
             acks: -1,
             timeout_ms: 10_000,
-            topic_data: vec![TopicProduceData { name: topic.clone(), partition_data: vec![data] }],
+            topic_data: vec![TopicProduceData {
+                name: topic.clone(),
+                partition_data: vec![data],
+                ..Default::default()
+            }],
         };
         self.kafka.request(now, node, &request, self.produce_version, what);
     }

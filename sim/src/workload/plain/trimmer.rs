@@ -30,7 +30,7 @@ use super::{
     ages::Ages,
     consumer::BY_NAME_MAX,
     errands::Errand,
-    kafka::{Kafka, version},
+    kafka::{Kafka, PRODUCE_BY_NAME, version},
     wire,
 };
 use crate::{
@@ -119,7 +119,7 @@ impl Trimmer {
         let create_version = version(&mut dice, CreateTopicsRequest::API);
         // Older versions would create the topic.
         let metadata_version = version(&mut dice, MetadataRequest::API).max(4);
-        let produce_version = version(&mut dice, ProduceRequest::API);
+        let produce_version = version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let delete_version = version(&mut dice, DeleteRecordsRequest::API);
         let list_version = version(&mut dice, ListOffsetsRequest::API).max(1);
         let fetch_version = version(&mut dice, FetchRequest::API);
@@ -246,7 +246,7 @@ impl Trimmer {
                 }
                 let records = Some(builder.build(Producer::default()).expect("a batch can be built"));
                 let partition_data = vec![PartitionProduceData { index: 0, records }];
-                let topic_data = vec![TopicProduceData { name, partition_data }];
+                let topic_data = vec![TopicProduceData { name, partition_data, ..Default::default() }];
                 let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data, ..Default::default() };
                 self.request_leader(now, &request, self.produce_version, step);
             }

@@ -29,7 +29,7 @@ use super::{
     super::partitions::Partitions,
     consumer::BY_NAME_MAX,
     errands::Errand,
-    kafka::{Kafka, version},
+    kafka::{Kafka, PRODUCE_BY_NAME, version},
     wire,
 };
 use crate::{
@@ -103,7 +103,7 @@ impl Updater {
         let create_version = version(&mut dice, CreateTopicsRequest::API);
         // Older versions would create the topic.
         let metadata_version = version(&mut dice, MetadataRequest::API).max(4);
-        let produce_version = version(&mut dice, ProduceRequest::API);
+        let produce_version = version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let fetch_version = version(&mut dice, FetchRequest::API);
         let partitions = Partitions::of(&plan.workload);
         Self {
@@ -195,7 +195,7 @@ impl Updater {
         }
         let records = Some(builder.build(Producer::default()).expect("a batch can be built"));
         let partition_data = vec![PartitionProduceData { index: 0, records }];
-        let topic_data = vec![TopicProduceData { name: self.topic(), partition_data }];
+        let topic_data = vec![TopicProduceData { name: self.topic(), partition_data, ..Default::default() }];
         ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data, ..Default::default() }
     }
 

@@ -39,7 +39,7 @@ use self::{
 };
 use super::{
     consumer::BY_NAME_MAX,
-    kafka::version,
+    kafka::{PRODUCE_BY_NAME, version},
     wire::{self, Heard, Wire},
 };
 use crate::{
@@ -173,7 +173,7 @@ impl PipelinedProducer {
             backoff,
             restarts: *dice.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
             // Sequence numbers came with version 3, and the ids of topics with version 10 of Metadata.
-            produce_version: version(&mut dice, ProduceRequest::API).max(3),
+            produce_version: version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME).max(3),
             metadata_version: version(&mut dice, MetadataRequest::API).max(10),
             identity_version: version(&mut dice, InitProducerIdRequest::API),
             fetch_version: version(&mut dice, FetchRequest::API).min(BY_NAME_MAX),
@@ -663,7 +663,7 @@ fn request(place: &(Str, i32), batch: &Batch, identity: Identity, value_bytes: u
     let identity = Identity { id: identity.id, epoch: identity.epoch + batch.epoch, base_sequence: batch.sequence };
     let records = Some(builder.build(identity).expect("a small batch can be built"));
     let partition_data = vec![PartitionProduceData { index: *index, records }];
-    let topic_data = vec![TopicProduceData { name: topic.clone(), partition_data }];
+    let topic_data = vec![TopicProduceData { name: topic.clone(), partition_data, ..Default::default() }];
     (format!("{topic}/{index}"), ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data })
 }
 

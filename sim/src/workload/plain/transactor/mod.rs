@@ -277,6 +277,7 @@ impl Transactor {
                 let topic_data = vec![TopicProduceData {
                     name,
                     partition_data: vec![PartitionProduceData { index: partition, records }],
+                    ..Default::default()
                 }];
                 let request = ProduceRequest {
                     transactional_id: Some(transactional_id),
