@@ -1,5 +1,6 @@
 // TransactionSpeed BOOTSTRAP TOPIC: what transactions cost the Java producer. Prints the median milliseconds of a transaction
-// of one record, then MB/s of records of 1 KiB without transactions and with a commit every 100 ms.
+// of one record, then MB/s of records of 1 KiB without transactions and with a commit every 100 ms. The two alternate
+// in short slices, so that the drift of page cache and segment flushing affects both alike.
 
 import java.util.Arrays;
 import java.util.HashMap;
@@ -11,17 +12,20 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 public class TransactionSpeed {
     static final byte[] VALUE = new byte[1024];
+    static final int PAIRS = 20, WARM_UP_PAIRS = 4;
+    // A slice has this many intervals of 100 ms.
+    static final int INTERVALS = 5;
 
     public static void main(String[] arguments) {
         String topic = arguments[1];
         try (var plain = producer(arguments[0], null); var transactional = producer(arguments[0], "speed")) {
             transactional.initTransactions();
-            double[] results = new double[3];
             // The first round warms the JVM up.
-            for (int round = 0; round < 2; round++) {
-                results = new double[] {latency(transactional, topic), throughput(plain, topic, false), throughput(transactional, topic, true)};
-            }
-            System.out.println(results[0] + " " + results[1] + " " + results[2]);
+            latency(transactional, topic);
+            throughputs(plain, transactional, topic, WARM_UP_PAIRS);
+            double latency = latency(transactional, topic);
+            double[] throughputs = throughputs(plain, transactional, topic, PAIRS);
+            System.out.println(latency + " " + throughputs[0] + " " + throughputs[1]);
         }
     }
 
@@ -48,10 +52,23 @@ public class TransactionSpeed {
         return times[times.length / 2];
     }
 
-    static double throughput(KafkaProducer<byte[], byte[]> producer, String topic, boolean commits) {
+    // MB/s without and with transactions. Each pair of slices swaps their order.
+    static double[] throughputs(KafkaProducer<byte[], byte[]> plain, KafkaProducer<byte[], byte[]> transactional, String topic, int pairs) {
+        long[] records = new long[2], nanoseconds = new long[2];
+        for (int number = 0; number < 2 * pairs; number++) {
+            int kind = (number + number / 2) % 2;
+            long began = System.nanoTime();
+            records[kind] += slice(kind == 0 ? plain : transactional, topic, kind == 1);
+            nanoseconds[kind] += System.nanoTime() - began;
+        }
+        return new double[] {records[0] * VALUE.length * 1e3 / nanoseconds[0], records[1] * VALUE.length * 1e3 / nanoseconds[1]};
+    }
+
+    // Returns the number of records, when all are acknowledged.
+    static long slice(KafkaProducer<byte[], byte[]> producer, String topic, boolean commits) {
         AtomicReference<Exception> failure = new AtomicReference<>();
-        long began = System.nanoTime(), records = 0;
-        while (System.nanoTime() - began < 4_000_000_000L) {
+        long records = 0;
+        for (int interval = 0; interval < INTERVALS; interval++) {
             if (commits) {
                 producer.beginTransaction();
             }
@@ -66,6 +83,6 @@ public class TransactionSpeed {
         if (failure.get() != null) {
             throw new IllegalStateException(failure.get());
         }
-        return records * VALUE.length * 1e3 / (System.nanoTime() - began);
+        return records;
     }
 }
