@@ -39,6 +39,11 @@ pub(in crate::workload) trait Errand {
     /// Whether it is known whom to ask.
     fn knows_whom(&self) -> bool;
 
+    /// Whether the next request follows the last response without a pause.
+    fn is_urgent(&self) -> bool {
+        false
+    }
+
     /// The chaos is over: from now on everything has to be done once more.
     fn heal(&mut self);
 
@@ -91,6 +96,8 @@ impl<E: Errand> Client for Errands<E> {
             }
             if !self.errand.knows_whom() {
                 self.act_at = now + E::RETRY;
+            } else if self.errand.is_urgent() {
+                self.act_at = now;
             }
         }
         if !self.asked && !self.errand.has_done_everything() && now >= self.act_at {

@@ -22,9 +22,10 @@ enum State {
 
 /// A record that was acknowledged.
 #[derive(Clone, Copy, Debug)]
-struct Written {
-    transaction: usize,
-    key: u8,
+pub(super) struct Written {
+    pub(super) producer_id: i64,
+    pub(super) transaction: usize,
+    pub(super) key: u8,
 }
 
 #[derive(Debug, Default)]
@@ -42,8 +43,9 @@ impl Ledger {
         self.states.len() - 1
     }
 
-    pub(super) fn wrote(&mut self, transaction: usize, partition: i32, offset: i64, key: u8) -> Result<(), String> {
-        match self.records.insert((partition, offset), Written { transaction, key }) {
+    pub(super) fn wrote(&mut self, partition: i32, offset: i64, written: Written) -> Result<(), String> {
+        let transaction = written.transaction;
+        match self.records.insert((partition, offset), written) {
             Some(other) => Err(format!(
                 "transaction {transaction} got offset {offset} of partition {partition}, which {other:?} has"
             )),
@@ -80,10 +82,13 @@ impl Ledger {
     /// Judges a fetch from `from` on. Returns where the next one begins.
     pub(super) fn read(&mut self, from: i64, told: &FetchPartitionData, is_compacted: bool) -> Result<i64, String> {
         let partition = told.partition_index;
-        let (records, next) = committed_records(from, told)?;
+        let Fetched { records, markers, next } = committed_records(from, told)?;
         if told.last_stable_offset > told.high_watermark || next > from.max(told.last_stable_offset) {
             let (stable, end) = (told.last_stable_offset, told.high_watermark);
             return Err(format!("a fetch ends at {next}, with last stable offset {stable} and high watermark {end}"));
+        }
+        for (offset, producer_id) in markers {
+            self.judge_marker(partition, offset, producer_id)?;
         }
         for (offset, record) in &records {
             // No client commits before all its records are acknowledged.
@@ -121,7 +126,19 @@ impl Ledger {
         }
     }
 
-    fn of(&self, partition: i32, offsets: Range<i64>) -> impl Iterator<Item = (i64, Written)> {
+    /// No transaction has records on both sides of its producer's marker.
+    fn judge_marker(&self, partition: i32, marker: i64, producer_id: i64) -> Result<(), String> {
+        let is_its = |(_, written): &(i64, Written)| written.producer_id == producer_id;
+        match (self.of(partition, 0..marker).rfind(is_its), self.of(partition, marker..i64::MAX).find(is_its)) {
+            (Some((_, before)), Some((offset, behind))) if before.transaction == behind.transaction => Err(format!(
+                "transaction {} has a record at {offset} of partition {partition}, behind its marker at {marker}",
+                behind.transaction
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    fn of(&self, partition: i32, offsets: Range<i64>) -> impl DoubleEndedIterator<Item = (i64, Written)> {
         self.records.range((partition, offsets.start)..(partition, offsets.end)).map(|(key, it)| (key.1, *it))
     }
 
@@ -136,10 +153,17 @@ pub(super) fn value(transaction: usize) -> [u8; 8] {
     (transaction as u64).to_be_bytes()
 }
 
-/// What Kafka's consumer hands out of a response, and its next offset.
-fn committed_records(from: i64, told: &FetchPartitionData) -> Result<(BTreeMap<i64, Record>, i64), String> {
+struct Fetched {
+    /// What Kafka's consumer hands out of a response.
+    records: BTreeMap<i64, Record>,
+    /// The offset and the producer id of each.
+    markers: Vec<(i64, i64)>,
+    next: i64,
+}
+
+fn committed_records(from: i64, told: &FetchPartitionData) -> Result<Fetched, String> {
     let mut listed = told.aborted_transactions.clone().ok_or("the list of aborted transactions is null")?;
-    let (mut aborted, mut records, mut next) = (Vec::new(), BTreeMap::new(), from);
+    let (mut aborted, mut records, mut markers, mut next) = (Vec::new(), BTreeMap::new(), Vec::new(), from);
     for batch in Batches::new(told.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default()) {
         let read = batch.and_then(|batch| {
             batch.validate_crc()?;
@@ -149,6 +173,7 @@ fn committed_records(from: i64, told: &FetchPartitionData) -> Result<(BTreeMap<i
         next = next.max(header.next_offset());
         aborted.extend(listed.extract_if(.., |it| it.first_offset <= header.last_offset()).map(|it| it.producer_id));
         if header.attributes.is_control() {
+            markers.push((header.base_offset, header.producer.id));
             let is_abort = all.first().is_some_and(|marker| marker.key.as_deref() == Some(&[0; 4]));
             aborted.retain(|producer| !is_abort || *producer != header.producer.id);
         } else if !aborted.contains(&header.producer.id) {
@@ -156,5 +181,5 @@ fn committed_records(from: i64, told: &FetchPartitionData) -> Result<(BTreeMap<i
                 .extend(all.into_iter().filter(|record| record.offset >= from).map(|record| (record.offset, record)));
         }
     }
-    Ok((records, next))
+    Ok(Fetched { records, markers, next })
 }

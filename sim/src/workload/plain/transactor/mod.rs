@@ -2,7 +2,8 @@
 //!
 //! Each producer speaks version 1 or 2 of transactions, and commits offsets of its own consumer group. It aborts, crashes in
 //! the middle, pauses beyond its timeout, and lets a fenced instance go on. Requests that were acknowledged arrive once more,
-//! later, on a connection that nobody uses. The [`ledger`] judges what comes of it.
+//! later, on a connection that nobody uses. A batch may race the marker of its aborted transaction, and a producer may repeat
+//! a batch after a pause in which partitions forget idle producers. The [`ledger`] judges what comes of it.
 
 mod ledger;
 
@@ -24,7 +25,7 @@ use kauri_protocol::{
     records::{BatchBuilder, BatchKind, Compression, Producer},
 };
 
-use self::ledger::Ledger;
+use self::ledger::{Ledger, Written};
 use super::{super::partitions::Partitions, errands::Errand, kafka::Kafka, wire};
 use crate::{
     client::node_of,
@@ -36,6 +37,9 @@ use crate::{
 const PRODUCERS: usize = 2;
 /// Acknowledged requests that may arrive again.
 const SENT_MAX: usize = 12;
+/// Beyond the expiration of producers: several checks for it, and a leader election.
+const IDLE_MARGIN: Span = Span::seconds(5);
+const LONGEST_TIMEOUT: Span = Span::seconds(60);
 const NO_TIMESTAMP: i64 = -1;
 
 /// Whom a request goes to.
@@ -54,6 +58,11 @@ pub(in crate::workload) enum Operation {
     },
     AddPartition(i32),
     Produce {
+        partition: i32,
+        key: u8,
+    },
+    /// A batch that was still in flight when its transaction was aborted. It is sent once.
+    ProduceAfterAbort {
         partition: i32,
         key: u8,
     },
@@ -84,8 +93,22 @@ struct Instance {
     todo: VecDeque<Operation>,
     /// The first of them has had an attempt without a response.
     is_repeated: bool,
+    /// The offset in a response that it has missed on purpose.
+    missed_offset: Option<i64>,
+    next_pause: Option<Span>,
     paused_until: Instant,
     last_offset: i64,
+}
+
+impl Instance {
+    /// The attempt at the first operation has failed, or its result is unknown.
+    fn miss(&mut self) {
+        if matches!(self.todo.front(), Some(Operation::ProduceAfterAbort { .. })) {
+            self.todo.pop_front();
+        } else {
+            self.is_repeated = true;
+        }
+    }
 }
 
 pub(in crate::workload) struct Transactor {
@@ -94,6 +117,8 @@ pub(in crate::workload) struct Transactor {
     replicas: i16,
     is_compacted: bool,
     timeout: Span,
+    /// Once in a run, a producer misses the response to a batch, and pauses this long before it repeats the batch.
+    idle: Option<Span>,
     /// Most clocks may leap so far that offsets and transactional ids expire.
     may_expire: bool,
     exists: bool,
@@ -118,12 +143,16 @@ impl Transactor {
             todo: [Operation::Init { resumes: false }].into(),
             ..Instance::default()
         });
+        let idle = plan.configuration.producers_expire.map(|after| after + IDLE_MARGIN);
+        let idle = idle.filter(|idle| *idle < LONGEST_TIMEOUT && dice.coin());
+        let timeouts = [Span::seconds(3), Span::seconds(10), LONGEST_TIMEOUT];
         Self {
             partitions: *dice.pick(&[1, 2, 4]),
             // A topic with fewer may be gone with a disk.
             replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
             is_compacted: dice.coin(),
-            timeout: *dice.pick(&[Span::seconds(3), Span::seconds(10), Span::seconds(60)]),
+            timeout: if idle.is_some() { LONGEST_TIMEOUT } else { *dice.pick(&timeouts) },
+            idle,
             may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION.min(TRANSACTIONAL_ID_EXPIRATION)),
             kafka: Kafka::new(
                 format!("transactor-{number}{suffix}"),
@@ -163,7 +192,13 @@ impl Transactor {
                 || Step::Read { partition: unread[0], from: self.positions.get(&unread[0]).copied().unwrap_or(0) };
             return busy.map_or_else(read, |(producer, operation)| Step::Producer(producer, operation));
         }
+        if let Some(producer) = self.racing_producer() {
+            return Step::Producer(producer, self.instances[producer].todo[0]);
+        }
         let producer = self.kafka.dice.index(PRODUCERS);
+        if let Some(pause) = self.instances[producer].next_pause.take() {
+            self.instances[producer].paused_until = now + pause;
+        }
         let draw = self.kafka.dice.below(100);
         if draw < 6 && !self.sent.is_empty() {
             return Step::Late;
@@ -203,12 +238,18 @@ impl Transactor {
         Step::Producer(producer, self.instances[producer].todo[0])
     }
 
+    /// A producer whose abort has just been acknowledged, and whose next batch races the marker.
+    fn racing_producer(&self) -> Option<usize> {
+        self.instances.iter().position(|it| matches!(it.todo.front(), Some(Operation::ProduceAfterAbort { .. })))
+    }
+
     /// Appends the operations of one transaction.
     fn plan(&mut self, producer: usize, is_commit: bool) {
         let (instance, dice) = (&mut self.instances[producer], &mut self.kafka.dice);
         instance.transaction = self.ledger.begin();
+        let mut partition = 0;
         for _ in 0..dice.range(1, 4) {
-            let partition = dice.below(self.partitions as u64) as i32;
+            partition = dice.below(self.partitions as u64) as i32;
             if !instance.is_version_2 && !instance.todo.contains(&Operation::AddPartition(partition)) {
                 instance.todo.push_back(Operation::AddPartition(partition));
             }
@@ -220,11 +261,16 @@ impl Transactor {
             instance.todo.push_back(Operation::CommitOffset(instance.last_offset));
         }
         instance.todo.push_back(Operation::End { is_commit });
+        if !is_commit && !instance.is_version_2 && dice.below(4) == 0 {
+            let key = dice.below(6) as u8;
+            instance.todo.extend([Operation::ProduceAfterAbort { partition, key }, Operation::Init { resumes: true }]);
+        }
         instance.todo.extend((dice.coin() || self.unread.is_some()).then_some(Operation::FetchOffset));
     }
 
     fn restart(&mut self, producer: usize, resumes: bool) {
         let instance = &mut self.instances[producer];
+        instance.missed_offset = None;
         (instance.todo, instance.is_repeated) = ([Operation::Init { resumes }, Operation::FetchOffset].into(), false);
     }
 
@@ -237,7 +283,9 @@ impl Transactor {
 
     fn target(producer: usize, operation: Operation) -> Target {
         match operation {
-            Operation::Produce { partition, .. } => Target::Leader(partition),
+            Operation::Produce { partition, .. } | Operation::ProduceAfterAbort { partition, .. } => {
+                Target::Leader(partition)
+            }
             Operation::CommitOffset(_) | Operation::FetchOffset => Target::Group(producer),
             _ => Target::Coordinator(producer),
         }
@@ -267,7 +315,7 @@ impl Transactor {
                 };
                 (request.into(), version(0, 3, 3))
             }
-            Operation::Produce { partition, key } => {
+            Operation::Produce { partition, key } | Operation::ProduceAfterAbort { partition, key } => {
                 let base_sequence = self.instances[producer].sequences.get(&partition).copied().unwrap_or(0);
                 let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::Transactional);
                 builder
@@ -388,7 +436,7 @@ impl Transactor {
                     told.results_by_topic_v3_and_below.iter().flat_map(|topic| &topic.results_by_partition).next();
                 told.map(|told| (told.partition_error_code, 0, 0))
             }
-            Operation::Produce { .. } => {
+            Operation::Produce { .. } | Operation::ProduceAfterAbort { .. } => {
                 let told: ProduceResponse = wire::read(body, version)?;
                 let told = told.responses.iter().flat_map(|topic| &topic.partition_responses).next();
                 told.map(|told| (told.error_code, told.base_offset, 0))
@@ -425,7 +473,13 @@ impl Transactor {
         if instance.todo.front() != Some(&operation) {
             return Ok(());
         }
+        let is_sent_once = matches!(operation, Operation::ProduceAfterAbort { .. });
         match error {
+            ErrorCode::None if self.idle.is_some() && matches!(operation, Operation::Produce { .. }) => {
+                (instance.next_pause, instance.missed_offset) = (self.idle.take(), Some(number));
+                instance.miss();
+                return Ok(());
+            }
             ErrorCode::None => {}
             // Its transaction has timed out, or a late InitProducerId has fenced it.
             ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch => {
@@ -440,8 +494,12 @@ impl Transactor {
                 self.restart(producer, false);
                 return Ok(());
             }
+            ErrorCode::InvalidTxnState | ErrorCode::TransactionAbortable if is_sent_once => {
+                instance.todo.pop_front();
+                return Ok(());
+            }
             error => {
-                instance.is_repeated = true;
+                instance.miss();
                 return self
                     .failed(Some(request.0), error)
                     .map_err(|error| format!("{operation:?} of transaction {transaction}: {error}"));
@@ -459,9 +517,12 @@ impl Transactor {
                 return Ok(());
             }
             Operation::AddPartition(_) | Operation::AddOffsets => {}
-            Operation::Produce { partition, key } => {
+            Operation::Produce { partition, key } | Operation::ProduceAfterAbort { partition, key } => {
+                if let Some(first) = instance.missed_offset.take().filter(|first| *first != number) {
+                    return Err(format!("a batch of transaction {transaction} is stored at {first} and at {number}"));
+                }
                 *instance.sequences.entry(partition).or_default() += 1;
-                self.ledger.wrote(transaction, partition, number, key)?;
+                self.ledger.wrote(partition, number, Written { producer_id: instance.id, transaction, key })?;
             }
             Operation::CommitOffset(offset) => self.ledger.sent_offset(transaction, producer, offset),
             Operation::End { is_commit } => {
@@ -589,12 +650,16 @@ impl Errand for Transactor {
         self.has_failed = true;
         self.nodes.clear();
         if let Step::Producer(producer, _) = step {
-            self.instances[producer].is_repeated = true;
+            self.instances[producer].miss();
         }
     }
 
     fn knows_whom(&self) -> bool {
         !self.has_failed
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.racing_producer().is_some()
     }
 
     /// Each producer starts again and commits once. Then the consumer reads everything, up to the high watermarks.
