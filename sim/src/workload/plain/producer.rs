@@ -141,7 +141,7 @@ impl Writer {
             value_bytes: value_bytes.max(Value::BYTES),
             crash: *dice.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
             gives_up: *dice.pick(&[Chance::NEVER, Chance::percent(30)]),
-            produce_version: version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME).max(oldest),
+            produce_version: version(&mut dice, ProduceRequest::API).max(oldest),
             identity_version: version(&mut dice, InitProducerIdRequest::API),
             overtakes: if may_be_unknown { Chance::NEVER } else { overtakes },
             may_be_unknown,
@@ -219,17 +219,20 @@ impl Writer {
     fn produce(&mut self, now: Instant, node: usize, partition: Partition, batch: Bytes, what: What) {
         let (topic, index) = self.kafka.partitions.name(partition);
         let data = PartitionProduceData { index, records: Some(batch) };
+        // Old versions of Metadata tell no ids.
+        let topic_id = self.kafka.id(topic);
+        let version = if topic_id.is_some() { self.produce_version } else { self.produce_version.min(PRODUCE_BY_NAME) };
         let request = ProduceRequest {
             transactional_id: None,
             acks: -1,
             timeout_ms: 10_000,
             topic_data: vec![TopicProduceData {
                 name: topic.clone(),
+                topic_id: topic_id.unwrap_or_default(),
                 partition_data: vec![data],
-                ..Default::default()
             }],
         };
-        self.kafka.request(now, node, &request, self.produce_version, what);
+        self.kafka.request(now, node, &request, version, what);
     }
 
     fn batch_answered(
@@ -304,7 +307,13 @@ impl Writer {
             }
             Told::Answer { what: What::Batch { partition, base_sequence }, version, mut body } => {
                 let answer = wire::read::<ProduceResponse>(&mut body, version).and_then(|answer| {
-                    let told = answer.responses.first().and_then(|topic| topic.partition_responses.first());
+                    let (asked, _) = self.kafka.partitions.name(partition);
+                    // The id is not known any more if the topic was created again.
+                    let topic = answer
+                        .responses
+                        .first()
+                        .filter(|topic| self.kafka.topic(&topic.name, topic.topic_id).is_none_or(|name| name == asked));
+                    let told = topic.and_then(|topic| topic.partition_responses.first());
                     told.map(|told| (told.error_code, told.base_offset))
                         .ok_or_else(|| "an answer to Produce names no partition".to_owned())
                 });
