@@ -18,7 +18,7 @@ mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kauri_core::ids::Offset;
+use kauri_core::{ids::Offset, marks::Rare};
 use kauri_protocol::{
     ErrorCode, Message as _, Reader, RequestMessage, Str,
     messages::{
@@ -100,6 +100,8 @@ pub(in crate::workload) struct PipelinedProducer {
     value_bytes: usize,
     backoff: Span,
     restarts: Chance,
+    /// Leaders hand over at any time in this run, also just after the creation of their partition.
+    leaders_move: bool,
     produce_version: i16,
     metadata_version: i16,
     identity_version: i16,
@@ -172,6 +174,7 @@ impl PipelinedProducer {
             value_bytes: usize::try_from(value_bytes).expect("small").max(Value::BYTES),
             backoff,
             restarts: *dice.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
+            leaders_move: plan.rare.contains(Rare::LeadershipMoves),
             // Sequence numbers came with version 3, and the ids of topics with version 10 of Metadata.
             produce_version: version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME).max(3),
             metadata_version: version(&mut dice, MetadataRequest::API).max(10),
@@ -510,7 +513,11 @@ impl PipelinedProducer {
         let told = metadata.topics.first();
         let has_leaders = told.is_some_and(|topic| {
             let is_led = |leader| metadata.brokers.iter().any(|broker| broker.node_id == leader);
-            topic.error_code == ErrorCode::None && topic.partitions.iter().all(|partition| is_led(partition.leader_id))
+            topic.error_code == ErrorCode::None
+                && topic.partitions.iter().all(|partition| {
+                    is_led(partition.leader_id)
+                        || self.leaders_move && partition.error_code == ErrorCode::LeaderNotAvailable
+                })
         });
         if !has_leaders {
             history.refuse(format!("{}: {name} was created, and has no leaders: {told:?}", self.name));
