@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kauri_protocol::{
-    ErrorCode,
+    ErrorCode, Uuid,
     messages::{
         add_partitions_to_txn::AddPartitionsToTxnTopic,
         offset_fetch::OffsetFetchRequestTopic,
@@ -350,4 +350,36 @@ fn an_idle_producer_is_remembered_while_its_transaction_is_open() {
     story.world.run_for(Duration::from_secs(25));
     assert_eq!((story.write(12, 0, "a"), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
     assert_eq!(story.committed(), stable(&["a"]));
+}
+
+#[test]
+fn a_pattern_lists_the_ids_that_it_matches_as_a_whole() {
+    let mut story = Story::new();
+    story.call(&InitProducerIdRequest { transactional_id: Some("tt".into()), ..init(30_000) }, 4);
+    let mut list = |pattern: &'static str| {
+        let request = ListTransactionsRequest { transactional_id_pattern: Some(pattern.into()), ..Default::default() };
+        let told = story.call(&request, 2);
+        let ids: Vec<&str> = told.transaction_states.iter().map(|listed| listed.transactional_id.as_str()).collect();
+        (told.error_code, ids.join(" "))
+    };
+    for (pattern, ids) in [("t", "t"), ("t+", "t tt"), ("", "t tt"), ("u.*", "")] {
+        assert_eq!(list(pattern), (ErrorCode::None, ids.to_owned()), "{pattern}");
+    }
+    for malformed in ["(", "t)|(u"] {
+        assert_eq!(list(malformed), (ErrorCode::InvalidRegularExpression, String::new()), "{malformed}");
+    }
+}
+
+#[test]
+fn a_batch_for_an_unknown_topic_id_is_refused() {
+    let mut story = Story::new();
+    let topics = story.call(&MetadataRequest { topics: None, ..Default::default() }, 12).topics;
+    let known = topics.iter().find(|topic| topic.name.as_deref() == Some(TOPIC)).unwrap().topic_id;
+    for (topic_id, value, error) in [(Uuid::ZERO, "a", ErrorCode::UnknownTopicId), (known, "b", ErrorCode::None)] {
+        let mut request = produce(story.producer, 0, value);
+        request.topic_data[0].topic_id = topic_id;
+        let told = story.call(&request, 13);
+        assert_eq!((told.responses[0].topic_id, only_part(told).error_code), (topic_id, error));
+    }
+    assert_eq!((story.end(5, true), story.committed()), (ErrorCode::None, stable(&["b"])));
 }
