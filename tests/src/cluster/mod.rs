@@ -37,6 +37,8 @@ const ATTEMPTS: usize = 5;
 pub struct Setup {
     /// Further lines for each node's configuration file.
     pub configuration: String,
+    /// The addresses that the nodes tell clients, in the order of their ids. Without them they tell their own.
+    pub advertised: Vec<String>,
     /// Whether the power of its disks can be cut, and what they are like then.
     pub disks: Option<DiskKind>,
     /// Another binary than the usual one.

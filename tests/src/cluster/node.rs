@@ -42,6 +42,9 @@ impl Node {
             "node = {id}\ndata_dir = {data_directory:?}\nlisten = \"{address}\"\nmetrics_listen = \"{metrics}\"\n{}\n",
             setup.configuration
         );
+        if let Some(advertised) = setup.advertised.get(id as usize - 1) {
+            text += &format!("advertised = \"{advertised}\"\n");
+        }
         for (peer, port) in peers {
             text += &format!("[[nodes]]\nid = {peer}\naddress = \"127.0.0.1:{port}\"\n");
         }

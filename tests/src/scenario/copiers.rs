@@ -14,8 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::proxy::Proxy;
 use crate::{
-    cluster::{Cluster, binary, with_parent},
+    cluster::{Cluster, Setup, binary, with_parent},
     kafka::Client,
     patience::until,
 };
@@ -37,9 +38,19 @@ struct Copiers<'a> {
     exits: usize,
 }
 
-pub(super) fn run(copies: usize, rounds: usize, command: &[&str]) -> ExitCode {
-    let mut cluster = Cluster::start_with(3, "group_initial_rebalance_delay_ms = 500\n");
-    let bootstrap = cluster.bootstrap();
+pub(super) fn run(copies: usize, rounds: usize, has_proxy: bool, command: &[&str]) -> ExitCode {
+    let proxy = has_proxy.then(|| Proxy::bind(3));
+    let setup = Setup {
+        configuration: "group_initial_rebalance_delay_ms = 500\n".to_owned(),
+        advertised: proxy.iter().flat_map(Proxy::addresses).collect(),
+        ..Setup::default()
+    };
+    let mut cluster = Cluster::start_as(3, &setup);
+    let mut bootstrap = cluster.bootstrap();
+    if let Some(proxy) = &proxy {
+        proxy.serve(cluster.nodes.iter().map(|node| node.address.clone()));
+        bootstrap = setup.advertised.join(",");
+    }
     for topic in [INPUT, OUTPUT] {
         Client::new(&bootstrap, PATIENCE).create_topic(topic, 6, 3);
     }
@@ -90,6 +101,7 @@ pub(super) fn run(copies: usize, rounds: usize, command: &[&str]) -> ExitCode {
         output.len(),
         copiers.exits
     );
+    proxy.iter().for_each(Proxy::report);
     cluster.assert_all_running();
     ExitCode::SUCCESS
 }

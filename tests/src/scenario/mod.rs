@@ -22,6 +22,7 @@ mod metrics;
 mod nats;
 mod partitions;
 mod power_cut;
+mod proxy;
 mod recover;
 mod replicas;
 mod wipe;
@@ -82,9 +83,12 @@ pub fn run(arguments: &[String]) -> ExitCode {
         ["members", "--full", "--", ref command @ ..] if !command.is_empty() => {
             return members::run(Extent::Full, command);
         }
-        ["copiers", copies, rounds, "--", ref command @ ..] if !command.is_empty() => {
+        ["copiers", copies, rounds, "--", ref command @ ..]
+        | ["copiers", "--proxy", copies, rounds, "--", ref command @ ..]
+            if !command.is_empty() =>
+        {
             let (Ok(copies), Ok(rounds)) = (copies.parse(), rounds.parse()) else { return usage() };
-            return copiers::run(copies, rounds, command);
+            return copiers::run(copies, rounds, words[1] == "--proxy", command);
         }
         ["delivery", ref options @ ..] => return delivery::run(options),
         ["connect", jars] => return connect::run(Extent::Quick, jars),
@@ -108,7 +112,7 @@ fn usage() -> ExitCode {
         "kauri-tests members [--full] -- COMMAND...\n  kills members of a group and nodes; see tests/clients/README.md for what a member is"
     );
     eprintln!(
-        "kauri-tests copiers COPIES ROUNDS -- COMMAND...\n  kills programs that copy a topic exactly once, and nodes; see tests/clients/README.md"
+        "kauri-tests copiers [--proxy] COPIES ROUNDS -- COMMAND...\n  kills programs that copy a topic exactly once, and nodes; the proxy delivers requests late; see tests/clients/README.md"
     );
     eprintln!(
         "kauri-tests connect [--full] JARS\n  kills workers of Kafka Connect, whose jars are in this directory, and nodes"

@@ -111,6 +111,7 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&Kept) -> bool) 
         disks: Some(DiskKind::Posix),
         binary: Some(binary),
         environment: bug.iter().map(|bug| ("PLANTED_BUG", (*bug).to_owned())).collect(),
+        ..Setup::default()
     };
     let mut all = Kept::default();
     for number in 0..cuts {
