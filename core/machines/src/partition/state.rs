@@ -229,7 +229,7 @@ impl PartitionState {
 
     /// Whether [`PartitionCommand::ExpireProducers`] would forget anything if it were stamped `now`.
     pub fn has_idle_producers(&self, before: Wall, now: Wall) -> bool {
-        self.producers.iter().any(|producer| producer.last < before && self.transactions.get(producer.id).is_none())
+        self.producers.iter().any(|producer| producer.last < before && !is_spared(&self.transactions, producer.id))
             || self.transactions.has_markers_before(markers_before(before, now))
     }
 
@@ -401,11 +401,14 @@ impl PartitionState {
     }
 
     fn expire_producers(&mut self, before: Wall, now: Wall) {
-        let is_spared =
-            |producer: ProducerId| self.transactions.get(producer).is_some() && !planted!(OpenProducerExpires);
-        self.producers.expire(before, is_spared);
+        self.producers.expire(before, |producer| is_spared(&self.transactions, producer));
         self.transactions.forget_markers(markers_before(before, now));
     }
+}
+
+/// A producer does not expire while its transaction is open.
+fn is_spared(transactions: &Transactions<Offset>, producer: ProducerId) -> bool {
+    transactions.get(producer).is_some() && !planted!(OpenProducerExpires)
 }
 
 /// Markers go with idle producers, but not while a batch that was admitted before them may be on its way.
