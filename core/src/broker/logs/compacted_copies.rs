@@ -149,7 +149,7 @@ impl PartitionLogs {
             let before = partition.log.lacks_before()?;
             Some((&mut partition.log, before))
         }) else {
-            return self.end_copy(host, group);
+            return self.end_copy(host, now, group);
         };
         let ask = match copy.source {
             Some((source, offer)) if log.is_compacting() => {
@@ -278,7 +278,7 @@ impl PartitionLogs {
     }
 
     /// The replica has everything now, or does not need it any more.
-    fn end_copy(&mut self, host: &mut Host<'_>, group: GroupId) {
+    fn end_copy(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
         let copy = self.compacted_copies.copies.remove(&group);
         let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some((source, offer)) = copy.and_then(|copy| copy.source) else { return };
@@ -291,6 +291,7 @@ impl PartitionLogs {
         info!(host.logger, "copied a compacted file from another replica"; "group" => group.0, "from" => source.0,
             "bytes" => offer.file_bytes());
         self.compacted_copies.done += 1;
+        self.compactions.reset_pause(now.monotonic);
     }
 
     pub(super) fn heard_compacted_question(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {

@@ -76,6 +76,13 @@ impl Compactions {
         }
     }
 
+    /// A copy has replaced what passes failed at, so there is room and that damage is gone. The next pass must not wait for
+    /// minutes: only a pass finds out that later damage can be replaced in the same way.
+    pub(super) fn reset_pause(&mut self, now: Monotonic) {
+        self.pause = COMPACTION_PAUSE;
+        self.begin_at = self.begin_at.min(now + COMPACTION_PAUSE);
+    }
+
     /// The group is gone from this node.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.due.remove(&group);
