@@ -42,6 +42,9 @@ macro_rules! with_api_table {
                 describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse};
             ListGroups = 16, supported 0..=5, advertised from 0, flexible from 3,
                 list_groups::{ListGroupsRequest, ListGroupsResponse};
+            // Version 0 is followed by tokens without a header. librdkafka 2.0 hangs up if it is not advertised.
+            SaslHandshake = 17, supported 1..=1, advertised from 0, flexible from 2,
+                sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
             ApiVersions = 18, supported 0..=4, advertised from 0, flexible from 3,
                 api_versions::{ApiVersionsRequest, ApiVersionsResponse};
             CreateTopics = 19, supported 2..=7, advertised from 2, flexible from 5,
@@ -76,6 +79,8 @@ macro_rules! with_api_table {
                 alter_configs::{AlterConfigsRequest, AlterConfigsResponse};
             DescribeLogDirs = 35, supported 1..=4, advertised from 1, flexible from 2,
                 describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
+            SaslAuthenticate = 36, supported 0..=2, advertised from 0, flexible from 2,
+                sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
             CreatePartitions = 37, supported 0..=3, advertised from 0, flexible from 2,
                 create_partitions::{CreatePartitionsRequest, CreatePartitionsResponse};
             DeleteGroups = 42, supported 0..=2, advertised from 0, flexible from 2,
@@ -90,10 +95,14 @@ macro_rules! with_api_table {
                 offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
             DescribeClientQuotas = 48, supported 0..=1, advertised from 0, flexible from 1,
                 describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
+            AlterClientQuotas = 49, supported 0..=1, advertised from 0, flexible from 1,
+                alter_client_quotas::{AlterClientQuotasRequest, AlterClientQuotasResponse};
             DescribeUserScramCredentials = 50, supported 0..=0, advertised from 0, flexible from 0,
                 describe_user_scram_credentials::{
                     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse
                 };
+            AlterUserScramCredentials = 51, supported 0..=0, advertised from 0, flexible from 0,
+                alter_user_scram_credentials::{AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse};
             DescribeQuorum = 55, supported 0..=2, advertised from 0, flexible from 0,
                 describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse};
             DescribeCluster = 60, supported 0..=1, advertised from 0, flexible from 0,
@@ -159,16 +168,12 @@ with_api_table!(declare_api_keys);
 /// Kafka's APIs that Kauri lacks, by key: for messages about requests that are refused.
 #[rustfmt::skip]
 static LACKING: &[(i16, &str)] = &[
-    (17, "SaslHandshake"),
     (34, "AlterReplicaLogDirs"),
-    (36, "SaslAuthenticate"),
     (38, "CreateDelegationToken"),
     (39, "RenewDelegationToken"),
     (40, "ExpireDelegationToken"),
     (41, "DescribeDelegationToken"),
     (45, "AlterPartitionReassignments"),
-    (49, "AlterClientQuotas"),
-    (51, "AlterUserScramCredentials"),
     (52, "Vote"),
     (53, "BeginQuorumEpoch"),
     (54, "EndQuorumEpoch"),

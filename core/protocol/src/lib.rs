@@ -10,12 +10,14 @@
 
 #[macro_use]
 mod declare;
+pub mod acl;
 pub mod api;
 pub mod error;
 pub mod frame;
 pub mod header;
 pub mod messages;
 pub mod records;
+pub mod sasl;
 pub mod schema;
 pub mod wire;
 
