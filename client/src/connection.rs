@@ -16,7 +16,7 @@ use kauri_protocol::{
     wire::{EncodeError, Reader, Str, Writer},
 };
 
-use crate::cluster::CallId;
+use crate::{cluster::CallId, security::AccessError};
 
 /// Why the connection must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +36,8 @@ pub enum SendError {
     Unsupported(ApiKey),
     #[error("the broker's version of the request cannot express it: {0}")]
     Inexpressible(String),
+    #[error(transparent)]
+    Access(#[from] AccessError),
 }
 
 /// See the module head.
@@ -53,7 +55,7 @@ struct Waiting {
     correlation: i32,
     api: ApiKey,
     version: i16,
-    /// `None` for the handshake.
+    /// `None` for the handshake and for logins.
     call: Option<CallId>,
 }
 
@@ -64,6 +66,8 @@ pub enum Received {
     Ready,
     /// The broker does not know the version of ApiVersions that was tried: this is the next attempt.
     Again(Vec<Bytes>),
+    /// The response to a request of [`Connection::send_login`].
+    Login(Response),
     Answer(CallId, Response),
 }
 
@@ -121,6 +125,13 @@ impl Connection {
         Ok(frame)
     }
 
+    /// The frame of a SASL request, which belongs to no call.
+    pub fn send_login(&mut self, request: &Request) -> Result<Vec<Bytes>, SendError> {
+        let api = request.api_key();
+        let version = self.version(api).ok_or(SendError::Unsupported(api))?;
+        self.encode(request, version, None).map_err(|error| SendError::Inexpressible(error.to_string()))
+    }
+
     fn encode(&mut self, request: &Request, version: i16, call: Option<CallId>) -> Result<Vec<Bytes>, EncodeError> {
         let api = request.api_key();
         let correlation = self.next_correlation;
@@ -156,11 +167,14 @@ impl Connection {
         if header.correlation_id != waiting.correlation {
             return Err(ConnectionError::OutOfOrder);
         }
-        let Some(call) = waiting.call else {
+        if waiting.call.is_none() && waiting.api == ApiKey::ApiVersions {
             return self.receive_versions(reader, frame, waiting.version);
-        };
+        }
         let response = Response::decode(waiting.api, &mut reader, waiting.version).map_err(malformed)?;
-        Ok(Received::Answer(call, response))
+        Ok(match waiting.call {
+            Some(call) => Received::Answer(call, response),
+            None => Received::Login(response),
+        })
     }
 
     fn receive_versions(

@@ -4,6 +4,8 @@ use std::{ops::Add, time::Duration};
 
 use bytes::Bytes;
 
+use crate::security::{AccessError, Secret};
+
 /// Both clocks, read by the driver once per turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
@@ -34,7 +36,7 @@ impl Add<Duration> for Monotonic {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// Something happened to a connection.
+/// What a driver tells the client.
 #[derive(Debug)]
 pub enum Input {
     Connected(ConnectionId),
@@ -44,6 +46,10 @@ pub enum Input {
     Closed(ConnectionId),
     /// Could not be established, for a reason that people understand. Nothing follows.
     Unreachable(ConnectionId, String),
+    /// TLS failed. Nothing follows.
+    Rejected(ConnectionId, AccessError),
+    /// 32 unpredictable bytes, from which SCRAM derives its nonces. Given once, before the first `poll`.
+    Random(Secret),
 }
 
 /// What the client wants done; one value is reused for every turn and emptied by the driver.

@@ -39,6 +39,30 @@
 //! [`tokio::transaction::Handle`] writes records and a group's offsets atomically. `examples/copy.rs` is a loop that consumes,
 //! transforms and produces exactly once.
 //!
+//! A secured cluster needs [TLS and a login](security). All handles take the same configuration:
+//!
+//! ```no_run
+//! # fn example() -> std::io::Result<()> {
+//! use kauri_client::{
+//!     cluster::ClusterConfig,
+//!     security::{Login, Secret, Tls},
+//! };
+//!
+//! let password = Secret::new(std::fs::read_to_string("bob.password")?.trim_end());
+//! let cluster = ClusterConfig {
+//!     tls: Some(Tls { ca_pem: Some(std::fs::read("ca.pem")?), ..Tls::default() }),
+//!     login: Some(Login::scram("bob", password)),
+//!     ..ClusterConfig::new(vec![("kauri-1.example.com".to_owned(), 9092)], "example")
+//! };
+//! # let _ = cluster;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A refused login or certificate does not wait for a timeout. Records and operations fail, partitions stop, and group members
+//! and transactional producers end, each with an `Unsendable` error that holds an [`AccessError`](security::AccessError). What
+//! the access rules deny ends in the same way, as `Refused` with the broker's error code.
+//!
 //! Without tokio, whoever owns the sockets runs this loop for any of the state machines: hand every
 //! [`Input`](io::Input) to `handle`, then call `poll`, carry out its [`Effects`](io::Effects), take results, and come
 //! back with the next input or at `next_deadline`. Every change (`send`, `assign`, ...) is followed by a `poll`.
@@ -50,8 +74,10 @@ pub mod connection;
 pub mod consumer;
 pub mod group;
 pub mod io;
+mod login;
 pub mod metadata;
 pub mod offsets;
 pub mod producer;
+pub mod security;
 #[cfg(feature = "tokio")]
 pub mod tokio;

@@ -156,12 +156,18 @@ impl Offsets {
             self.done.push_back((id, Err(OffsetError::TimedOut { last: search.last })));
         }
         let mut plans: BTreeMap<i32, Plan> = BTreeMap::new();
+        let mut refused = Vec::new();
         for (&id, search) in &mut self.searches {
             if search.asked || search.not_before > now.monotonic {
                 continue;
             }
             cluster.want_topic(&search.topic);
             let Some(leader) = cluster.metadata().leader(&search.topic, search.partition) else {
+                if let Some(error) = cluster.rejection() {
+                    refused.push((id, SendError::from(error.clone()).into()));
+                } else if cluster.is_denied(&search.topic) {
+                    refused.push((id, OffsetError::Refused(ErrorCode::TopicAuthorizationFailed)));
+                }
                 if let Some(topic) = cluster.metadata().topics.get(&search.topic)
                     && topic.error.is_error()
                 {
@@ -187,6 +193,7 @@ impl Offsets {
                 search.asked = true;
             }
         }
+        refused.into_iter().for_each(|(id, error)| self.finish(id, Err(error)));
         for (leader, plan) in plans {
             let request = ListOffsetsRequest {
                 isolation_level: self.isolation_level,

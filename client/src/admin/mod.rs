@@ -1,4 +1,4 @@
-//! Administration: topics, configurations, the cluster, offsets, consumer groups, transactions.
+//! Administration: topics, configurations, the cluster, offsets, consumer groups, transactions, access rules, users, quotas.
 //!
 //! Owns the operations in progress. Invariant: every operation ends exactly once, at its deadline at the latest. An
 //! operation is tried again after an error that may pass; that is safe for all of them, but what an attempt without an
@@ -14,6 +14,7 @@ mod describe_configs;
 mod describe_log_dirs;
 mod describe_topics;
 mod groups;
+mod security;
 mod transactions;
 
 use std::{
@@ -38,6 +39,7 @@ use self::{
     describe_configs::DescribeConfigs,
     describe_topics::DescribeTopics,
     groups::{GroupAction, GroupTask},
+    security::AnyBroker,
 };
 pub use self::{
     create_topics::{CreatedTopic, NewTopic},
@@ -46,10 +48,11 @@ pub use self::{
     describe_log_dirs::LogDirectory,
     describe_topics::{PartitionDescription, TopicDescription},
     groups::{GroupDescription, GroupListing, GroupMember, GroupOffsets},
+    security::{Acl, AclFilter, Changed, QuotaName, QuotaTarget, Quotas, ScramCredential, Users},
     transactions::{TransactionDescription, TransactionListing},
 };
 use crate::{
-    cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
+    cluster::{CallError, CallId, Cluster, ClusterConfig, Target, throttle},
     connection::SendError,
     group::{GroupError, Misunderstood},
     io::{Effects, Input, Monotonic, Now},
@@ -75,7 +78,7 @@ pub enum AdminError {
 pub struct OperationId(pub u64);
 
 /// What an operation came to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum AdminAnswer {
     Created(BTreeMap<Str, Result<CreatedTopic, AdminError>>),
     Deleted(BTreeMap<Str, Result<(), AdminError>>),
@@ -96,6 +99,11 @@ pub enum AdminAnswer {
     Transactions(Vec<TransactionListing>),
     Transaction(TransactionDescription),
     ProducerFenced,
+    Changed(Changed),
+    Acls(Vec<Acl>),
+    AclsDeleted(Vec<Acl>, Changed),
+    Users(Users),
+    Quotas(Quotas),
 }
 
 #[derive(Debug)]
@@ -122,6 +130,7 @@ enum Task {
     Group(Box<GroupTask>),
     AddPartitions(AddPartitions),
     DeleteRecords(DeleteRecords),
+    AnyBroker(AnyBroker),
 }
 
 /// What an answer means for its operation.
@@ -385,6 +394,11 @@ impl Admin {
         id
     }
 
+    fn finish(&mut self, id: OperationId, result: Result<AdminAnswer, AdminError>) {
+        self.operations.remove(&id);
+        self.results.push_back((id, result));
+    }
+
     /// Makes the operation's next call, or ends it if its time is over.
     fn advance(&mut self, now: Now, id: OperationId) {
         let operation = self.operations.get_mut(&id).expect("the caller took it from there");
@@ -419,6 +433,7 @@ impl Admin {
                 ConfigResource::Broker(node) => (Target::Node(node), task.request().into()),
             },
             Task::DescribeCluster => (Target::Any, DescribeClusterRequest::default().into()),
+            Task::AnyBroker(task) => (Target::Any, (*task.request).clone()),
             Task::ListOffsets { .. } => return,
             Task::ListGroups { node } => (Target::Node(*node), ListGroupsRequest::default().into()),
             Task::ListTransactions { node, states } => (
@@ -439,7 +454,14 @@ impl Admin {
                 match self.cluster.metadata().leader(&task.topic, task.partition) {
                     Some(leader) if self.cluster.prepare(leader) => (Target::Node(leader), task.request(left).into()),
                     Some(_) => return,
+                    None if self.cluster.is_denied(&task.topic) => {
+                        let error = ErrorCode::TopicAuthorizationFailed;
+                        return self.finish(id, Err(AdminError::Refused { error, message: None }));
+                    }
                     None => {
+                        if let Some(error) = self.cluster.rejection().cloned() {
+                            return self.finish(id, Err(SendError::from(error).into()));
+                        }
                         operation.last = "the partition's leader is not known".to_owned();
                         operation.not_before = now.monotonic + RETRY_PAUSE;
                         self.cluster.refresh_metadata();
@@ -481,14 +503,12 @@ impl Admin {
             // Its time may be over.
             let Some((&id, operation)) = asked else { continue };
             operation.call = None;
+            let pause = answer.as_ref().map_or(Duration::ZERO, throttle).max(RETRY_PAUSE);
             match operation.take(answer) {
-                Progress::Done(result) => {
-                    self.operations.remove(&id);
-                    self.results.push_back((id, result));
-                }
+                Progress::Done(result) => self.finish(id, result),
                 Progress::Again(last) => {
                     operation.last = last;
-                    operation.not_before = now.monotonic + RETRY_PAUSE;
+                    operation.not_before = now.monotonic + pause;
                     self.cluster.refresh_metadata();
                 }
             }
@@ -578,6 +598,9 @@ impl Operation {
                 }
             }
             (Task::Group(task), response) => task.take(response),
+            (Task::AnyBroker(task), response) => {
+                (task.interpret)(response).map_or_else(done_or_again, |answer| Progress::Done(Ok(answer)))
+            }
             (Task::AddPartitions(task), Response::CreatePartitions(response)) => match task.take(response) {
                 None => again(None),
                 Some(Ok(())) => Progress::Done(Ok(AdminAnswer::PartitionsAdded)),
@@ -625,6 +648,7 @@ impl Operation {
                 | Task::ListTransactions { .. }
                 | Task::DescribeLogDirs { .. }
                 | Task::Group(_)
+                | Task::AnyBroker(_)
                 | Task::DeleteRecords(_) => {}
             }
         }
@@ -657,6 +681,7 @@ impl Operation {
             | Task::DescribeLogDirs { .. }
             | Task::Group(_)
             | Task::AddPartitions(_)
+            | Task::AnyBroker(_)
             | Task::DeleteRecords(_) => Err(error),
         }
     }

@@ -32,6 +32,7 @@ use self::{
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
+    connection::SendError,
     io::{Effects, Input, Monotonic, Now},
     offsets::{OffsetAt, Offsets, SearchId, SearchResult},
 };
@@ -85,7 +86,7 @@ pub struct Consumer {
     /// Answers to calls that somebody else made on the same cluster.
     others: VecDeque<(CallId, Result<Response, CallError>)>,
     next_generation: u64,
-    /// Topics whose partitions a group shares out, and whether it was told that they do not exist.
+    /// Topics whose partitions a group shares out, and whether it was told that they do not exist or are denied.
     subscribed: BTreeMap<Str, bool>,
     metadata_generation: u64,
     /// Sent so far.
@@ -396,12 +397,15 @@ impl Consumer {
             }
         }
         for (name, is_told) in &mut self.subscribed {
-            let is_missing = topics.get(name).is_some_and(|topic| topic.error == ErrorCode::UnknownTopicOrPartition);
-            if is_missing && !*is_told {
-                let error = PartitionError { topic: name.clone(), partition: -1, error: ConsumeError::Missing };
-                self.errors.push_back(error);
+            let error = match topics.get(name).map(|topic| topic.error) {
+                Some(ErrorCode::UnknownTopicOrPartition) => Some(ConsumeError::Missing),
+                Some(error @ ErrorCode::TopicAuthorizationFailed) => Some(ConsumeError::Refused(error)),
+                Some(_) | None => None,
+            };
+            let was_told = std::mem::replace(is_told, error.is_some());
+            if let Some(error) = error.filter(|_| !was_told) {
+                self.errors.push_back(PartitionError { topic: name.clone(), partition: -1, error });
             }
-            *is_told = is_missing;
         }
     }
 
@@ -441,11 +445,17 @@ impl Consumer {
         // No partition takes all of the buffer while others have nothing.
         let share = (self.config.prefetch_bytes / self.partitions.len().max(1)).max(1);
         let mut plans: BTreeMap<i32, BTreeMap<Place, Want>> = BTreeMap::new();
+        let mut refused = Vec::new();
         for (place, partition) in &mut self.partitions {
             if !partition.is_fetchable(now, share) {
                 continue;
             }
             let Some(leading) = self.cluster.metadata().leading(&place.0, place.1) else {
+                if let Some(error) = self.cluster.rejection() {
+                    refused.push((place.clone(), SendError::from(error.clone()).into()));
+                } else if self.cluster.is_denied(&place.0) {
+                    refused.push((place.clone(), ConsumeError::Refused(ErrorCode::TopicAuthorizationFailed)));
+                }
                 let error = self.cluster.metadata().topics.get(&place.0).map(|topic| topic.error);
                 let last = match error.filter(|error| error.is_error()) {
                     Some(error) => error.to_string(),
@@ -457,7 +467,8 @@ impl Consumer {
                 continue;
             };
             // One request at a time: what comes meanwhile goes into the next one.
-            if self.brokers.get(&leading.node).is_some_and(|broker| !broker.is_free(now)) {
+            let is_busy = self.brokers.get(&leading.node).is_some_and(|broker| !broker.is_free(now));
+            if is_busy || self.cluster.is_throttled(leading.node) {
                 continue;
             }
             let want = Want {
@@ -468,6 +479,7 @@ impl Consumer {
             };
             plans.entry(leading.node).or_default().insert(place.clone(), want);
         }
+        refused.into_iter().for_each(|(place, error)| self.stop(&place, error));
         // A long poll keeps its part of the buffer for as long as it waits, so there is one for each broker.
         let brokers = self.brokers.len().max(plans.len()).max(1);
         let bytes = self.config.fetch_bytes.min((self.config.prefetch_bytes / brokers).max(1));

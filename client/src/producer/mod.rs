@@ -368,14 +368,16 @@ impl Producer {
                 records.into_iter().for_each(|(_, record)| self.place_one(now, &name, record));
                 continue;
             }
-            let refused = error.is_error() && !error.is_retriable();
+            let is_final = error.is_error() && !error.is_retriable() && error != ErrorCode::TopicAuthorizationFailed;
+            let refusal = refusal(&self.cluster, &name);
+            let refusal = refusal.or_else(|| is_final.then_some(FailureReason::Refused { error, message: None }));
             let timeout = self.config.delivery_timeout;
             while let Some(&(since, _)) = topic.unplaced.front()
-                && (refused || since + timeout <= now.monotonic)
+                && (refusal.is_some() || since + timeout <= now.monotonic)
             {
                 let (_, record) = topic.unplaced.pop_front().expect("there is a first one");
-                let reason = if refused {
-                    FailureReason::Refused { error, message: None }
+                let reason = if let Some(refusal) = &refusal {
+                    refusal.clone()
                 } else if error.is_error() {
                     FailureReason::TimedOut { last: error.to_string() }
                 } else {
@@ -480,6 +482,10 @@ impl Producer {
             }
             let Some(leader) = self.cluster.metadata().leader(&partition.topic, partition.index) else {
                 self.cluster.refresh_metadata();
+                if let Some(reason) = refusal(&self.cluster, &partition.topic) {
+                    partition.fail_unsent(&reason, &mut self.results);
+                    self.note(now, slot);
+                }
                 continue;
             };
             if partition.bound_to().is_some_and(|node| node != leader) {
@@ -487,7 +493,10 @@ impl Producer {
                 continue;
             }
             let in_flight = self.in_flight.get(&leader).copied().unwrap_or(0);
-            if in_flight >= self.config.in_flight_max || !self.cluster.prepare(leader) {
+            if in_flight >= self.config.in_flight_max
+                || self.cluster.is_throttled(leader)
+                || !self.cluster.prepare(leader)
+            {
                 continue;
             }
             let plan = plans.entry(leader).or_default();
@@ -640,6 +649,15 @@ impl Producer {
 struct Plan {
     batches: Vec<(Slot, Bytes)>,
     bytes: usize,
+}
+
+/// Why waiting for the topic's leaders is of no use, if so.
+fn refusal(cluster: &Cluster, topic: &str) -> Option<FailureReason> {
+    let denied = FailureReason::Refused { error: ErrorCode::TopicAuthorizationFailed, message: None };
+    match cluster.rejection() {
+        Some(error) => Some(FailureReason::Unsendable(error.clone().into())),
+        None => cluster.is_denied(topic).then_some(denied),
+    }
 }
 
 fn known_partitions(cluster: &Cluster, topic: &str) -> i32 {

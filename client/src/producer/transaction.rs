@@ -66,7 +66,7 @@ pub enum TransactionError {
     Fenced,
     #[error("the coordinator refused this producer: {0}")]
     Refused(ErrorCode),
-    #[error("{0}; transactions need Kauri, or Apache Kafka 4.0 or newer")]
+    #[error("{}{}", .0, if matches!(.0, CallSendError::Access(_)) { "" } else { "; transactions need Kauri, or Apache Kafka 4.0 or newer" })]
     Unsendable(#[from] CallSendError),
     #[error("the producer's task is gone")]
     Closed,
@@ -300,7 +300,8 @@ impl TransactionalProducer {
         };
         let cluster = &mut self.producer.cluster;
         let Some(target) = coordinator.reach(now, cluster) else { return Ok(()) };
-        if cluster.version_at(target, ApiKey::EndTxn) < Some(END_TXN_VERSION_MIN) {
+        // The call itself tells of a rejection.
+        if !cluster.is_rejected_by(target) && cluster.version_at(target, ApiKey::EndTxn) < Some(END_TXN_VERSION_MIN) {
             return Err(CallSendError::Unsupported(ApiKey::EndTxn).into());
         }
         let timeout = CALL_TIMEOUT.min(cluster.config().request_timeout);

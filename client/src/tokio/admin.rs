@@ -8,13 +8,14 @@ use kauri_protocol::wire::Str;
 use super::driver::{Machine, Owner, Shared};
 use crate::{
     admin::{
-        Admin, AdminAnswer, AdminError, ClusterDescription, ConfigEntry, ConfigResource, CreatedTopic,
-        GroupDescription, GroupListing, GroupOffsets, LogDirectory, NewTopic, OperationId, TopicDescription,
-        TransactionDescription, TransactionListing,
+        Acl, AclFilter, Admin, AdminAnswer, AdminError, Changed, ClusterDescription, ConfigEntry, ConfigResource,
+        CreatedTopic, GroupDescription, GroupListing, GroupOffsets, LogDirectory, NewTopic, OperationId, QuotaTarget,
+        Quotas, ScramCredential, TopicDescription, TransactionDescription, TransactionListing, Users,
     },
     cluster::ClusterConfig,
     io::{Effects, Input, Monotonic, Now},
     offsets::{OffsetAt, SearchResult},
+    security::Hash,
 };
 
 #[derive(Debug)]
@@ -70,8 +71,9 @@ impl Handle {
     /// Starts on the current runtime; panics outside of one.
     #[must_use]
     pub fn start(cluster: ClusterConfig, timeout: Duration) -> Self {
+        let tls = cluster.tls.clone();
         let task = AdminTask { admin: Admin::new(cluster), waiting: BTreeMap::new() };
-        Self { task: Arc::new(Shared::start(task)), timeout }
+        Self { task: Arc::new(Shared::start(task, tls)), timeout }
     }
 
     /// See [`Admin::create_topics`].
@@ -239,6 +241,77 @@ impl Handle {
     pub async fn fence_producer(&self, id: &str) -> Result<(), AdminError> {
         match self.run(|admin, now, timeout| admin.fence_producer(now, id, timeout)).await? {
             AdminAnswer::ProducerFenced => Ok(()),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::create_acls`].
+    pub async fn create_acls(&self, rules: impl IntoIterator<Item = Acl>) -> Result<Changed, AdminError> {
+        match self.run(|admin, now, timeout| admin.create_acls(now, rules, timeout)).await? {
+            AdminAnswer::Changed(changed) => Ok(changed),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::describe_acls`].
+    pub async fn describe_acls(&self, filter: AclFilter) -> Result<Vec<Acl>, AdminError> {
+        match self.run(|admin, now, timeout| admin.describe_acls(now, filter, timeout)).await? {
+            AdminAnswer::Acls(rules) => Ok(rules),
+            other => unexpected(&other),
+        }
+    }
+
+    /// The rules that were deleted. See [`Admin::delete_acls`].
+    pub async fn delete_acls(
+        &self,
+        filters: impl IntoIterator<Item = AclFilter>,
+    ) -> Result<(Vec<Acl>, Changed), AdminError> {
+        match self.run(|admin, now, timeout| admin.delete_acls(now, filters, timeout)).await? {
+            AdminAnswer::AclsDeleted(rules, changed) => Ok((rules, changed)),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::set_user`].
+    pub async fn set_user(&self, name: &str, credentials: &[ScramCredential]) -> Result<Changed, AdminError> {
+        match self.run(|admin, now, timeout| admin.set_user(now, name, credentials, timeout)).await? {
+            AdminAnswer::Changed(changed) => Ok(changed),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::delete_user`].
+    pub async fn delete_user(&self, name: &str, hashes: &[Hash]) -> Result<Changed, AdminError> {
+        match self.run(|admin, now, timeout| admin.delete_user(now, name, hashes, timeout)).await? {
+            AdminAnswer::Changed(changed) => Ok(changed),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::describe_users`].
+    pub async fn describe_users(&self) -> Result<Users, AdminError> {
+        match self.run(|admin, now, timeout| admin.describe_users(now, timeout)).await? {
+            AdminAnswer::Users(users) => Ok(users),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::alter_quotas`].
+    pub async fn alter_quotas<'a>(
+        &self,
+        target: QuotaTarget,
+        changes: impl IntoIterator<Item = (&'a str, Option<f64>)>,
+    ) -> Result<Changed, AdminError> {
+        match self.run(|admin, now, timeout| admin.alter_quotas(now, target, changes, timeout)).await? {
+            AdminAnswer::Changed(changed) => Ok(changed),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::describe_quotas`].
+    pub async fn describe_quotas(&self) -> Result<Quotas, AdminError> {
+        match self.run(|admin, now, timeout| admin.describe_quotas(now, timeout)).await? {
+            AdminAnswer::Quotas(quotas) => Ok(quotas),
             other => unexpected(&other),
         }
     }

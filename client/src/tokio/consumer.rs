@@ -66,13 +66,14 @@ impl Handle {
     /// Starts a consumer on the current runtime; panics outside of one.
     #[must_use]
     pub fn start(cluster: ClusterConfig, config: ConsumerConfig) -> Self {
+        let tls = cluster.tls.clone();
         let turns = Arc::new(Notify::new());
         let task = ConsumerTask {
             consumer: Consumer::new(cluster, config),
             searches: BTreeMap::new(),
             turns: Arc::clone(&turns),
         };
-        Self { task: Shared::start(task), turns }
+        Self { task: Shared::start(task, tls), turns }
     }
 
     /// See [`Consumer::assign`].

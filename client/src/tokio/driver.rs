@@ -10,7 +10,10 @@ use super::{
     clock::Clock,
     socket::{INPUTS_MAX, Sockets},
 };
-use crate::io::{Effects, Input, Monotonic, Now};
+use crate::{
+    io::{Effects, Input, Monotonic, Now},
+    security::{Secret, Tls},
+};
 
 /// How many inputs are taken in one turn.
 const INPUTS_PER_TURN: usize = 64;
@@ -81,13 +84,13 @@ impl<M: Machine> std::ops::Deref for Owner<M> {
 
 impl<M: Machine> Shared<M> {
     /// Starts the task on the current runtime; panics outside of one.
-    pub(super) fn start(machine: M) -> Owner<M> {
+    pub(super) fn start(machine: M, tls: Option<Tls>) -> Owner<M> {
         let shared = Arc::new(Self {
             state: Mutex::new(State { machine, handles_gone: false, ended: false }),
             clock: Clock::start(),
             wake: Arc::default(),
         });
-        ::tokio::spawn(drive(Arc::clone(&shared)));
+        ::tokio::spawn(drive(Arc::clone(&shared), tls));
         Owner { shared }
     }
 
@@ -124,19 +127,23 @@ pub(super) async fn after_turns<T>(turns: &Notify, look: impl Fn() -> Option<T>)
     }
 }
 
-async fn drive<M: Machine>(shared: Arc<Shared<M>>) {
+async fn drive<M: Machine>(shared: Arc<Shared<M>>, tls: Option<Tls>) {
     let _end = End(Arc::clone(&shared));
     let (sender, mut inputs) = mpsc::channel(INPUTS_MAX);
-    let mut sockets = Sockets::new(sender, Arc::clone(&shared.wake));
+    let mut sockets = Sockets::new(sender, Arc::clone(&shared.wake), tls.as_ref());
     let mut effects = Effects::default();
-    let mut first = None;
+    let mut seed = vec![0; 32];
+    // Only SCRAM needs it, and says so if it is missing.
+    let mut first = getrandom::getrandom(&mut seed).is_ok().then(|| Input::Random(Secret::new(seed)));
     loop {
         let deadline = {
             let mut state = shared.lock_state();
             let now = shared.clock.now();
             let mut taken = 0;
             while let Some(input) = first.take().or_else(|| inputs.try_recv().ok()) {
-                if let Input::Closed(connection) | Input::Unreachable(connection, _) = input {
+                if let Input::Closed(connection) | Input::Unreachable(connection, _) | Input::Rejected(connection, _) =
+                    input
+                {
                     sockets.forget(connection);
                 }
                 state.machine.handle(now, input);

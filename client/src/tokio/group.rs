@@ -93,6 +93,7 @@ impl Handle {
     /// Starts a member on the current runtime; panics outside of one.
     #[must_use]
     pub fn start(cluster: ClusterConfig, consumer: ConsumerConfig, config: GroupConfig) -> Self {
+        let tls = cluster.tls.clone();
         let turns = Arc::new(Notify::new());
         let task = GroupTask {
             consumer: GroupConsumer::new(cluster, consumer, config),
@@ -100,7 +101,7 @@ impl Handle {
             turns: Arc::clone(&turns),
             has_ended: false,
         };
-        Self { task: Shared::start(task), turns }
+        Self { task: Shared::start(task, tls), turns }
     }
 
     /// The next record of any partition, as soon as there is one. Nothing is lost if the future is dropped.

@@ -10,4 +10,13 @@ mod driver;
 pub mod group;
 pub mod producer;
 mod socket;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+mod tls;
 pub mod transaction;
+
+use crate::security::{AccessError, Tls};
+
+/// Finds malformed certificates and keys now. Otherwise the first connection reports them.
+pub fn check_tls(tls: &Tls) -> Result<(), AccessError> {
+    tls::Connector::new(tls).map(drop)
+}

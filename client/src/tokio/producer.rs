@@ -101,6 +101,7 @@ impl Handle {
     /// Starts a producer on the current runtime; panics outside of one.
     #[must_use]
     pub fn start(cluster: ClusterConfig, config: ProducerConfig) -> Self {
+        let tls = cluster.tls.clone();
         let results = Arc::new(Notify::new());
         let task = ProducerTask {
             producer: Producer::new(cluster, config),
@@ -108,7 +109,7 @@ impl Handle {
             results: Arc::clone(&results),
             flushing: false,
         };
-        Self { task: Arc::new(Shared::start(task)), results }
+        Self { task: Arc::new(Shared::start(task, tls)), results }
     }
 
     /// Takes a record, after there is room for it. The order of calls is the order of the records. The result is the

@@ -1,7 +1,8 @@
 //! Connections: one task each, which connects, reads frames and writes frames.
 //!
 //! Invariant: frames are written in the order in which they were handed over, whole or not at all unless the connection
-//! ends; a connection ends with one [`Input::Closed`] or [`Input::Unreachable`], unless it is closed from this side.
+//! ends; a connection ends with one [`Input::Closed`], [`Input::Unreachable`] or [`Input::Rejected`], unless it is closed
+//! from this side.
 
 use std::{
     collections::BTreeMap,
@@ -14,18 +15,19 @@ use std::{
 };
 
 use ::tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
     sync::{Notify, mpsc},
     task::JoinHandle,
 };
 use bytes::{Buf, Bytes};
 use kauri_protocol::frame::{FrameLimits, FrameSplitter};
 
-use crate::io::{ConnectionId, Dial, Effects, Input, Send};
+use super::tls::{Connector, rejection};
+use crate::{
+    io::{ConnectionId, Dial, Effects, Input, Send},
+    security::{AccessError, Tls},
+};
 
 /// The longest answer that is read. A fetch is asked for less, but its first batch comes whole.
 const FRAME_BYTES_MAX: usize = 256 << 20;
@@ -59,11 +61,12 @@ pub(super) struct Sockets {
     unsent: Arc<Unsent>,
     /// Told when there is room for more to send.
     wake: Arc<Notify>,
+    tls: Option<Result<Connector, AccessError>>,
 }
 
 impl Sockets {
-    pub(super) fn new(inputs: mpsc::Sender<Input>, wake: Arc<Notify>) -> Self {
-        Self { sockets: BTreeMap::new(), inputs, unsent: Arc::default(), wake }
+    pub(super) fn new(inputs: mpsc::Sender<Input>, wake: Arc<Notify>, tls: Option<&Tls>) -> Self {
+        Self { sockets: BTreeMap::new(), inputs, unsent: Arc::default(), wake, tls: tls.map(Connector::new) }
     }
 
     /// Whether more should be sent.
@@ -107,7 +110,7 @@ impl Sockets {
         let account =
             Account { socket: Arc::clone(&unsent), all: Arc::clone(&self.unsent), wake: Arc::clone(&self.wake) };
         let connection = dial.connection;
-        let task = ::tokio::spawn(run(dial, self.inputs.clone(), account, to_write));
+        let task = ::tokio::spawn(run(dial, self.tls.clone(), self.inputs.clone(), account, to_write));
         self.sockets.insert(connection, Socket { frames, task, unsent });
     }
 
@@ -170,29 +173,59 @@ impl Drop for Account {
 }
 
 /// The account is dropped after the frames, so that it covers every frame that was ever taken.
-async fn run(dial: Dial, inputs: mpsc::Sender<Input>, account: Account, frames: mpsc::UnboundedReceiver<Vec<Bytes>>) {
+async fn run(
+    dial: Dial,
+    tls: Option<Result<Connector, AccessError>>,
+    inputs: mpsc::Sender<Input>,
+    account: Account,
+    frames: mpsc::UnboundedReceiver<Vec<Bytes>>,
+) {
     let connection = dial.connection;
-    let stream = match TcpStream::connect((dial.host.as_str(), dial.port)).await {
-        Ok(stream) => stream,
-        Err(error) => {
-            // As at the end.
-            let _ = inputs.send(Input::Unreachable(connection, error.to_string())).await;
-            return;
+    let served = async {
+        let tls = tls.transpose()?;
+        let stream = match TcpStream::connect((dial.host.as_str(), dial.port)).await {
+            Ok(stream) => stream,
+            Err(error) => return Ok(Input::Unreachable(connection, error.to_string())),
+        };
+        if stream.set_nodelay(true).is_ok() {
+            match tls {
+                None => serve(connection, stream.into_split(), &inputs, &account, frames).await?,
+                Some(tls) => {
+                    let halves = ::tokio::io::split(tls.connect(&dial.host, stream).await?);
+                    serve(connection, halves, &inputs, &account, frames).await?;
+                }
+            }
         }
+        Ok(Input::Closed(connection))
     };
-    if stream.set_nodelay(true).is_ok() && inputs.send(Input::Connected(connection)).await.is_ok() {
-        let (reader, writer) = stream.into_split();
-        // Whichever ends first ends the connection; why is of no use to the state machine.
-        ::tokio::select! {
-            _ = read(connection, reader, &inputs) => {}
-            _ = write(writer, frames, &account) => {}
-        }
-    }
+    let end = served.await.unwrap_or_else(|error| Input::Rejected(connection, error));
     // Nobody listens any more if the client is gone.
-    let _ = inputs.send(Input::Closed(connection)).await;
+    let _ = inputs.send(end).await;
 }
 
-async fn read(connection: ConnectionId, mut reader: OwnedReadHalf, inputs: &mpsc::Sender<Input>) -> io::Result<()> {
+/// Whichever direction ends first ends the connection. Why is of no use to the state machine, unless it is a rejection.
+async fn serve(
+    connection: ConnectionId,
+    (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    inputs: &mpsc::Sender<Input>,
+    account: &Account,
+    frames: mpsc::UnboundedReceiver<Vec<Bytes>>,
+) -> Result<(), AccessError> {
+    if inputs.send(Input::Connected(connection)).await.is_err() {
+        return Ok(());
+    }
+    let ended = ::tokio::select! {
+        ended = read(connection, reader, inputs) => ended,
+        ended = write(writer, frames, account) => ended,
+    };
+    ended.err().as_ref().and_then(rejection).map_or(Ok(()), Err)
+}
+
+async fn read(
+    connection: ConnectionId,
+    mut reader: impl AsyncRead + Unpin,
+    inputs: &mpsc::Sender<Input>,
+) -> io::Result<()> {
     let mut splitter = FrameSplitter::new(FrameLimits::Fixed { bytes_max: FRAME_BYTES_MAX });
     loop {
         let count = reader.read(splitter.spare()).await?;
@@ -209,7 +242,7 @@ async fn read(connection: ConnectionId, mut reader: OwnedReadHalf, inputs: &mpsc
 }
 
 async fn write(
-    mut writer: OwnedWriteHalf,
+    mut writer: impl AsyncWrite + Unpin,
     mut frames: mpsc::UnboundedReceiver<Vec<Bytes>>,
     account: &Account,
 ) -> io::Result<()> {
@@ -229,6 +262,8 @@ async fn write(
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
+            // TLS keeps bytes back, and what counts as written may be followed by the end of this task.
+            writer.flush().await?;
             account.written(written);
             let mut left = written;
             while first < waiting.len() && left >= waiting[first].len() {

@@ -89,9 +89,10 @@ impl Handle {
     /// Starts a producer on the current runtime; panics outside of one.
     #[must_use]
     pub fn start(cluster: ClusterConfig, config: TransactionConfig) -> Self {
+        let tls = cluster.tls.clone();
         let (producer, turns) = (TransactionalProducer::new(cluster, config), Arc::new(Notify::new()));
         let task = TransactionTask { producer, turns: Arc::clone(&turns), closed_until: None, has_ended: false };
-        Self { task: Shared::start(task), turns }
+        Self { task: Shared::start(task, tls), turns }
     }
 
     /// Begins a transaction, once the producer has started and the last transaction has ended. Errors are fatal.

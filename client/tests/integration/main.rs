@@ -7,5 +7,6 @@ mod group;
 mod hostile;
 mod producer;
 mod producer_faults;
+mod security;
 mod support;
 mod tokio;

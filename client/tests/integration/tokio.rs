@@ -21,8 +21,8 @@ use kauri_protocol::{
     wire::Reader,
 };
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::TcpListener,
     sync::Notify,
 };
 
@@ -57,7 +57,7 @@ impl Server {
     }
 }
 
-async fn serve(mut stream: TcpStream, shared: Arc<Shared>, port: u16) {
+async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, shared: Arc<Shared>, port: u16) {
     let mut splitter = FrameSplitter::new(FrameLimits::Fixed { bytes_max: 100 << 20 });
     loop {
         match stream.read(splitter.spare()).await {
@@ -67,7 +67,7 @@ async fn serve(mut stream: TcpStream, shared: Arc<Shared>, port: u16) {
         while let Some(frame) = splitter.next_frame().unwrap() {
             if let Some(answer) = answer(&shared, frame, port).await {
                 let length = u32::try_from(answer.len()).unwrap().to_be_bytes();
-                if stream.write_all(&[&length[..], &answer].concat()).await.is_err() {
+                if stream.write_all(&[&length[..], &answer].concat()).await.is_err() || stream.flush().await.is_err() {
                     return;
                 }
             }
@@ -204,4 +204,88 @@ async fn nobody_there_is_an_error_and_not_a_wait_without_end() {
     let config = ClusterConfig::new(vec![("127.0.0.1".to_owned(), port)], "test");
     let admin = admin::Handle::start(config, Duration::from_millis(200));
     assert!(admin.list_topics().await.is_err());
+}
+
+#[cfg(feature = "tls")]
+mod tls {
+    use kauri_client::{
+        admin::AdminError,
+        connection::SendError,
+        security::{AccessError, ClientCertificate, Secret, Tls},
+    };
+    use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
+    use tokio_rustls::{
+        TlsAcceptor,
+        rustls::{RootCertStore, ServerConfig, pki_types::PrivateKeyDer, server::WebPkiClientVerifier},
+    };
+
+    use super::*;
+
+    fn certificate(name: &str) -> CertifiedKey<KeyPair> {
+        generate_simple_self_signed([name.to_owned()]).unwrap()
+    }
+
+    fn present(own: &CertifiedKey<KeyPair>) -> Option<ClientCertificate> {
+        let key_pem = Secret::new(own.signing_key.serialize_pem());
+        Some(ClientCertificate { chain_pem: own.cert.pem().into_bytes(), key_pem })
+    }
+
+    /// A broker named `broker` that demands a client certificate, and what it takes to get in.
+    #[allow(deprecated, reason = "ring is the only provider here")]
+    async fn start() -> ClusterConfig {
+        let (broker, client, mut roots) = (certificate("broker"), certificate("client"), RootCertStore::empty());
+        roots.add(client.cert.der().clone()).unwrap();
+        let key = PrivateKeyDer::Pkcs8(broker.signing_key.serialize_der().into());
+        let config = ServerConfig::builder()
+            .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build().unwrap())
+            .with_single_cert(vec![broker.cert.der().clone()], key);
+        let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let (port, shared) = (listener.local_addr().unwrap().port(), Server::start().await.shared);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (accepted, shared) = (acceptor.accept(stream), Arc::clone(&shared));
+                tokio::spawn(async move {
+                    if let Ok(stream) = accepted.await {
+                        serve(stream, shared, port).await;
+                    }
+                });
+            }
+        });
+        let ca_pem = Some(broker.cert.pem().into_bytes());
+        let tls = Some(Tls { ca_pem, certificate: present(&client), server_name: Some("broker".to_owned()) });
+        ClusterConfig { tls, ..ClusterConfig::new(vec![("127.0.0.1".to_owned(), port)], "test") }
+    }
+
+    #[tokio::test]
+    async fn a_large_record_passes_through_mutual_tls() {
+        let (config, value) = (start().await, vec![7; 500_000]);
+        let producer = producer::Handle::start(config.clone(), ProducerConfig::default());
+        let record = ProducerRecord { topic: "t", partition: Some(0), value: Some(&value), ..Default::default() };
+        producer.send(record).await.unwrap().await.unwrap();
+        let consumer = consumer::Handle::start(config, ConsumerConfig::default());
+        consumer.assign("t", 0, Start::Earliest);
+        assert_eq!(consumer.next().await.unwrap().value.as_deref(), Some(&value[..]));
+    }
+
+    #[tokio::test]
+    async fn a_failed_verification_on_either_side_is_reported_without_a_timeout() {
+        let config = start().await;
+        let (right, other) = (config.tls.clone().unwrap(), certificate("broker"));
+        let failure = async |tls| {
+            let admin =
+                admin::Handle::start(ClusterConfig { tls: Some(tls), ..config.clone() }, Duration::from_secs(60));
+            match admin.describe_cluster().await {
+                Err(AdminError::Unsendable(SendError::Access(error))) => error,
+                other => panic!("{other:?}"),
+            }
+        };
+        let other_authority = Tls { ca_pem: Some(other.cert.pem().into_bytes()), ..right.clone() };
+        assert!(matches!(failure(other_authority).await, AccessError::BrokerNotTrusted(_)));
+        assert!(matches!(failure(Tls { server_name: None, ..right.clone() }).await, AccessError::BrokerNotTrusted(_)));
+        assert!(matches!(failure(Tls { certificate: None, ..right.clone() }).await, AccessError::TlsRefused(_)));
+        let stranger = Tls { certificate: present(&other), ..right.clone() };
+        assert!(matches!(failure(stranger).await, AccessError::TlsRefused(_)));
+        assert!(matches!(failure(Tls { ca_pem: Some(Vec::new()), ..right }).await, AccessError::TlsConfig(_)));
+    }
 }

@@ -145,6 +145,8 @@ pub struct Brokers {
     pub controller: i32,
     pub topics: BTreeMap<Str, Vec<Partition>>,
     pub auto_create: Option<i32>,
+    /// Topics that metadata denies.
+    pub denied: Vec<Str>,
     /// Answers of the next batches, by partition.
     pub lies: BTreeMap<(Str, i32), VecDeque<Lie>>,
     /// Whether errors name the leader.
@@ -357,6 +359,11 @@ impl Brokers {
             MetadataResponseBroker { node_id, host: host.into(), port: port.into(), ..Default::default() }
         });
         let topics = names.iter().map(|name| match self.topics.get(name) {
+            _ if self.denied.contains(name) => MetadataResponseTopic {
+                name: Some(name.clone()),
+                error_code: ErrorCode::TopicAuthorizationFailed,
+                ..Default::default()
+            },
             None => MetadataResponseTopic {
                 name: Some(name.clone()),
                 error_code: ErrorCode::UnknownTopicOrPartition,

@@ -3,6 +3,7 @@
 
 pub mod broker;
 pub mod coordinator;
+pub mod gate;
 pub mod world;
 
 use kauri_client::{
@@ -11,7 +12,7 @@ use kauri_client::{
     consumer::Consumer,
     group::GroupConsumer,
     io::{Effects, Input, Monotonic, Now},
-    producer::Producer,
+    producer::{Producer, TransactionalProducer},
 };
 use kauri_protocol::records::{BatchBuilder, BatchView, Compression, NO_PRODUCER};
 
@@ -41,7 +42,7 @@ macro_rules! machines {
         }
     )*};
 }
-machines! { Producer Consumer GroupConsumer Admin kauri_client::cluster::Cluster }
+machines! { Producer TransactionalProducer Consumer GroupConsumer Admin kauri_client::cluster::Cluster }
 
 /// So many records, whose values count from `first` on and whose timestamps are ten times that.
 pub fn batch(first: u64, count: u64, compression: Compression) -> BatchView {

@@ -17,7 +17,7 @@ use kauri_protocol::{
     wire::{Reader, Writer},
 };
 
-use super::{Machine, broker::Brokers};
+use super::{Machine, broker::Brokers, gate::Gate};
 
 pub fn address(node: i32) -> (String, u16) {
     (format!("broker-{node}"), 9000 + u16::try_from(node).unwrap())
@@ -76,6 +76,9 @@ pub struct World {
     pub keep_requests: bool,
     /// Some bytes of every answer are wrong.
     pub corrupt: bool,
+    /// Brokers demand a login.
+    pub gate: Option<Gate>,
+    pub produce_throttle_ms: i32,
 }
 
 impl World {
@@ -95,6 +98,8 @@ impl World {
             requests: Vec::new(),
             keep_requests: false,
             corrupt: false,
+            gate: None,
+            produce_throttle_ms: 0,
         }
     }
 
@@ -280,7 +285,12 @@ impl World {
             return;
         }
         let silent = matches!(&request, Request::Produce(produce) if produce.acks == 0);
-        let answer = self.brokers.answer(node, request, patient);
+        let of_gate =
+            self.gate.as_mut().filter(|_| first).and_then(|gate| gate.answer(id, self.now.monotonic, &request));
+        let mut answer = of_gate.or_else(|| self.brokers.answer(node, request, patient));
+        if let Some(Response::Produce(response)) = &mut answer {
+            response.throttle_time_ms = self.produce_throttle_ms;
+        }
         let connection = self.connections.get_mut(&id).unwrap();
         connection.busy = answer.is_none() && !silent;
         if !connection.busy {

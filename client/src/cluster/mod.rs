@@ -5,6 +5,8 @@
 //! and not answered ends as [`CallError::Disconnected`] or [`CallError::TimedOut`]: whether the broker acted on it is
 //! unknown. Does not repeat calls: whoever made one knows whether that is safe.
 
+mod access;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
@@ -19,10 +21,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
+pub(crate) use self::access::throttle;
 use crate::{
     connection::{Connection, Received, SendError},
     io::{ConnectionId, Dial, Effects, Input, Monotonic, Now, Send},
+    login::{Authenticator, Exchange},
     metadata::Metadata,
+    security::{AccessError, Login, Tls},
 };
 
 /// A call in progress.
@@ -73,6 +78,12 @@ pub struct ClusterConfig {
     pub metadata_age_max: Duration,
     /// Shortest time between two refreshes that ask for the same.
     pub metadata_pause: Duration,
+    /// The driver must carry this out: passwords and tokens are sent in the belief that it does.
+    pub tls: Option<Tls>,
+    pub login: Option<Login>,
+    /// Brokers close connections that lack TLS or a login, as they do when they stop. If they have done nothing else for this
+    /// long, calls fail with [a guess](AccessError::is_guess). With `None` calls wait, and their timeouts name the guess.
+    pub hang_up_patience: Option<Duration>,
 }
 
 impl ClusterConfig {
@@ -86,6 +97,9 @@ impl ClusterConfig {
             reconnect_pause_max: Duration::from_secs(1),
             metadata_age_max: Duration::from_secs(300),
             metadata_pause: Duration::from_millis(50),
+            tls: None,
+            login: None,
+            hang_up_patience: None,
         }
     }
 }
@@ -116,14 +130,21 @@ struct Link {
     connection: Connection,
     /// No new calls go here, because the broker is reached elsewhere now or is gone; closed with its last answer.
     retired: bool,
-    /// When the attempt to connect, handshake included, is given up; `None` once requests can be sent.
+    /// When the attempt to connect, handshake and login included, is given up; `None` once that is done.
     give_up: Option<Monotonic>,
+    /// The login in progress, and when it is given up.
+    exchange: Option<Exchange>,
+    login_deadline: Option<Monotonic>,
+    /// From then on another login precedes the next call.
+    login_due: Option<Monotonic>,
 }
 
 #[derive(Debug, Default)]
 struct Retry {
     pause: Duration,
     not_before: Monotonic,
+    /// Holds until `not_before`.
+    rejection: Option<AccessError>,
 }
 
 #[derive(Debug)]
@@ -142,6 +163,16 @@ enum CallState {
 enum Route {
     Any,
     To(Place),
+}
+
+impl From<Target> for Route {
+    fn from(target: Target) -> Self {
+        match target {
+            Target::Any => Self::Any,
+            Target::Node(node) => Self::To(Place::Node(node)),
+            Target::Coordinator(node) => Self::To(Place::Coordinator(node)),
+        }
+    }
 }
 
 /// See the module head.
@@ -173,6 +204,12 @@ pub struct Cluster {
     closes: Vec<ConnectionId>,
     greetings: Vec<(ConnectionId, Vec<bytes::Bytes>)>,
     last_failure: String,
+    authenticator: Option<Authenticator>,
+    /// Whether any call ever had a response.
+    was_answered: bool,
+    first_hang_up: Option<Monotonic>,
+    /// Until when brokers hold a Produce or Fetch of this client.
+    throttles: BTreeMap<i32, Monotonic>,
     /// When `poll` was called last: what was due then is done or waits for something else.
     polled: Monotonic,
 }
@@ -194,6 +231,10 @@ struct Refresh {
 impl Cluster {
     pub fn new(config: ClusterConfig) -> Self {
         Self {
+            authenticator: config.login.clone().map(Authenticator::new),
+            was_answered: false,
+            first_hang_up: None,
+            throttles: BTreeMap::new(),
             config,
             metadata: Metadata::default(),
             links: BTreeMap::new(),
@@ -263,7 +304,8 @@ impl Cluster {
         self.metadata.learn_leader(topic, partition, leader.leader_id, leader.leader_epoch)
     }
 
-    /// Whether a call to the broker would be sent by the next `poll`. If not, that one `poll` tries to connect.
+    /// Whether a call to the broker would be sent by the next `poll`, or fail there because the broker rejects this client. If
+    /// not, that one `poll` tries to connect or to log in.
     pub fn prepare(&mut self, node: i32) -> bool {
         self.prepare_place(Place::Node(node))
     }
@@ -274,7 +316,8 @@ impl Cluster {
     }
 
     fn prepare_place(&mut self, place: Place) -> bool {
-        let ready = self.by_place.get(&place).is_some_and(|id| self.links[id].give_up.is_none());
+        let ready = self.by_place.get(&place).is_some_and(|id| self.links[id].takes_calls(self.polled))
+            || self.rejection_at(place).is_some();
         if !ready {
             self.wanted.insert(place);
         }
@@ -312,12 +355,7 @@ impl Cluster {
     }
 
     pub fn call_within(&mut self, now: Now, target: Target, request: impl Into<Request>, timeout: Duration) -> CallId {
-        let route = match target {
-            Target::Any => Route::Any,
-            Target::Node(node) => Route::To(Place::Node(node)),
-            Target::Coordinator(node) => Route::To(Place::Coordinator(node)),
-        };
-        self.enqueue(now, route, request.into(), timeout)
+        self.enqueue(now, target.into(), request.into(), timeout)
     }
 
     fn enqueue(&mut self, now: Now, route: Route, request: Request, timeout: Duration) -> CallId {
@@ -347,7 +385,13 @@ impl Cluster {
                 }
             }
             Input::Frame(id, frame) => self.receive(now, id, frame),
-            Input::Closed(id) => self.lose(now, id, "the connection was closed or refused"),
+            Input::Closed(id) => self.hang_up(now, id),
+            Input::Rejected(id, error) => self.reject(now, id, error),
+            Input::Random(seed) => {
+                if let Some(authenticator) = &mut self.authenticator {
+                    authenticator.seed(seed);
+                }
+            }
             Input::Unreachable(id, reason) => self.lose(now, id, &reason),
         }
     }
@@ -358,9 +402,7 @@ impl Cluster {
         self.polled = now.monotonic;
         self.expire(now);
         self.refresh_if_due(now);
-        for (connection, slices) in self.greetings.drain(..) {
-            effects.sends.push(Send { connection, slices });
-        }
+        self.send_greetings(effects);
         self.send_queued(now, effects);
         let wanted = std::mem::take(&mut self.wanted);
         // Several may poll in one turn, and not all of them want the same.
@@ -372,12 +414,15 @@ impl Cluster {
                 self.refresh.wanted = true;
             }
         }
+        // Logins that became due in this turn.
+        self.send_greetings(effects);
         effects.closes.append(&mut self.closes);
     }
 
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let calls = self.deadlines.first().map(|&(at, _)| at);
-        let connects = self.links.values().filter_map(|link| link.give_up).min();
+        let connects = self.links.values().flat_map(|link| [link.give_up, link.login_deadline]).flatten().min();
+        let throttles = self.throttles.values().copied().filter(|until| *until > self.polled).min();
         let waiting = !self.queued.is_empty() || self.reaches_out || self.refresh.wanted;
         // A pause that is over was made use of, or nobody needs that place.
         let retries =
@@ -388,19 +433,21 @@ impl Cluster {
             (None, true) => Some(self.refresh.not_before).filter(|at| *at > self.polled),
             (None, false) => self.refresh.done_at.map(|at| at + self.config.metadata_age_max),
         };
-        [calls, connects, retries, refresh].into_iter().flatten().min()
+        [calls, connects, retries, refresh, throttles].into_iter().flatten().min()
     }
 
     fn receive(&mut self, now: Now, id: ConnectionId, frame: bytes::Bytes) {
         let Some(link) = self.links.get_mut(&id) else { return };
         match link.connection.receive(frame) {
-            Ok(Received::Ready) => {
-                link.give_up = None;
-                self.retries.remove(&link.place);
-            }
+            Ok(Received::Ready) => self.log_in(now, id),
+            Ok(Received::Login(response)) => self.continue_login(now, id, response),
             Ok(Received::Again(hello)) => self.greetings.push((id, hello)),
             Ok(Received::Answer(call, response)) => {
-                if link.retired && link.connection.in_flight() == 0 {
+                link.watch_login(now.monotonic + self.config.connect_timeout);
+                let is_finished = link.retired && link.connection.in_flight() == 0;
+                self.was_answered = true;
+                self.note_throttle(now, id, &response);
+                if is_finished {
                     self.links.remove(&id);
                     self.closes.push(id);
                 }
@@ -481,6 +528,7 @@ impl Cluster {
             (retry.pause * 2).min(self.config.reconnect_pause_max)
         };
         retry.not_before = now.monotonic + retry.pause;
+        retry.rejection = None;
         let calls: Vec<CallId> = link.connection.abandon().collect();
         for call in calls {
             self.answer(now, call, Err(CallError::Disconnected));
@@ -521,7 +569,7 @@ impl Cluster {
         let late: Vec<ConnectionId> = self
             .links
             .iter()
-            .filter(|(_, link)| link.give_up.is_some_and(|at| at <= now.monotonic))
+            .filter(|(_, link)| [link.give_up, link.login_deadline].into_iter().flatten().any(|at| at <= now.monotonic))
             .map(|(id, _)| *id)
             .collect();
         for id in late {
@@ -567,13 +615,20 @@ impl Cluster {
         MetadataRequest { topics: Some(topics), allow_auto_topic_creation: creates, ..Default::default() }
     }
 
+    fn send_greetings(&mut self, effects: &mut Effects) {
+        effects.sends.extend(self.greetings.drain(..).map(|(connection, slices)| Send { connection, slices }));
+    }
+
     fn send_queued(&mut self, now: Now, effects: &mut Effects) {
         for _ in 0..self.queued.len() {
             let id = self.queued.pop_front().expect("the queue has at least this many");
             let call = self.calls.get_mut(&id).expect("a queued call is not answered");
             let CallState::Queued { route, .. } = call.state else { unreachable!("a sent call is not queued") };
             let Some(connection) = self.connection_for(now, route, effects) else {
-                self.queued.push_back(id);
+                match self.rejection_of(route).cloned() {
+                    Some(error) => self.answer(now, id, Err(CallError::Send(error.into()))),
+                    None => self.queued.push_back(id),
+                }
                 continue;
             };
             let call = self.calls.get_mut(&id).expect("a queued call is not answered");
@@ -609,7 +664,7 @@ impl Cluster {
                 let ready = self.links.iter().filter(|(_, link)| link.give_up.is_none() && usable(link));
                 // The least busy one; among equals the oldest.
                 if let Some((&id, _)) = ready.min_by_key(|(_, link)| link.connection.in_flight()) {
-                    return Some(id);
+                    return self.is_logged_in(now, id).then_some(id);
                 }
                 // One attempt at a time.
                 if self.links.values().any(|link| usable(&link)) {
@@ -637,9 +692,15 @@ impl Cluster {
 
     fn reach(&mut self, now: Now, place: Place, effects: &mut Effects) -> Option<ConnectionId> {
         if let Some(&id) = self.by_place.get(&place) {
-            return self.links[&id].give_up.is_none().then_some(id);
+            return self.is_logged_in(now, id).then_some(id);
         }
         if self.retries.get(&place).is_some_and(|retry| retry.not_before > now.monotonic) {
+            return None;
+        }
+        if self.config.tls.is_none()
+            && let Some(error) = self.authenticator.as_ref().and_then(Authenticator::needs_tls)
+        {
+            self.hold_rejection(now, place, error);
             return None;
         }
         let (host, port) = match place {
@@ -660,6 +721,9 @@ impl Cluster {
                 retired: false,
                 connection: Connection::new(self.config.client_id.clone()),
                 give_up: Some(now.monotonic + self.config.connect_timeout),
+                exchange: None,
+                login_deadline: None,
+                login_due: None,
             },
         );
         self.by_place.insert(place, connection);

@@ -1,0 +1,383 @@
+//! Access rules, SCRAM users and client quotas. Each operation is one request that any broker takes.
+//!
+//! Invariant: every change states its result and not a difference, so it is safe to repeat after a timeout.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use kauri_protocol::{
+    acl::{self, Operation, Pattern, Permission, Resource},
+    error::ErrorCode,
+    messages::{
+        AlterClientQuotasRequest, AlterUserScramCredentialsRequest, CreateAclsRequest, DeleteAclsRequest,
+        DescribeAclsRequest, DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest, Request, Response,
+        alter_client_quotas::{QuotaAlteration, QuotaOperation},
+        alter_user_scram_credentials::{ScramCredentialDeletion, ScramCredentialUpsertion},
+        create_acls::AclCreation,
+        delete_acls::DeleteAclsFilter,
+        describe_client_quotas::QuotaEntity,
+    },
+    wire::Str,
+};
+
+use super::{Admin, AdminAnswer, AdminError, OperationId, Task};
+use crate::{
+    connection::SendError,
+    io::Now,
+    security::{AccessError, Hash, Secret},
+};
+
+const USER: &str = "user";
+const CLIENT_ID: &str = "client-id";
+
+/// An access rule.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Acl {
+    /// `User:bob`, or `User:*` for all.
+    pub principal: Str,
+    pub resource: Resource,
+    pub name: Str,
+    pub pattern: Pattern,
+    pub operation: Operation,
+    pub permission: Permission,
+    /// An address, a network in CIDR notation, or `*`.
+    pub host: Str,
+}
+
+impl Acl {
+    /// For one resource, from all hosts.
+    pub fn allow(principal: &str, operation: Operation, resource: Resource, name: &str) -> Self {
+        let (pattern, permission, host) = (Pattern::Literal, Permission::Allow, acl::WILDCARD.into());
+        Self { principal: principal.into(), resource, name: name.into(), pattern, operation, permission, host }
+    }
+
+    /// The rule that makes a super user in Kauri.
+    pub fn super_user(principal: &str) -> Self {
+        Self::allow(principal, Operation::All, Resource::Cluster, acl::SUPER_USERS_NAME)
+    }
+
+    /// From resource type, pattern type, operation and permission as numbers.
+    fn decode(principal: &Str, name: &Str, host: &Str, codes: [i8; 4]) -> Result<Self, AdminError> {
+        let known = || {
+            Some(Self {
+                principal: principal.detached(),
+                resource: Resource::from_code(codes[0])?,
+                name: name.detached(),
+                pattern: Pattern::from_code(codes[1])?,
+                operation: Operation::from_code(codes[2])?,
+                permission: Permission::from_code(codes[3])?,
+                host: host.detached(),
+            })
+        };
+        known().ok_or_else(|| AdminError::Refused {
+            error: ErrorCode::UnsupportedVersion,
+            message: Some(
+                format!("a rule for {principal} on {name} is of a kind that this client does not know").into(),
+            ),
+        })
+    }
+}
+
+/// Selects rules; `None` matches every value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AclFilter {
+    pub principal: Option<Str>,
+    pub resource: Option<Resource>,
+    /// Without a `pattern` it selects all rules that apply to this name, those with a prefix or `*` too.
+    pub name: Option<Str>,
+    pub pattern: Option<Pattern>,
+    pub operation: Option<Operation>,
+    pub permission: Option<Permission>,
+    pub host: Option<Str>,
+}
+
+impl From<Acl> for AclFilter {
+    /// Selects exactly this rule.
+    fn from(rule: Acl) -> Self {
+        Self {
+            principal: Some(rule.principal),
+            resource: Some(rule.resource),
+            name: Some(rule.name),
+            pattern: Some(rule.pattern),
+            operation: Some(rule.operation),
+            permission: Some(rule.permission),
+            host: Some(rule.host),
+        }
+    }
+}
+
+impl AclFilter {
+    fn encode(self) -> DeleteAclsFilter {
+        let any_pattern = if self.name.is_some() { acl::MATCH } else { acl::ANY };
+        DeleteAclsFilter {
+            resource_type_filter: self.resource.map_or(acl::ANY, |it| it as i8),
+            resource_name_filter: self.name,
+            pattern_type_filter: self.pattern.map_or(any_pattern, |it| it as i8),
+            principal_filter: self.principal,
+            host_filter: self.host,
+            operation: self.operation.map_or(acl::ANY, |it| it as i8),
+            permission_type: self.permission.map_or(acl::ANY, |it| it as i8),
+        }
+    }
+}
+
+/// A change that was made.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changed {
+    /// What the broker wants people to know, for example that a node is down and applies the change later.
+    pub note: Option<Str>,
+}
+
+/// A password as brokers take it. It is as good as the password for a login by SCRAM.
+#[derive(Clone, Debug)]
+pub struct ScramCredential {
+    hash: Hash,
+    iterations: u32,
+    salt: Bytes,
+    salted_password: Secret,
+}
+
+impl ScramCredential {
+    /// Takes milliseconds. The salt must be new and unpredictable; brokers accept 4096 to 16384 iterations.
+    pub fn new(hash: Hash, password: &Secret, salt: &[u8], iterations: u32) -> Self {
+        let salted_password = hash.salt_password(password, salt, iterations);
+        Self { hash, iterations, salt: Bytes::copy_from_slice(salt), salted_password }
+    }
+}
+
+/// The mechanisms of each user, with their iterations.
+pub type Users = BTreeMap<Str, BTreeMap<Hash, i32>>;
+
+/// The user or the client id of a quota.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum QuotaName {
+    /// Each one that has no quota of its own.
+    Default,
+    Named(Str),
+}
+
+/// Whom a quota limits: a user, a client id, or a client id of a user.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QuotaTarget {
+    pub user: Option<QuotaName>,
+    pub client: Option<QuotaName>,
+}
+
+/// The limits of each target, by keys such as `producer_byte_rate`.
+pub type Quotas = BTreeMap<QuotaTarget, BTreeMap<Str, f64>>;
+
+impl QuotaTarget {
+    fn encode(self) -> Vec<QuotaEntity> {
+        let entity = |(kind, name): (&str, Option<QuotaName>)| {
+            let entity_name = match name? {
+                QuotaName::Default => None,
+                QuotaName::Named(name) => Some(name),
+            };
+            Some(QuotaEntity { entity_type: kind.into(), entity_name })
+        };
+        [(USER, self.user), (CLIENT_ID, self.client)].into_iter().filter_map(entity).collect()
+    }
+
+    /// `None` for other kinds, such as Kafka's quotas by address.
+    fn decode(entities: &[QuotaEntity]) -> Option<Self> {
+        let mut target = Self::default();
+        for entity in entities {
+            let name = entity.entity_name.as_ref().map_or(QuotaName::Default, |name| QuotaName::Named(name.detached()));
+            match entity.entity_type.as_str() {
+                USER => target.user = Some(name),
+                CLIENT_ID => target.client = Some(name),
+                _ => return None,
+            }
+        }
+        Some(target)
+    }
+}
+
+impl Admin {
+    /// Ends with [`AdminAnswer::Changed`]. After an error some of the rules may exist.
+    pub fn create_acls(&mut self, now: Now, rules: impl IntoIterator<Item = Acl>, timeout: Duration) -> OperationId {
+        let creations = rules.into_iter().map(|rule| AclCreation {
+            resource_type: rule.resource as i8,
+            resource_name: rule.name,
+            resource_pattern_type: rule.pattern as i8,
+            principal: rule.principal,
+            host: rule.host,
+            operation: rule.operation as i8,
+            permission_type: rule.permission as i8,
+        });
+        self.ask(now, CreateAclsRequest { creations: creations.collect() }, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Acls`], sorted.
+    pub fn describe_acls(&mut self, now: Now, filter: AclFilter, timeout: Duration) -> OperationId {
+        let filter = filter.encode();
+        let request = DescribeAclsRequest {
+            resource_type_filter: filter.resource_type_filter,
+            resource_name_filter: filter.resource_name_filter,
+            pattern_type_filter: filter.pattern_type_filter,
+            principal_filter: filter.principal_filter,
+            host_filter: filter.host_filter,
+            operation: filter.operation,
+            permission_type: filter.permission_type,
+        };
+        self.ask(now, request, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::AclsDeleted`]. The list lacks rules that an attempt without a response deleted.
+    pub fn delete_acls(
+        &mut self,
+        now: Now,
+        filters: impl IntoIterator<Item = AclFilter>,
+        timeout: Duration,
+    ) -> OperationId {
+        self.ask(now, DeleteAclsRequest { filters: filters.into_iter().map(AclFilter::encode).collect() }, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Changed`]. Creates a user or replaces these credentials. Needs TLS. Apache Kafka takes one
+    /// credential at a time.
+    pub fn set_user(
+        &mut self,
+        now: Now,
+        name: &str,
+        credentials: &[ScramCredential],
+        timeout: Duration,
+    ) -> OperationId {
+        let upsertions = credentials.iter().map(|credential| ScramCredentialUpsertion {
+            name: name.into(),
+            mechanism: credential.hash as i8,
+            iterations: credential.iterations.try_into().unwrap_or(i32::MAX),
+            salt: credential.salt.clone(),
+            salted_password: Bytes::copy_from_slice(credential.salted_password.expose()),
+        });
+        let request = AlterUserScramCredentialsRequest { deletions: Vec::new(), upsertions: upsertions.collect() };
+        let id = self.ask(now, request, timeout);
+        if self.cluster.config().tls.is_none() {
+            self.finish(id, Err(SendError::from(AccessError::NeedsTls("a new password")).into()));
+        }
+        id
+    }
+
+    /// Ends with [`AdminAnswer::Changed`]. A credential that does not exist is RESOURCE_NOT_FOUND, also if an attempt without
+    /// a response deleted it. The user's rules stay.
+    pub fn delete_user(&mut self, now: Now, name: &str, hashes: &[Hash], timeout: Duration) -> OperationId {
+        let deletions = hashes.iter().map(|hash| ScramCredentialDeletion { name: name.into(), mechanism: *hash as i8 });
+        let request = AlterUserScramCredentialsRequest { deletions: deletions.collect(), upsertions: Vec::new() };
+        self.ask(now, request, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Users`]: all who have a password.
+    pub fn describe_users(&mut self, now: Now, timeout: Duration) -> OperationId {
+        self.ask(now, DescribeUserScramCredentialsRequest { users: None }, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Changed`]: each of these keys has the limit that is named, or none for `None`.
+    pub fn alter_quotas<'a>(
+        &mut self,
+        now: Now,
+        target: QuotaTarget,
+        changes: impl IntoIterator<Item = (&'a str, Option<f64>)>,
+        timeout: Duration,
+    ) -> OperationId {
+        let ops = changes.into_iter().map(|(key, value)| QuotaOperation {
+            key: key.into(),
+            value: value.unwrap_or_default(),
+            remove: value.is_none(),
+        });
+        let entries = vec![QuotaAlteration { entity: target.encode(), ops: ops.collect() }];
+        self.ask(now, AlterClientQuotasRequest { entries, validate_only: false }, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Quotas`]: those of all users and client ids.
+    pub fn describe_quotas(&mut self, now: Now, timeout: Duration) -> OperationId {
+        self.ask(now, DescribeClientQuotasRequest { components: Vec::new(), strict: false }, timeout)
+    }
+
+    fn ask(&mut self, now: Now, request: impl Into<Request>, timeout: Duration) -> OperationId {
+        self.start(now, Task::AnyBroker(AnyBroker { request: Box::new(request.into()), interpret }), timeout)
+    }
+}
+
+/// Sends one request to any broker until the response has no error that may pass.
+pub(super) struct AnyBroker {
+    pub(super) request: Box<Request>,
+    pub(super) interpret: fn(Response) -> Result<AdminAnswer, AdminError>,
+}
+
+impl std::fmt::Debug for AnyBroker {
+    /// The request may hold a salted password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "AnyBroker({})", self.request.api_key())
+    }
+}
+
+fn interpret(response: Response) -> Result<AdminAnswer, AdminError> {
+    Ok(match response {
+        Response::CreateAcls(it) => {
+            AdminAnswer::Changed(check(it.results.iter().map(|it| (it.error_code, &it.error_message)))?)
+        }
+        Response::AlterUserScramCredentials(it) => {
+            AdminAnswer::Changed(check(it.results.iter().map(|it| (it.error_code, &it.error_message)))?)
+        }
+        Response::AlterClientQuotas(it) => {
+            AdminAnswer::Changed(check(it.entries.iter().map(|it| (it.error_code, &it.error_message)))?)
+        }
+        Response::DeleteAcls(it) => {
+            let matching = || it.filter_results.iter().flat_map(|it| &it.matching_acls);
+            let of_filters = it.filter_results.iter().map(|it| (it.error_code, &it.error_message));
+            let changed = check(of_filters.chain(matching().map(|it| (it.error_code, &it.error_message))))?;
+            let rules = matching().map(|it| {
+                let codes = [it.resource_type, it.pattern_type, it.operation, it.permission_type];
+                Acl::decode(&it.principal, &it.resource_name, &it.host, codes)
+            });
+            AdminAnswer::AclsDeleted(sorted(rules)?, changed)
+        }
+        Response::DescribeAcls(it) => {
+            check([(it.error_code, &it.error_message)])?;
+            AdminAnswer::Acls(sorted(it.resources.iter().flat_map(|resource| {
+                resource.acls.iter().map(|it| {
+                    let codes = [resource.resource_type, resource.pattern_type, it.operation, it.permission_type];
+                    Acl::decode(&it.principal, &resource.resource_name, &it.host, codes)
+                })
+            }))?)
+        }
+        Response::DescribeUserScramCredentials(it) => {
+            check([(it.error_code, &it.error_message)])?;
+            check(it.results.iter().map(|it| (it.error_code, &it.error_message)))?;
+            let users = it.results.iter().map(|user| {
+                let infos = user.credential_infos.iter();
+                let known = infos.filter_map(|it| Some((Hash::from_code(it.mechanism)?, it.iterations)));
+                (user.user.detached(), known.collect())
+            });
+            AdminAnswer::Users(users.collect())
+        }
+        Response::DescribeClientQuotas(it) => {
+            check([(it.error_code, &it.error_message)])?;
+            let quotas = it.entries.iter().flatten().filter_map(|entry| {
+                let limits = entry.values.iter().map(|it| (it.key.detached(), it.value));
+                Some((QuotaTarget::decode(&entry.entity)?, limits.collect()))
+            });
+            AdminAnswer::Quotas(quotas.collect())
+        }
+        _ => unreachable!("a response is decoded as its request's API"),
+    })
+}
+
+/// The first error among these codes and messages, or else the first message.
+fn check<'a>(results: impl IntoIterator<Item = (ErrorCode, &'a Option<Str>)>) -> Result<Changed, AdminError> {
+    let mut note = None;
+    for (error, message) in results {
+        let message = message.as_ref().filter(|message| !message.is_empty()).map(Str::detached);
+        if error.is_error() {
+            return Err(AdminError::Refused { error, message });
+        }
+        note = note.or(message);
+    }
+    Ok(Changed { note })
+}
+
+fn sorted(rules: impl Iterator<Item = Result<Acl, AdminError>>) -> Result<Vec<Acl>, AdminError> {
+    let mut rules = rules.collect::<Result<Vec<_>, _>>()?;
+    rules.sort();
+    rules.dedup();
+    Ok(rules)
+}

@@ -1,0 +1,187 @@
+//! Logins of a cluster's connections, brokers that do not let this client in, and brokers that throttle it.
+//!
+//! Invariant: no call is sent on a connection while it logs in, or after its next login is due. A rejection holds for one
+//! pause: calls for that broker fail at once until then, and the next attempt to connect decides anew.
+
+use std::time::Duration;
+
+use kauri_protocol::{error::ErrorCode, messages::Response};
+
+use super::{CallState, Cluster, Link, Place, Route, Target};
+use crate::{
+    io::{ConnectionId, Monotonic, Now},
+    login::Step,
+    security::AccessError,
+};
+
+/// Metadata that denies a topic is believed for this long, so that a permission that is granted later takes effect.
+const DENIAL_AGE_MAX: Duration = Duration::from_secs(1);
+/// The longest pause that a broker can impose with one response.
+const THROTTLE_MAX: Duration = Duration::from_secs(300);
+
+impl Link {
+    pub(super) fn takes_calls(&self, now: Monotonic) -> bool {
+        self.give_up.is_none() && self.exchange.is_none() && self.login_due.is_none_or(|at| now < at)
+    }
+
+    /// Calls that were sent before a login have their own deadlines, so its time runs only when they are answered.
+    pub(super) fn watch_login(&mut self, deadline: Monotonic) {
+        self.login_deadline = (self.exchange.is_some() && self.connection.oldest().is_none()).then_some(deadline);
+    }
+}
+
+impl Cluster {
+    /// Why this client is not let in, if a broker has just rejected it and no other is connected.
+    pub fn rejection(&self) -> Option<&AccessError> {
+        let rejection = self.retries.keys().find_map(|place| self.rejection_at(*place))?;
+        self.links.values().all(|link| link.give_up.is_some()).then_some(rejection)
+    }
+
+    pub(super) fn rejection_at(&self, place: Place) -> Option<&AccessError> {
+        self.retries.get(&place).filter(|retry| retry.not_before > self.polled)?.rejection.as_ref()
+    }
+
+    pub(super) fn rejection_of(&self, route: Route) -> Option<&AccessError> {
+        match route {
+            Route::To(place) if place.node().is_none_or(|id| self.metadata.nodes.contains_key(&id)) => {
+                self.rejection_at(place)
+            }
+            Route::To(_) | Route::Any => self.rejection(),
+        }
+    }
+
+    pub(crate) fn is_rejected_by(&self, target: Target) -> bool {
+        self.rejection_of(target.into()).is_some()
+    }
+
+    /// Whether fresh metadata says that this client may not use the topic.
+    pub(crate) fn is_denied(&self, topic: &str) -> bool {
+        self.refresh.done_at.is_some_and(|at| self.polled.since(at) < DENIAL_AGE_MAX)
+            && self.metadata.topics.get(topic).is_some_and(|topic| topic.error == ErrorCode::TopicAuthorizationFailed)
+    }
+
+    /// Whether the broker would hold a Produce or Fetch, because this client is over its quota (KIP-219).
+    pub(crate) fn is_throttled(&self, node: i32) -> bool {
+        self.throttles.get(&node).is_some_and(|until| *until > self.polled)
+    }
+
+    /// What is in flight behind a throttled response is held by the broker, and gets that much more time.
+    pub(super) fn note_throttle(&mut self, now: Now, id: ConnectionId, response: &Response) {
+        let pause = throttle(response);
+        if pause.is_zero() || !matches!(response, Response::Produce(_) | Response::Fetch(_)) {
+            return;
+        }
+        self.throttles.extend(self.links[&id].place.node().map(|node| (node, now.monotonic + pause)));
+        for (&call_id, call) in &mut self.calls {
+            if matches!(call.state, CallState::Sent(on) if on == id) && self.refresh.call != Some(call_id) {
+                self.deadlines.remove(&(call.deadline, call_id));
+                call.deadline = call.deadline + pause;
+                self.deadlines.insert((call.deadline, call_id));
+            }
+        }
+    }
+
+    /// Whether an established connection takes calls. If its login is due, that begins, behind what is in flight.
+    pub(super) fn is_logged_in(&mut self, now: Now, id: ConnectionId) -> bool {
+        let link = &self.links[&id];
+        if link.takes_calls(now.monotonic) {
+            return true;
+        }
+        if link.give_up.is_none() && link.exchange.is_none() {
+            self.log_in(now, id);
+        }
+        false
+    }
+
+    /// Begins a login; without one the connection is ready at once.
+    pub(super) fn log_in(&mut self, now: Now, id: ConnectionId) {
+        let step = self.authenticator.as_ref().map_or(Step::Done(None), |authenticator| authenticator.start());
+        self.take_step(now, id, step);
+    }
+
+    pub(super) fn continue_login(&mut self, now: Now, id: ConnectionId, response: Response) {
+        let exchange = self.links.get_mut(&id).and_then(|link| link.exchange.take());
+        let (Some(authenticator), Some(exchange)) = (&mut self.authenticator, exchange) else {
+            unreachable!("only a login sends SASL requests without a call")
+        };
+        match authenticator.advance(exchange, response) {
+            Ok(step) => self.take_step(now, id, step),
+            Err(error) => {
+                self.closes.push(id);
+                self.reject(now, id, error);
+            }
+        }
+    }
+
+    fn take_step(&mut self, now: Now, id: ConnectionId, step: Step) {
+        let link = self.links.get_mut(&id).expect("the caller found it");
+        match step {
+            Step::Send(exchange, request) => match link.connection.send_login(&request) {
+                Ok(frame) => {
+                    link.exchange = Some(exchange);
+                    link.watch_login(now.monotonic + self.config.connect_timeout);
+                    self.greetings.push((id, frame));
+                }
+                Err(_) => {
+                    let error = self.authenticator.as_ref().expect("it made the request").not_offered(Vec::new());
+                    self.closes.push(id);
+                    self.reject(now, id, error);
+                }
+            },
+            Step::Done(due) => {
+                (link.give_up, link.login_deadline) = (None, None);
+                link.login_due = due.map(|due| now.monotonic + due);
+                self.retries.remove(&link.place);
+                if link.retired {
+                    self.links.remove(&id);
+                    self.closes.push(id);
+                }
+            }
+            Step::Unavailable(error) => {
+                self.closes.push(id);
+                self.lose(now, id, &format!("the login failed: {error}"));
+            }
+        }
+    }
+
+    /// The other side closed the connection. That is all that a broker tells a client that lacks TLS or a login.
+    pub(super) fn hang_up(&mut self, now: Now, id: ConnectionId) {
+        let link = self.links.get(&id).filter(|link| !self.was_answered && link.connection.in_flight() > 0);
+        match link.map(|link| link.connection.is_ready()) {
+            Some(false) if self.config.tls.is_none() => self.reject(now, id, AccessError::MayExpectTls),
+            Some(true) if self.config.login.is_none() => self.reject(now, id, AccessError::MayExpectLogin),
+            Some(_) | None => self.lose(now, id, "the connection was closed or refused"),
+        }
+    }
+
+    pub(super) fn reject(&mut self, now: Now, id: ConnectionId, error: AccessError) {
+        let Some(place) = self.links.get(&id).map(|link| link.place) else { return };
+        self.lose(now, id, &error.to_string());
+        if error.is_guess() {
+            let waited = now.monotonic.since(*self.first_hang_up.get_or_insert(now.monotonic));
+            if self.was_answered || self.config.hang_up_patience.is_none_or(|patience| waited < patience) {
+                return;
+            }
+        }
+        self.hold_rejection(now, place, error);
+    }
+
+    pub(super) fn hold_rejection(&mut self, now: Now, place: Place, error: AccessError) {
+        let retry = self.retries.entry(place).or_default();
+        retry.not_before = now.monotonic + self.config.reconnect_pause_max.max(Duration::from_millis(1));
+        retry.rejection = Some(error);
+    }
+}
+
+/// The pause that a response asks for, of the APIs that quotas count.
+pub(crate) fn throttle(response: &Response) -> Duration {
+    let milliseconds = match response {
+        Response::Produce(response) => response.throttle_time_ms,
+        Response::Fetch(response) => response.throttle_time_ms,
+        Response::CreateTopics(response) => response.throttle_time_ms,
+        Response::DeleteTopics(response) => response.throttle_time_ms,
+        Response::CreatePartitions(response) => response.throttle_time_ms,
+        _ => 0,
+    };
+    Duration::from_millis(milliseconds.try_into().unwrap_or(0)).min(THROTTLE_MAX)
+}

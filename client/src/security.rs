@@ -1,0 +1,110 @@
+//! How a client protects its connections and says who it is, and why a broker may not let it in.
+//!
+//! This is configuration only: the driver speaks TLS, and [`Cluster`](crate::cluster::Cluster) logs in. Invariant: no
+//! password, key or token appears in `Debug` output or in an error.
+
+use std::{fmt, sync::Arc};
+
+pub use kauri_protocol::sasl::{Mechanism, Secret, scram::Hash};
+
+/// TLS for all connections. The default trusts the system's certificate authorities and has no client certificate.
+#[derive(Clone, Debug, Default)]
+pub struct Tls {
+    /// The certificate authorities to trust, in PEM, instead of those of the system.
+    pub ca_pem: Option<Vec<u8>>,
+    pub certificate: Option<ClientCertificate>,
+    /// The name that certificates of brokers must have, instead of the host that was dialled.
+    pub server_name: Option<String>,
+}
+
+/// A certificate by which brokers know the client. It needs no [`Login`].
+#[derive(Clone, Debug)]
+pub struct ClientCertificate {
+    /// The client's own certificate first.
+    pub chain_pem: Vec<u8>,
+    pub key_pem: Secret,
+}
+
+/// A login by SASL, which every connection makes before its first request and again before its session ends.
+#[derive(Clone, Debug)]
+pub enum Login {
+    /// SCRAM-SHA-256 or SCRAM-SHA-512. A driver must supply [`Input::Random`](crate::io::Input::Random).
+    Scram { hash: Hash, user: String, password: Secret },
+    /// Needs TLS.
+    Plain { user: String, password: Secret },
+    /// Needs TLS.
+    OAuthBearer(TokenSource),
+}
+
+impl Login {
+    /// SCRAM-SHA-256.
+    pub fn scram(user: &str, password: Secret) -> Self {
+        Self::Scram { hash: Hash::Sha256, user: user.to_owned(), password }
+    }
+
+    pub fn mechanism(&self) -> Mechanism {
+        match self {
+            Self::Scram { hash, .. } => Mechanism::Scram(*hash),
+            Self::Plain { .. } => Mechanism::Plain,
+            Self::OAuthBearer(_) => Mechanism::OAuthBearer,
+        }
+    }
+}
+
+/// Gives the current OAuth token.
+#[derive(Clone)]
+pub struct TokenSource(Arc<dyn Fn() -> Result<Secret, String> + Send + Sync>);
+
+impl TokenSource {
+    /// `current` is called for every login, while the client is locked. It must return at once: renew the token elsewhere.
+    pub fn new(current: impl Fn() -> Result<Secret, String> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(current))
+    }
+
+    pub(crate) fn current(&self) -> Result<Secret, AccessError> {
+        self.0().map_err(AccessError::NoToken)
+    }
+}
+
+impl fmt::Debug for TokenSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenSource")
+    }
+}
+
+/// Why there is no connection to a broker, when waiting does not help. What needs that broker fails at once.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccessError {
+    #[error("the broker refused the login ({0}); check the user name and the password or token")]
+    LoginRefused(String),
+    #[error("the broker does not offer the SASL mechanism {wanted}; {}", if .offered.is_empty() { "it takes no login".to_owned() } else { format!("use one of {}", .offered.join(", ")) })]
+    MechanismRefused { wanted: &'static str, offered: Vec<String> },
+    #[error("the broker did not prove that it knows the password; check its address, it may be an impostor")]
+    BrokerNotProven,
+    #[error("{0} is never sent without TLS; configure TLS")]
+    NeedsTls(&'static str),
+    #[error("there is no token to log in with: {0}")]
+    NoToken(String),
+    #[error("SCRAM needs random bytes, and the driver supplied none")]
+    NoRandomBytes,
+    #[error("the TLS configuration cannot be used: {0}")]
+    TlsConfig(String),
+    #[error("the broker's certificate is not trusted ({0}); check the certificate authority and the host name")]
+    BrokerNotTrusted(String),
+    #[error("the TLS handshake failed ({0}); check the client certificate")]
+    TlsRefused(String),
+    #[error("the broker closed the connection without a response; it may expect TLS")]
+    MayExpectTls,
+    #[error("the broker closed the connection at the first request; it may expect a login")]
+    MayExpectLogin,
+    #[error("the broker did not complete the TLS handshake; it may expect plain text")]
+    MayExpectPlaintext,
+}
+
+impl AccessError {
+    /// Whether a broker that restarts looks the same. See
+    /// [`ClusterConfig::hang_up_patience`](crate::cluster::ClusterConfig::hang_up_patience).
+    pub fn is_guess(&self) -> bool {
+        matches!(self, Self::MayExpectTls | Self::MayExpectLogin | Self::MayExpectPlaintext)
+    }
+}
