@@ -4,7 +4,7 @@
 //! whose effects are carried out; then wait for inputs, but not past [`Shard::next_deadline`]. After
 //! [`crate::io::Effects::exit`] the shard is over.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use kauri_protocol::api::ApiKey;
 use slog::Logger;
@@ -65,9 +65,10 @@ impl Shard {
     /// A node that starts from whatever its data directory holds. Polling it reads the directory first.
     pub fn new(config: NodeConfig, logger: Logger) -> Self {
         let per_address = usize::try_from(config.connections_per_address.get()).unwrap_or(usize::MAX);
+        let requires_login = config.requires_login();
         Self {
             phase: Phase::Starting(Box::new(Startup::new(config, logger))),
-            sessions: Sessions::new(per_address, |key| api::table::row(key).budget),
+            sessions: Sessions::new(per_address, requires_login, |key| api::table::row(key).budget),
             requests: BTreeMap::new(),
             measured: Requests::default(),
             too_early: Vec::new(),
@@ -78,8 +79,8 @@ impl Shard {
     /// Takes an input, and says whether [`Shard::poll`] has to follow.
     pub fn handle(&mut self, now: Now, input: Input) -> Urgency {
         match input {
-            Input::ClientConnected { connection, address } => {
-                let is_surplus = self.sessions.connected(now, connection, address);
+            Input::ClientConnected { connection, address, transport } => {
+                let is_surplus = self.sessions.connected(now, connection, address, transport);
                 return if is_surplus { Urgency::Now } else { Urgency::CanWait };
             }
             Input::ClientFrame { connection, frame } => {
@@ -101,6 +102,7 @@ impl Shard {
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. }
             | Input::LinkDown { .. }
+            | Input::Verified { .. }
             | Input::Shutdown => match &mut self.phase {
                 Phase::Running(broker) => return broker.handle(now, input),
                 Phase::Starting(_) => {
@@ -136,6 +138,10 @@ impl Shard {
                 let id = request.context.id;
                 let is_taken = api::table::row(request.context.api).after_disconnect == AfterDisconnect::Run
                     && (request.context.api != ApiKey::Produce || broker.may_check_last_batches());
+                // Closing must not get a client around its quota, nor a request ahead of one that waits for it.
+                if is_taken && api::throttled_until(broker, now, &request.context).is_some() {
+                    break;
+                }
                 if is_taken {
                     // Nobody is left to be told what becomes of it.
                     drop(api::start(broker, now, &mut request));
@@ -201,42 +207,42 @@ impl Shard {
         broker.advance(now, effects);
         loop {
             let mut moved = false;
+            if broker.security.take_change() {
+                self.sessions.end_throttles();
+                for (connection, reason) in self.sessions.close_revoked(broker.image().security(), effects) {
+                    broker.client_closed(connection, reason);
+                    forget(&mut self.requests, broker, connection);
+                }
+            }
             broker.set_unsent(self.sessions.held_bytes());
             while let Some((request, event)) = broker.next_event() {
                 moved = true;
                 broker.set_unsent(self.sessions.held_bytes());
                 // Answered meanwhile, or its connection is gone.
                 let Some(Started { context, pending }) = self.requests.remove(&request) else { continue };
-                match pending(broker, now, &context, event) {
-                    Progress::Done(reply) => {
-                        broker.forget(request);
-                        let time = now.monotonic.since(context.started);
-                        self.measured.answered(context.api, time, context.frame_bytes, reply.bytes());
-                        self.sessions.reply(request, reply);
-                    }
-                    Progress::Waiting(pending) => {
-                        self.requests.insert(request, Started { context, pending });
-                    }
-                }
+                let progress = pending(broker, now, &context, event);
+                self.requests.extend(settle(&mut self.sessions, &mut self.measured, broker, now, context, progress));
             }
             while broker.takes_requests()
                 && let Some(mut request) = self.sessions.next_request(now, broker.has_proposal_room())
             {
                 moved = true;
-                broker.set_unsent(self.sessions.held_bytes());
-                let id = request.context.id;
-                let progress = api::start(broker, now, &mut request);
-                let context = request.context;
-                match progress {
-                    Progress::Done(reply) => {
-                        broker.forget(id);
-                        self.measured.answered(context.api, Duration::ZERO, context.frame_bytes, reply.bytes());
-                        self.sessions.reply(id, reply);
-                    }
-                    Progress::Waiting(pending) => {
-                        self.requests.insert(id, Started { context, pending });
-                    }
+                if let Some(until) = api::throttled_until(broker, now, &request.context) {
+                    self.sessions.throttle(request, until);
+                    continue;
                 }
+                broker.set_unsent(self.sessions.held_bytes());
+                // Its timeouts do not include the time that it was throttled.
+                request.context.started = now.monotonic;
+                let progress = api::start(broker, now, &mut request);
+                self.requests.extend(settle(
+                    &mut self.sessions,
+                    &mut self.measured,
+                    broker,
+                    now,
+                    request.context,
+                    progress,
+                ));
             }
             for (connection, reason) in self.sessions.flush(now, effects) {
                 broker.client_closed(connection, reason);
@@ -362,6 +368,29 @@ impl Shard {
             Phase::Starting(_) | Phase::Over(_) => None,
         }
     }
+}
+
+/// Replies to a request that is done. Returns one that waits.
+fn settle(
+    sessions: &mut Sessions,
+    measured: &mut Requests,
+    broker: &mut Broker,
+    now: Now,
+    context: RequestContext,
+    progress: Progress,
+) -> Option<(RequestId, Started)> {
+    let reply = match progress {
+        Progress::Waiting(pending) => return Some((context.id, Started { context, pending })),
+        Progress::Done(reply) => reply,
+        Progress::Login(reply, login) => {
+            sessions.set_login(context.id.connection, login);
+            reply
+        }
+    };
+    broker.forget(context.id);
+    measured.answered(context.api, now.monotonic.since(context.started), context.frame_bytes, reply.bytes());
+    sessions.reply(context.id, reply);
+    None
 }
 
 /// Nobody is there to be answered any more.

@@ -115,6 +115,7 @@ impl Digest {
             Input::LinkWritten { link, bytes } => self.numbers([17, link.0, *bytes as u64]),
             Input::LinkDown { link } => self.numbers([18, link.0]),
             Input::Disk { operation, result } => self.numbers([19, operation.0, u64::from(result.is_ok())]),
+            Input::Verified { request, .. } => self.numbers([21, request.connection.0, request.sequence]),
             Input::Shutdown => self.number(20),
         }
     }

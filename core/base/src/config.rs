@@ -8,7 +8,11 @@ use std::{collections::BTreeSet, fmt, num::NonZeroU32, str::FromStr, time::Durat
 
 use bytes::Bytes;
 
-use crate::{ids::NodeId, limits};
+use crate::{
+    ids::NodeId,
+    limits,
+    security::{Mode, SecurityConfig},
+};
 
 /// A host and a port, as clients and peers dial it. An IPv6 address is kept without its brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -91,6 +95,8 @@ pub struct NodeConfig {
     pub scrub_bytes_per_second: u64,
     /// Time between two rounds of that.
     pub scrub_interval: Duration,
+    /// `None`: nobody is asked to log in, and everybody may do everything.
+    pub security: Option<SecurityConfig>,
     /// Names this build. An entry that a build could not apply is tried again by a build of another name.
     pub build: String,
     /// This build panics when it applies a command that holds these bytes. Set by simulations and tests only: they show
@@ -195,7 +201,13 @@ impl NodeConfig {
             scrub_interval: limits::SCRUB_INTERVAL,
             build: Self::BUILD.to_owned(),
             poison: None,
+            security: None,
         }
+    }
+
+    /// Whether security is on, and not only rehearsed.
+    pub fn requires_login(&self) -> bool {
+        self.security.as_ref().is_some_and(|security| security.mode == Mode::On)
     }
 
     /// The growth of the WAL after which a checkpoint is due.

@@ -12,8 +12,12 @@ use core::net::IpAddr;
 
 use bytes::Bytes;
 
-use crate::ids::{
-    BootNumber, CheckpointNumber, ConnectionId, FileSequence, GroupId, LinkId, NodeId, Offset, OperationId, ReplicaId,
+use crate::{
+    ids::{
+        BootNumber, CheckpointNumber, ConnectionId, FileSequence, GroupId, LinkId, NodeId, Offset, OperationId,
+        ReplicaId, RequestId,
+    },
+    security::{Transport, Verification, Verified},
 };
 
 /// Something happened in the world.
@@ -21,13 +25,15 @@ use crate::ids::{
 pub enum Input {
     /// A client connected. The driver may deliver [`crate::limits::CLIENT_WINDOW_BYTES`] of frames before it needs
     /// credit (see [`Effects::client_credits`]).
-    ClientConnected { connection: ConnectionId, address: IpAddr },
+    ClientConnected { connection: ConnectionId, address: IpAddr, transport: Transport },
     /// One complete frame of a client, without its length prefix.
     ClientFrame { connection: ConnectionId, frame: Bytes },
     /// The socket took this many bytes of what was sent to the client.
     ClientWritten { connection: ConnectionId, bytes: usize },
     /// The connection is gone; nothing sent to it arrives any more.
     ClientClosed { connection: ConnectionId },
+    /// One of [`Effects::verifications`] ended.
+    Verified { request: RequestId, result: Verified },
 
     /// A link dialled by [`PeerDial`] is established; the core sends the first frame.
     LinkUp { link: LinkId },
@@ -70,6 +76,10 @@ pub struct Effects {
     pub client_closes: Vec<ConnectionId>,
     /// Connections to close at once: what was sent to them and not written is dropped.
     pub client_aborts: Vec<ConnectionId>,
+    /// Connections that have logged in, carried out before `client_sends`. Where a login is required, a driver reads only
+    /// [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then.
+    pub client_logins: Vec<ConnectionId>,
+    pub verifications: Vec<Verification>,
     pub peer_dials: Vec<PeerDial>,
     pub peer_sends: Vec<PeerSend>,
     /// Links to close at once.
@@ -88,6 +98,8 @@ impl Effects {
             && self.client_credits.is_empty()
             && self.client_closes.is_empty()
             && self.client_aborts.is_empty()
+            && self.client_logins.is_empty()
+            && self.verifications.is_empty()
             && self.peer_dials.is_empty()
             && self.peer_sends.is_empty()
             && self.peer_closes.is_empty()

@@ -14,6 +14,7 @@ pub mod metrics;
 #[cfg(feature = "simulation")]
 pub mod mutants;
 pub mod rng;
+pub mod security;
 pub mod time;
 
 /// A state that some simulation must reach: see [`marks`]. Nothing in other builds.

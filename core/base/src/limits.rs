@@ -26,6 +26,18 @@ pub const CLIENTS_MAX: usize = 4096;
 pub const CLIENTS_SURPLUS_MAX: usize = 256;
 /// While there are too many, a client that has asked for nothing for so long gives its connection to another one.
 pub const CLIENT_IDLE_CROWDED_MAX: Duration = Duration::from_secs(10);
+/// All that a client may send before it has logged in. It holds a large token.
+pub const LOGIN_BYTES_MAX: usize = 64 << 10;
+/// A client must log in within this time. A TLS handshake has as long.
+pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Passwords and tokens that the driver verifies at a time.
+pub const VERIFICATIONS_MAX: usize = 4;
+/// Of each: ACLs, users, and entities with quotas.
+pub const SECURITY_ENTRIES_MAX: usize = 50_000;
+/// All three in the image of the metadata.
+pub const SECURITY_BYTES_MAX: usize = 16 << 20;
+/// The name of a user, a resource in an ACL, a client id in a quota, or a salt.
+pub const SECURITY_NAME_BYTES_MAX: usize = 1024;
 /// Requests of one connection in flight.
 pub const CLIENT_REQUESTS_MAX: usize = 1024;
 
@@ -493,3 +505,4 @@ const _: () = assert!(TRANSFER_RATE_MIN <= TRANSFER_RATE_MAX);
 const _: () =
     assert!(TRANSFER_IMAGE_BYTES_MAX as u64 + (1 << 20) < WAL_FILE_BYTES, "the largest image fits into a WAL file");
 const _: () = assert!(2 * GROUPS_BYTES_MAX < TRANSFER_IMAGE_BYTES_MAX, "there is room for what known members say");
+const _: () = assert!(2 * SECURITY_BYTES_MAX <= TRANSFER_IMAGE_BYTES_MAX, "half of the image is left for topics");

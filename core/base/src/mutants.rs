@@ -176,6 +176,18 @@ mutants! {
     FetchSessionsFromOne = "fetch-sessions-from-one",
     /// What was proposed about a node in vain is never proposed again.
     LivenessProposedOnce = "liveness-proposed-once",
+    /// A rule that allows wins against one that denies.
+    AllowBeatsDeny = "allow-beats-deny",
+    /// Of the prefixes that match a name, only the longest counts.
+    LongestPrefixOnly = "longest-prefix-only",
+    /// A change of rules or users is acknowledged before the other nodes have applied it.
+    RevocationAcknowledgedEarly = "revocation-acknowledged-early",
+    /// The connections of a user that was removed stay open.
+    SessionOutlivesUser = "session-outlives-user",
+    /// A connection is served after the end of its session.
+    SessionNeverEnds = "session-never-ends",
+    /// Metadata says that a topic does not exist before it asks whether the client may know.
+    ExistenceBeforeAuthorization = "existence-before-authorization",
     /// Groups take their turns in the order of a hash map, which no two runs share.
     OrderOfHashes = "order-of-hashes",
 }

@@ -5,7 +5,9 @@ use kauri_protocol::{
     messages::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse},
 };
 
-use super::{Progress, RequestContext, done, transactions, transactions::TransactionEvent, wait, waits_for};
+use super::{
+    Operation, Progress, RequestContext, access, done, transactions, transactions::TransactionEvent, wait, waits_for,
+};
 use crate::{
     broker::Broker,
     coordinator::{Coordinator, group::state::GroupsState, partition_for, transaction::Action},
@@ -27,6 +29,11 @@ pub(super) fn start(
     context: &RequestContext,
     request: AddOffsetsToTxnRequest,
 ) -> Progress {
+    let access = access(broker, context);
+    let authorized = access.transactional_id(Operation::Write, &request.transactional_id);
+    if let Err(refused) = authorized.and_then(|()| access.group(Operation::Read, &request.group_id)) {
+        return finish(context, refused);
+    }
     let waiter = Waiter { request: context.id, part: 0 };
     if broker.image().topic_by_name(GroupsState::TOPIC).is_none()
         && broker.create_internal_topic(now, GroupsState::TOPIC, broker.config.coordinator_partitions, waiter).is_ok()

@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Progress, RequestContext, done, transactions, transactions::TransactionEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, transactions, transactions::TransactionEvent, wait};
 use crate::{
     broker::Broker, coordinator::transaction::Action, ids::PartitionIndex, participant::ProducerIdentity, time::Now,
 };
@@ -20,24 +20,28 @@ pub(super) fn start(
     request: AddPartitionsToTxnRequest,
 ) -> Progress {
     let (mut response, mut participants, mut is_whole) = (AddPartitionsToTxnResponse::default(), Vec::new(), true);
+    let authorized = access(broker, context).transactional_id(Operation::Write, &request.v3_and_below_transactional_id);
     for topic in request.v3_and_below_topics {
+        let refused = authorized.and_then(|()| access(broker, context).topic(Operation::Write, &topic.name)).err();
         let known = broker.image().topic_by_name(&topic.name);
         let results = topic.partitions.into_iter().map(|partition_index| {
-            let partition_error_code = match known.and_then(|topic| topic.partition(PartitionIndex(partition_index))) {
-                None => ErrorCode::UnknownTopicOrPartition,
-                Some(_) if known.is_some_and(|topic| topic.is_internal()) => ErrorCode::InvalidTopicException,
-                Some(partition) => {
-                    participants.push(partition.group);
-                    ErrorCode::None
+            let partition_error_code = refused.unwrap_or_else(|| {
+                match known.and_then(|topic| topic.partition(PartitionIndex(partition_index))) {
+                    None => ErrorCode::UnknownTopicOrPartition,
+                    Some(_) if known.is_some_and(|topic| topic.is_internal()) => ErrorCode::InvalidTopicException,
+                    Some(partition) => {
+                        participants.push(partition.group);
+                        ErrorCode::None
+                    }
                 }
-            };
+            });
             is_whole &= partition_error_code == ErrorCode::None;
             AddPartitionsToTxnPartitionResult { partition_index, partition_error_code }
         });
         let result = AddPartitionsToTxnTopicResult { results_by_partition: results.collect(), name: topic.name };
         response.results_by_topic_v3_and_below.push(result);
     }
-    if !is_whole {
+    if !is_whole || authorized.is_err() {
         return finish(context, response, ErrorCode::OperationNotAttempted);
     }
     let producer = ProducerIdentity::new(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);

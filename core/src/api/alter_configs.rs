@@ -19,8 +19,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    CONFIRM_WAIT, MetadataRead, Progress, RequestContext,
-    describe_configs::{BROKER, TOPIC},
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext,
+    describe_configs::{BROKER, TOPIC, authorize},
     done, wait, waits_for,
 };
 use crate::{
@@ -49,6 +49,7 @@ struct Asked {
     kind: i8,
     name: Str,
     replaces: bool,
+    authorized: Result<(), ErrorCode>,
     /// Name, operation and value, as the client said it.
     configs: Vec<(Str, i8, Option<Str>)>,
 }
@@ -62,12 +63,20 @@ waits_for! {
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: AlterConfigsRequest) -> Progress {
     let asked = request.resources.into_iter().map(|resource| Asked {
+        authorized: authorize(
+            broker,
+            context,
+            Operation::AlterConfigs,
+            resource.resource_type,
+            &resource.resource_name,
+        ),
         kind: resource.resource_type,
         name: resource.resource_name,
         replaces: true,
         configs: resource.configs.into_iter().map(|config| (config.name, 0, config.value)).collect(),
     });
-    confirm(broker, now, context, asked.collect(), request.validate_only)
+    let asked = asked.collect();
+    confirm(broker, now, context, asked, request.validate_only)
 }
 
 pub(super) fn start_incremental(
@@ -77,6 +86,13 @@ pub(super) fn start_incremental(
     request: IncrementalAlterConfigsRequest,
 ) -> Progress {
     let asked = request.resources.into_iter().map(|resource| Asked {
+        authorized: authorize(
+            broker,
+            context,
+            Operation::AlterConfigs,
+            resource.resource_type,
+            &resource.resource_name,
+        ),
         kind: resource.resource_type,
         name: resource.resource_name,
         replaces: false,
@@ -86,7 +102,8 @@ pub(super) fn start_incremental(
             .map(|config| (config.name, config.config_operation, config.value))
             .collect(),
     });
-    confirm(broker, now, context, asked.collect(), request.validate_only)
+    let asked = asked.collect();
+    confirm(broker, now, context, asked, request.validate_only)
 }
 
 fn confirm(
@@ -96,6 +113,9 @@ fn confirm(
     asked: Vec<Asked>,
     validate_only: bool,
 ) -> Progress {
+    if asked.iter().all(|asked| asked.authorized.is_err()) {
+        return change(broker, now, context, asked, validate_only);
+    }
     broker.controller_client.confirm_metadata(context.id);
     broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait((asked, validate_only), confirmed)
@@ -146,7 +166,9 @@ fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<As
     let mut responses = Vec::new();
     let mut open = BTreeSet::new();
     for (part, asked) in (0u32..).zip(&asked) {
-        let started = if times[&(asked.kind, asked.name.as_str())] > 1 {
+        let started = if let Err(refused) = asked.authorized {
+            Err(refused.into())
+        } else if times[&(asked.kind, asked.name.as_str())] > 1 {
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the resource is named more than once"))
         } else {
             command(broker, asked).and_then(|command| {

@@ -15,12 +15,15 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, new_leaders::NewLeaders, wait, waits_for};
+use super::{
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, new_leaders::NewLeaders,
+    quotas::charge_mutations, wait, waits_for,
+};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{NodeId, Waiter},
     limits::TOPIC_PARTITIONS_MAX,
-    metadata::{MetadataOutcome, placement::Placer},
+    metadata::{MetadataOutcome, commands::AddPartitions, placement::Placer},
     time::Now,
 };
 
@@ -46,6 +49,9 @@ pub(super) fn start(
     context: &RequestContext,
     request: CreatePartitionsRequest,
 ) -> Progress {
+    if !request.topics.iter().any(|topic| access(broker, context).may(Operation::Alter, Resource::Topic, &topic.name)) {
+        return add(broker, now, context, request);
+    }
     let give_up = context.deadline(request.timeout_ms);
     broker.controller_client.confirm_metadata(context.id);
     // Who does not want to wait for the partitions waits for this all the same.
@@ -86,10 +92,20 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
     for (topic, part) in request.topics.into_iter().zip(0..) {
         let name = topic.name.clone();
         let waiter = Waiter { request: context.id, part };
-        let started = if twice.contains(&name) {
+        let started = if let Err(refused) = access(broker, context).topic(Operation::Alter, &name) {
+            Err(refused.into())
+        } else if twice.contains(&name) {
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the request names the topic twice"))
         } else {
-            add_to(broker, now, &mut placer, topic, &mut partitions, (!request.validate_only).then_some(waiter))
+            let before = partitions;
+            plan(broker, &mut placer, topic, &mut partitions).and_then(|command| {
+                broker.check_partitions(&command)?;
+                if request.validate_only {
+                    return Ok(());
+                }
+                charge_mutations(broker, now, context, partitions - before, &mut pending.response.throttle_time_ms)?;
+                broker.add_partitions(now, command, waiter)
+            })
         };
         match started {
             Ok(()) => {
@@ -108,15 +124,13 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
     wait(pending, resume)
 }
 
-/// Without a waiter it is only checked. `partitions`: how many the request adds so far, at least one for each topic.
-fn add_to(
+/// `partitions`: how many the request adds so far, at least one for each topic.
+fn plan(
     broker: &mut Broker,
-    now: Now,
     placer: &mut Placer,
     asked: CreatePartitionsTopic,
     partitions: &mut usize,
-    waiter: Option<Waiter>,
-) -> Result<(), ControllerError> {
+) -> Result<AddPartitions, ControllerError> {
     let topic = broker.image().topic_by_name(&asked.name).cloned();
     let topic = topic.ok_or_else(|| ControllerError::from(ErrorCode::UnknownTopicOrPartition))?;
     if asked.count > TOPIC_PARTITIONS_MAX {
@@ -133,11 +147,7 @@ fn add_to(
         let nodes = |ids: Vec<i32>| ids.into_iter().map(NodeId).collect();
         assignments.into_iter().map(|assignment| nodes(assignment.broker_ids)).collect()
     });
-    let command = broker.plan_partitions(placer, &topic, asked.count, nodes)?;
-    match waiter {
-        Some(waiter) => broker.add_partitions(now, command, waiter),
-        None => broker.check_partitions(&command),
-    }
+    broker.plan_partitions(placer, &topic, asked.count, nodes)
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {

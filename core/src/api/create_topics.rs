@@ -15,7 +15,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, new_leaders::NewLeaders, wait, waits_for};
+use super::{
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, new_leaders::NewLeaders,
+    quotas::charge_mutations, wait, waits_for,
+};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::Waiter,
@@ -54,7 +57,11 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         broker.set_deadline(context.id, give_up.min(now.monotonic + REGISTRATION_LOOK));
         return wait(request, |broker, now, context, request, _: Event| start(broker, now, context, request));
     }
-    if request.topics.iter().any(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
+    let access = access(broker, context);
+    let may_create =
+        |name| access.may_on_cluster(Operation::Create) || access.may(Operation::Create, Resource::Topic, name);
+    if request.topics.iter().any(|topic| may_create(&topic.name) && broker.image().topic_by_name(&topic.name).is_some())
+    {
         broker.controller_client.confirm_metadata(context.id);
         // Who does not want to wait for the topic waits for this all the same.
         broker.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
@@ -99,7 +106,10 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
     for (topic, part) in request.topics.into_iter().zip(0..) {
         let waiter = Waiter { request: context.id, part };
         let mut result = CreatableTopicResult { name: topic.name.clone(), ..Default::default() };
-        let started = if twice.contains(&topic.name) {
+        let authorized = access(broker, context).topic_or_cluster(Operation::Create, &topic.name, Operation::Create);
+        let started = if let Err(refused) = authorized {
+            Err(refused.into())
+        } else if twice.contains(&topic.name) {
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the request names the topic twice"))
         } else {
             demand(broker, &topic).and_then(|demand| {
@@ -115,12 +125,21 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                 });
                 let configs: Vec<_> = configs.collect();
                 result.configs = Some(describe_configs(broker, &configs)?);
-                let command = broker.plan_topic(&mut placer, &topic.name, &demand, configs)?;
-                if request.validate_only {
-                    broker.check_topic(&command)
-                } else {
-                    broker.create_topic(now, command, waiter)
+                if !access(broker, context).may(Operation::DescribeConfigs, Resource::Topic, &topic.name) {
+                    (result.num_partitions, result.replication_factor, result.configs) = (-1, -1, Some(Vec::new()));
+                    if context.version >= 5 {
+                        result.topic_config_error_code = ErrorCode::TopicAuthorizationFailed;
+                    }
                 }
+                let command = broker.plan_topic(&mut placer, &topic.name, &demand, configs)?;
+                let checked = broker.check_topic(&command);
+                if request.validate_only {
+                    return checked;
+                }
+                // Applications create their topics at every start. The controller decides all the same.
+                let created = checked.map_or(0, |()| command.partitions.len());
+                charge_mutations(broker, now, context, created, &mut pending.response.throttle_time_ms)?;
+                broker.create_topic(now, command, waiter)
             })
         };
         match started {

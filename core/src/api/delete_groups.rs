@@ -6,7 +6,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -27,7 +27,10 @@ struct Pending {
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: DeleteGroupsRequest) -> Progress {
     let mut open = 0;
     let results = request.groups_names.into_iter().zip(0..).map(|(group_id, part)| {
-        let error_code = match delete(broker, &group_id, Waiter { request: context.id, part }) {
+        let error_code = match access(broker, context)
+            .group(Operation::Delete, &group_id)
+            .and_then(|()| delete(broker, &group_id, Waiter { request: context.id, part }))
+        {
             Ok(()) => {
                 open += 1;
                 ErrorCode::None

@@ -12,7 +12,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{CONFIRM_WAIT, Progress, RequestContext, done, wait, waits_for};
+use super::{CONFIRM_WAIT, Operation, Progress, RequestContext, access, done, wait, waits_for};
 use crate::{
     broker::Broker,
     ids::{Offset, Waiter},
@@ -48,14 +48,16 @@ pub(super) fn start(
     let mut response = DeleteRecordsResponse::default();
     let mut waiting = Vec::new();
     for topic in request.topics {
+        let authorized = access(broker, context).topic(Operation::Delete, &topic.name);
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
             let part = u32::try_from(waiting.len()).expect("a frame holds fewer than 2^32 partitions");
             let waiter = Waiter { request: context.id, part };
             let place = (&*topic.name, partition.partition_index);
-            let started = match partition.offset {
-                HIGH_WATERMARK => broker.delete_records(place, None, waiter),
-                offset @ 0.. => broker.delete_records(place, Some(Offset(offset)), waiter),
+            let started = match (authorized, partition.offset) {
+                (Err(refused), _) => Err(refused.into()),
+                (_, HIGH_WATERMARK) => broker.delete_records(place, None, waiter),
+                (_, offset @ 0..) => broker.delete_records(place, Some(Offset(offset)), waiter),
                 _ => Err(ErrorCode::OffsetOutOfRange.into()),
             };
             let error_code = match started {

@@ -16,7 +16,10 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, waits_for};
+use super::{
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, quotas::charge_mutations,
+    wait, waits_for,
+};
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{TopicId, Waiter},
@@ -55,6 +58,12 @@ pub(super) fn start(
         let by_name = |name| DeleteTopicState { name: Some(name), ..Default::default() };
         request.topics = std::mem::take(&mut request.topic_names).into_iter().map(by_name).collect();
     }
+    let access = access(broker, context);
+    let may_delete =
+        |name: &Str| access.may_on_cluster(Operation::Delete) || access.may(Operation::Delete, Resource::Topic, name);
+    if !request.topics.iter().any(|topic| topic.name.as_ref().is_none_or(may_delete)) {
+        return delete(broker, now, context, request);
+    }
     broker.controller_client.confirm_metadata(context.id);
     // Who does not want to wait for the deletion waits for this all the same.
     broker.set_deadline(context.id, now.monotonic + timeout(&request).max(CONFIRM_WAIT));
@@ -92,9 +101,8 @@ fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: Dele
         }
         let part = u32::try_from(pending.response.responses.len()).expect("a frame holds fewer than 2^32 topics");
         let waiter = Waiter { request: context.id, part };
-        let started = find(broker, &topic).and_then(|(id, name)| {
-            result.topic_id = id.0;
-            result.name = Some(name);
+        let started = find(broker, context, &topic, &mut result).and_then(|(id, partitions)| {
+            charge_mutations(broker, now, context, partitions, &mut pending.response.throttle_time_ms)?;
             broker.delete_topic(now, id, waiter)
         });
         match started {
@@ -157,19 +165,31 @@ fn not_confirmed(context: &RequestContext, request: DeleteTopicsRequest) -> Dele
     DeleteTopicsResponse { responses: request.topics.into_iter().map(result).collect(), ..Default::default() }
 }
 
-fn find(broker: &Broker, asked: &DeleteTopicState) -> Result<(TopicId, Str), ControllerError> {
-    let image = broker.image();
+/// The topic and the number of its partitions, if the client may delete it. `result` gets what the client may know of it.
+fn find(
+    broker: &Broker,
+    context: &RequestContext,
+    asked: &DeleteTopicState,
+    result: &mut DeletableTopicResult,
+) -> Result<(TopicId, usize), ControllerError> {
+    let (image, access) = (broker.image(), access(broker, context));
+    let authorize = |name| access.topic_or_cluster(Operation::Delete, name, Operation::Delete);
     let topic = match &asked.name {
         Some(_) if asked.topic_id != Uuid::ZERO => {
             return Err(ControllerError::new(ErrorCode::InvalidRequest, "name a topic or its id, not both"));
         }
-        Some(name) => image.topic_by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition),
-        None => image.topic(TopicId(asked.topic_id)).ok_or(ErrorCode::UnknownTopicId),
+        Some(name) => {
+            authorize(name).and_then(|()| image.topic_by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition))?
+        }
+        None => {
+            let topic = image.topic(TopicId(asked.topic_id)).ok_or(ErrorCode::UnknownTopicId)?;
+            let name = topic.name.as_str();
+            result.name = access.may(Operation::Describe, Resource::Topic, name).then(|| Str::from(name));
+            authorize(name).map(|()| topic)?
+        }
     };
-    match topic {
-        Ok(topic) => Ok((topic.id, Str::from(topic.name.as_str()))),
-        Err(code) => Err(ControllerError::from(code)),
-    }
+    result.topic_id = topic.id.0;
+    Ok((topic.id, topic.partitions.len()))
 }
 
 fn fail(context: &RequestContext, result: &mut DeletableTopicResult, error: &ControllerError) {

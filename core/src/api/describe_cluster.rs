@@ -1,12 +1,13 @@
 //! DescribeCluster: brokers and controller, for tools.
 
 use kauri_protocol::{
+    acl::CLUSTER_NAME,
     error::ErrorCode,
     messages::{DescribeClusterRequest, DescribeClusterResponse, describe_cluster::DescribeClusterBroker},
     wire::Str,
 };
 
-use super::{Progress, RequestContext, authorized_operations, done};
+use super::{Progress, RequestContext, Resource, access, done};
 use crate::{broker::Broker, time::Now};
 
 const BROKERS: i8 = 1;
@@ -43,9 +44,10 @@ pub(super) fn start(
             cluster_id: broker.cluster_id().map(|id| Str::from(id.to_string())).unwrap_or_default(),
             controller_id: broker.config.node.0,
             brokers: brokers.collect(),
-            cluster_authorized_operations: authorized_operations::if_asked(
+            cluster_authorized_operations: access(broker, context).operations(
                 request.include_cluster_authorized_operations,
-                authorized_operations::CLUSTER,
+                Resource::Cluster,
+                CLUSTER_NAME,
             ),
             ..Default::default()
         },

@@ -15,7 +15,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait};
+use super::{CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, wait};
 use crate::{
     broker::{Broker, broker_config},
     metadata::topic_config::DescribedConfig,
@@ -38,7 +38,9 @@ pub(super) fn start(
     request: DescribeConfigsRequest,
 ) -> Progress {
     let is_unknown = |resource: &DescribeConfigsResource| {
-        resource.resource_type == TOPIC && broker.image().topic_by_name(&resource.resource_name).is_none()
+        resource.resource_type == TOPIC
+            && access(broker, context).may(Operation::DescribeConfigs, Resource::Topic, &resource.resource_name)
+            && broker.image().topic_by_name(&resource.resource_name).is_none()
     };
     if !request.resources.iter().any(is_unknown) {
         return answer(broker, context, &request, true);
@@ -80,12 +82,29 @@ fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRe
     done(context, &DescribeConfigsResponse { results: results.collect(), ..Default::default() })
 }
 
+/// Brokers, their loggers and client metrics belong to the cluster.
+pub(super) fn authorize(
+    broker: &Broker,
+    context: &RequestContext,
+    operation: Operation,
+    kind: i8,
+    name: &str,
+) -> Result<(), ErrorCode> {
+    match kind {
+        TOPIC => access(broker, context).topic(operation, name),
+        GROUP => access(broker, context).group(operation, name),
+        _ => access(broker, context).cluster(operation),
+    }
+}
+
 fn describe(
     broker: &Broker,
     context: &RequestContext,
     request: &DescribeConfigsRequest,
     resource: &DescribeConfigsResource,
 ) -> Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)> {
+    authorize(broker, context, Operation::DescribeConfigs, resource.resource_type, &resource.resource_name)
+        .map_err(|code| (code, code.message()))?;
     let dynamic = broker.image().dynamic_configs();
     let configs: Vec<DescribedConfig> = match resource.resource_type {
         TOPIC => {

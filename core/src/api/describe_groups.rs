@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, authorized_operations, done, groups, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, groups, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -48,14 +48,14 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     let mut seen = BTreeSet::new();
     let asked = request.groups.into_iter().filter(|group| seen.insert(group.clone()));
     let groups = asked.zip(0..).map(|(group_id, part)| {
-        let waits = groups::confirm(broker, &group_id, Waiter { request: context.id, part });
+        let authorized = access(broker, context).group(Operation::Describe, &group_id);
+        let waits = authorized.and_then(|()| groups::confirm(broker, &group_id, Waiter { request: context.id, part }));
         let error_code = waits.as_ref().err().copied().unwrap_or(ErrorCode::None);
         (DescribedGroup { group_id, error_code, ..Default::default() }, waits.ok())
     });
-    respond_if_complete(
-        context,
-        Pending { groups: groups.collect(), bytes: 0, asks_operations: request.include_authorized_operations },
-    )
+    let pending =
+        Pending { groups: groups.collect(), bytes: 0, asks_operations: request.include_authorized_operations };
+    respond_if_complete(broker, context, pending)
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
@@ -85,16 +85,16 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
             }
         }
     }
-    respond_if_complete(context, pending)
+    respond_if_complete(broker, context, pending)
 }
 
-fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
+fn respond_if_complete(broker: &Broker, context: &RequestContext, pending: Pending) -> Progress {
     if pending.groups.iter().any(|(_, waits)| waits.is_some()) {
         return wait(pending, resume);
     }
     let mut groups: Vec<DescribedGroup> = pending.groups.into_iter().map(|(described, _)| described).collect();
     for group in groups.iter_mut().filter(|group| pending.asks_operations && group.error_code == ErrorCode::None) {
-        group.authorized_operations = authorized_operations::GROUP;
+        group.authorized_operations = access(broker, context).operations(true, Resource::Group, &group.group_id);
     }
     done(context, &DescribeGroupsResponse { groups, ..Default::default() })
 }

@@ -10,7 +10,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done};
+use super::{Operation, Progress, RequestContext, access, done};
 use crate::{broker::Broker, time::Now};
 
 pub(super) fn start(
@@ -19,6 +19,9 @@ pub(super) fn start(
     context: &RequestContext,
     request: DescribeLogDirsRequest,
 ) -> Progress {
+    if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
+        return done(context, &DescribeLogDirsResponse { error_code, ..Default::default() });
+    }
     let asked: Option<BTreeMap<Str, Vec<i32>>> =
         request.topics.map(|topics| topics.into_iter().map(|topic| (topic.topic, topic.partitions)).collect());
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();

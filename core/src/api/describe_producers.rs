@@ -13,7 +13,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done};
+use super::{Operation, Progress, RequestContext, access, done};
 use crate::{broker::Broker, limits::PRODUCERS_LISTED_MAX, participant::Participant, time::Now};
 
 pub(super) fn start(
@@ -28,7 +28,12 @@ pub(super) fn start(
     let mut seen = BTreeSet::new();
     for topic in request.topics {
         let indexes = topic.partition_indexes.iter().filter(|index| seen.insert((topic.name.clone(), **index)));
-        let partitions = indexes.map(|index| describe(broker, &topic.name, *index, &mut listed)).collect();
+        let authorized = access(broker, context).topic(Operation::Read, &topic.name);
+        let partitions = indexes.map(|&partition_index| match authorized {
+            Ok(()) => describe(broker, &topic.name, partition_index, &mut listed),
+            Err(error_code) => DescribeProducersPartitionResponse { partition_index, error_code, ..Default::default() },
+        });
+        let partitions = partitions.collect();
         response.topics.push(DescribeProducersTopicResponse { name: topic.name.clone(), partitions });
     }
     done(context, &response)

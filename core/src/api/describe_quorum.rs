@@ -9,7 +9,7 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait};
+use super::{CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, access, done, wait};
 use crate::{
     broker::{Broker, Quorum},
     ids::{LeaderEpoch, LogIndex},
@@ -26,6 +26,9 @@ pub(super) fn start(
     context: &RequestContext,
     request: DescribeQuorumRequest,
 ) -> Progress {
+    if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
+        return done(context, &failed(error_code, error_code.message()));
+    }
     let is_meant = match &request.topics[..] {
         [topic] => {
             &*topic.topic_name == TOPIC && topic.partitions.iter().all(|partition| partition.partition_index == 0)

@@ -13,8 +13,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    CONFIRM_WAIT, MetadataRead, Progress, RequestContext, authorized_operations, done, metadata::describe_partition,
-    wait,
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done,
+    metadata::describe_partition, wait,
 };
 use crate::{broker::Broker, time::Now};
 
@@ -31,8 +31,10 @@ pub(super) fn start(
     context: &RequestContext,
     request: DescribeTopicPartitionsRequest,
 ) -> Progress {
-    if request.topics.iter().all(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
-        return done(context, &answer(broker, request, true));
+    let mut visible =
+        request.topics.iter().filter(|it| access(broker, context).may(Operation::Describe, Resource::Topic, &it.name));
+    if visible.all(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
+        return done(context, &answer(broker, context, request, true));
     }
     broker.controller_client.confirm_metadata(context.id);
     broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
@@ -40,18 +42,20 @@ pub(super) fn start(
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: MetadataRead) -> Progress {
-    done(context, &answer(broker, pending.0, matches!(event, MetadataRead::MetadataConfirmed)))
+    done(context, &answer(broker, context, pending.0, matches!(event, MetadataRead::MetadataConfirmed)))
 }
 
 /// Topics that are not known here do not exist if `is_confirmed`.
 fn answer(
     broker: &Broker,
+    context: &RequestContext,
     request: DescribeTopicPartitionsRequest,
     is_confirmed: bool,
 ) -> DescribeTopicPartitionsResponse {
-    let image = broker.image();
+    let (image, access) = (broker.image(), access(broker, context));
     let names: BTreeSet<Str> = if request.topics.is_empty() {
         let shown = image.topics().filter(|topic| broker.shown_partitions(topic) > 0);
+        let shown = shown.filter(|topic| access.may(Operation::Describe, Resource::Topic, topic.name.as_str()));
         shown.map(|topic| Str::from(topic.name.as_str())).collect()
     } else {
         request.topics.into_iter().map(|topic| topic.name).collect()
@@ -68,15 +72,17 @@ fn answer(
             response.next_cursor = Some(cursor(name, first));
             break;
         }
-        let Some(topic) = image.topic_by_name(&name) else {
-            let error_code =
-                if is_confirmed { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::LeaderNotAvailable };
+        let refused = access.topic(Operation::Describe, &name).err();
+        let topic_authorized_operations = access.operations(refused.is_none(), Resource::Topic, &name);
+        let Some(topic) = image.topic_by_name(&name).filter(|_| refused.is_none()) else {
+            let unknown = if is_confirmed { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::LeaderNotAvailable };
+            let error_code = refused.unwrap_or(unknown);
             // It costs as much as a partition, so that no request makes an answer of any length.
             left -= 1;
             response.topics.push(DescribedTopic {
                 error_code,
                 name: Some(name),
-                topic_authorized_operations: authorized_operations::TOPIC,
+                topic_authorized_operations,
                 ..Default::default()
             });
             continue;
@@ -105,7 +111,7 @@ fn answer(
             topic_id: topic.id.0,
             is_internal: topic.is_internal(),
             partitions,
-            topic_authorized_operations: authorized_operations::TOPIC,
+            topic_authorized_operations,
         });
         if rest.is_some() {
             response.next_cursor = rest;

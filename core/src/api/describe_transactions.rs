@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done};
+use super::{Operation, Progress, RequestContext, Resource, access, done};
 use crate::{
     broker::Broker,
     coordinator::transaction::{Phase, TransactionsState},
@@ -30,13 +30,14 @@ pub(super) fn start(
         let failed = |error_code| TransactionState { error_code, ..Default::default() };
         TransactionState {
             transactional_id: transactional_id.clone(),
-            ..describe(broker, &transactional_id).unwrap_or_else(failed)
+            ..describe(broker, context, &transactional_id).unwrap_or_else(failed)
         }
     });
     done(context, &DescribeTransactionsResponse { transaction_states: states.collect(), ..Default::default() })
 }
 
-fn describe(broker: &Broker, id: &str) -> Result<TransactionState, ErrorCode> {
+fn describe(broker: &Broker, context: &RequestContext, id: &str) -> Result<TransactionState, ErrorCode> {
+    access(broker, context).transactional_id(Operation::Describe, id)?;
     if id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
@@ -46,6 +47,7 @@ fn describe(broker: &Broker, id: &str) -> Result<TransactionState, ErrorCode> {
     for (topic, index) in known.participants.iter().filter_map(|group| broker.image().topic_of_group(*group)) {
         topics.entry(topic.name.as_str()).or_default().push(index.0);
     }
+    topics.retain(|topic, _| access(broker, context).may(Operation::Describe, Resource::Topic, topic));
     Ok(TransactionState {
         transaction_state: Str::from_static(known.phase.name()),
         transaction_timeout_ms: known.timeout_ms.cast_signed(),

@@ -17,7 +17,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Progress, RequestContext, done, wait, waits_for};
+use super::{CONFIRM_WAIT, Operation, Progress, RequestContext, access, done, wait, waits_for};
 use crate::{
     broker::Broker,
     ids::{GroupId, NodeId, PartitionIndex},
@@ -60,6 +60,9 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ElectLeadersRequest) -> Progress {
+    if let Err(error_code) = access(broker, context).cluster(Operation::Alter) {
+        return refuse_each(context, request, error_code);
+    }
     if ![PREFERRED, UNCLEAN].contains(&request.election_type) {
         return refuse(context, ErrorCode::InvalidRequest);
     }
@@ -98,6 +101,16 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
 fn refuse(context: &RequestContext, error: ErrorCode) -> Progress {
     let error_code = if context.version >= 1 { error } else { ErrorCode::None };
     done(context, &ElectLeadersResponse { error_code, ..Default::default() })
+}
+
+/// As Kafka does, so that clients of the first version hear of it too.
+fn refuse_each(context: &RequestContext, request: ElectLeadersRequest, error: ErrorCode) -> Progress {
+    let asked = request.topic_partitions.into_iter().flatten();
+    let asked = asked.flat_map(|topic| topic.partitions.into_iter().map(move |index| (topic.topic.clone(), index)));
+    let electing =
+        Electing { results: asked.map(|partition| (partition, Err((error, "")))).collect(), ..Default::default() };
+    let error_code = if context.version >= 1 { error } else { ErrorCode::None };
+    done(context, &ElectLeadersResponse { error_code, ..electing.into_response() })
 }
 
 fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: ElectLeadersRequest) -> Electing {

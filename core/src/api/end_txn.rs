@@ -6,8 +6,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    Progress, RequestContext, done, init_producer_id::with_producer_id, transactions, transactions::TransactionEvent,
-    wait,
+    Operation, Progress, RequestContext, access, done, init_producer_id::with_producer_id, transactions,
+    transactions::TransactionEvent, wait,
 };
 use crate::{
     broker::Broker,
@@ -21,6 +21,9 @@ use crate::{
 const RAISES_EPOCH_FROM: i16 = 5;
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: EndTxnRequest) -> Progress {
+    if let Err(refused) = access(broker, context).transactional_id(Operation::Write, &request.transactional_id) {
+        return finish(context, Err(refused));
+    }
     if context.version >= RAISES_EPOCH_FROM && request.producer_epoch >= LAST_EPOCH.0 {
         return with_producer_id(broker, now, context, request, end);
     }

@@ -22,8 +22,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    Progress, RequestContext, aborted_transactions::AbortedTransactions, done, respond_with_records, tell_endpoint,
-    wait, waits_for,
+    Operation, Progress, RequestContext, aborted_transactions::AbortedTransactions, access, done, respond_with_records,
+    tell_endpoint, wait, waits_for,
 };
 use crate::{
     broker::{
@@ -34,6 +34,7 @@ use crate::{
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
     limits::FETCH_BYTES_MAX,
     log::segment::Read,
+    metadata::security::QuotaKey,
     time::{Monotonic, Now},
 };
 
@@ -81,7 +82,9 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut request: FetchRequest) -> Progress {
-    let (session, mut targets) = match broker.fetch_sessions.open(now.monotonic, context.version, &mut request) {
+    let user = context.client.login.session.as_ref().map(|session| &session.user);
+    let (session, mut targets) = match broker.fetch_sessions.open_as(user, now.monotonic, context.version, &mut request)
+    {
         Ok(opened) => opened,
         Err(error_code) => return done(context, &FetchResponse { error_code, ..Default::default() }),
     };
@@ -93,13 +96,15 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         }
     }
     let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    // One second of its quota: a larger response would make the next fetch wait beyond the client's timeout.
+    let quota = broker.quota(&context.client, QuotaKey::ConsumerBytes).map_or(usize::MAX, |rate| rate as usize);
     let mut pending = Pending {
         session,
         targets,
         answers: Vec::new(),
         held_bytes: 0,
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
-        bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(FETCH_BYTES_MAX),
+        bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(FETCH_BYTES_MAX).min(quota),
         read_committed: request.isolation_level == 1,
         aborted: AbortedTransactions::default(),
         deadline: now.monotonic + max_wait,
@@ -109,7 +114,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
     };
     let evaluated = pending.evaluate(broker, context);
     if pending.is_complete(&evaluated, now) {
-        return pending.finish(broker, context);
+        return pending.finish(broker, now, context);
     }
     if evaluated.reads == 0 {
         pending.watch(broker, context);
@@ -133,20 +138,20 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
                 broker.set_deadline(context.id, pending.deadline);
                 broker.wait_for_room(context.id);
             } else {
-                return pending.finish(broker, context);
+                return pending.finish(broker, now, context);
             }
         }
         (Event::Confirmed { part, result }, Phase::Reading(outstanding)) => {
             pending.judge(part, result);
             if outstanding == 1 {
-                return pending.finish(broker, context);
+                return pending.finish(broker, now, context);
             }
             pending.phase = Phase::Reading(outstanding - 1);
         }
         (Event::Woken, Phase::Polling) => {
             let evaluated = pending.evaluate(broker, context);
             if pending.is_complete(&evaluated, now) {
-                return pending.finish(broker, context);
+                return pending.finish(broker, now, context);
             }
             pending.wait(broker, context, &evaluated);
             // A topic may have been deleted and created again: other groups then.
@@ -156,7 +161,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             // What is there now, even if it is less than asked for. Reads may start; the answer then follows them.
             let evaluated = pending.evaluate(broker, context);
             if pending.is_complete(&evaluated, now) {
-                return pending.finish(broker, context);
+                return pending.finish(broker, now, context);
             }
             if evaluated.reads == 0 {
                 // What was to be told again is not so any more.
@@ -166,7 +171,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
         }
         (Event::Read { outcome, .. }, Phase::Listing) => {
             pending.aborted.page_read(&mut pending.answers, outcome);
-            return pending.finish(broker, context);
+            return pending.finish(broker, now, context);
         }
         // The disk decides when an answer that needs it is complete.
         (Event::Woken | Event::Deadline, Phase::Reading(_) | Phase::Listing) => {}
@@ -175,6 +180,15 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
         }
     }
     wait(pending, resume)
+}
+
+fn authorize(broker: &Broker, context: &RequestContext, topic: &TopicKey) -> Result<(), ErrorCode> {
+    let name = match topic {
+        TopicKey::Name(name) => name.as_str(),
+        // Nobody can guess an id.
+        TopicKey::Id(_) => topic.find(broker.image())?.name.as_str(),
+    };
+    access(broker, context).topic(Operation::Read, name)
 }
 
 /// The sum of one evaluation.
@@ -246,14 +260,20 @@ impl Pending {
         self.answers.clear();
         self.aborted = AbortedTransactions::default();
         self.held_bytes = 0;
+        let mut last_topic = None;
         for (part, target) in self.targets.iter_mut().enumerate() {
+            // In every evaluation, so that a revocation holds for a fetch that waits.
+            let authorized = match &last_topic {
+                Some((topic, authorized)) if *topic == target.place.0 => *authorized,
+                _ => last_topic.insert((target.place.0.clone(), authorize(broker, context, &target.place.0))).1,
+            };
             let waiter = Waiter {
                 request: context.id,
                 part: u32::try_from(part).expect("a frame holds fewer than 2^32 partitions"),
             };
             let mut answer =
                 FetchPartitionData { partition_index: target.place.1, high_watermark: -1, ..Default::default() };
-            let group = target.group(broker.image()).map_err(Refusal::from);
+            let group = authorized.and_then(|()| target.group(broker.image())).map_err(Refusal::from);
             match group.and_then(|group| broker.fetch_view_of(group, LeaderEpoch(target.leader_epoch))) {
                 Err(refusal) => {
                     answer.error_code = refusal.error;
@@ -357,7 +377,7 @@ impl Pending {
         }
     }
 
-    fn finish(mut self, broker: &mut Broker, context: &RequestContext) -> Progress {
+    fn finish(mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Progress {
         if !self.aborted.fill(broker, context.id, &mut self.answers) {
             if matches!(self.phase, Phase::Polling) {
                 broker.keep_part(context.id, self.held_bytes);
@@ -393,6 +413,8 @@ impl Pending {
             });
             response.responses[topic].partitions.push(answer);
         }
+        response.throttle_time_ms =
+            broker.charge(now.monotonic, &context.client, QuotaKey::ConsumerBytes, record_bytes);
         Progress::Done(respond_with_records(context, &response, self.held_bytes.saturating_sub(record_bytes)))
     }
 }

@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::{group::GROUPS_TOPIC, partition_in, transaction::TRANSACTIONS_TOPIC},
@@ -50,7 +50,11 @@ pub(super) fn start(
     request: FindCoordinatorRequest,
 ) -> Progress {
     let give_up = now.monotonic + WAIT_MAX;
-    let Some(topic) = topic_of(request.key_type) else { return done(context, &answer(broker, context, request)) };
+    let resource = if request.key_type == 0 { Resource::Group } else { Resource::TransactionalId };
+    let has_key = keys(context, &request).any(|key| access(broker, context).may(Operation::Describe, resource, key));
+    let Some(topic) = topic_of(request.key_type).filter(|_| has_key) else {
+        return done(context, &answer(broker, context, request));
+    };
     if broker.image().topic_by_name(topic).is_none() {
         let waiter = Waiter { request: context.id, part: 0 };
         if broker.create_internal_topic(now, topic, broker.config.coordinator_partitions, waiter).is_err() {
@@ -74,9 +78,8 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
 fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending) -> Progress {
     let is_unled =
         |key: &Str| partition_in(broker.image(), pending.topic, key).filter(|partition| !broker.is_led(*partition));
-    let request = &pending.request;
-    let mut keys = request.coordinator_keys.iter().chain((context.version < 4).then_some(&request.key));
-    let is_waiting = now.monotonic < pending.give_up && keys.any(|key| is_unled(key).is_some());
+    let is_waiting =
+        now.monotonic < pending.give_up && keys(context, &pending.request).any(|key| is_unled(key).is_some());
     if let Some(topic) = broker.image().topic_by_name(pending.topic).map(|topic| topic.id).filter(|_| is_waiting) {
         broker.watch_topic(topic, context.id);
         broker.set_deadline(context.id, pending.give_up);
@@ -85,24 +88,36 @@ fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, pen
     done(context, &answer(broker, context, pending.request))
 }
 
+fn keys<'a>(context: &RequestContext, request: &'a FindCoordinatorRequest) -> impl Iterator<Item = &'a Str> + use<'a> {
+    request.coordinator_keys.iter().chain((context.version < 4).then_some(&request.key))
+}
+
 fn answer(broker: &Broker, context: &RequestContext, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
     if context.version >= 4 {
         let coordinators = request.coordinator_keys.into_iter().enumerate().map(|(place, key)| {
-            let mut coordinator = coordinator(broker, request.key_type, &key);
+            let mut coordinator = coordinator(broker, context, request.key_type, &key);
             coordinator.error_message = coordinator.error_message.filter(|_| place < EXPLAINED_MAX);
             Coordinator { key, ..coordinator }
         });
         return FindCoordinatorResponse { coordinators: coordinators.collect(), ..Default::default() };
     }
     let Coordinator { node_id, host, port, error_code, error_message, .. } =
-        coordinator(broker, request.key_type, &request.key);
+        coordinator(broker, context, request.key_type, &request.key);
     let error_message = error_message.filter(|_| context.version >= 1);
     FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() }
 }
 
-fn coordinator(broker: &Broker, key_type: i8, key: &Str) -> Coordinator {
+fn coordinator(broker: &Broker, context: &RequestContext, key_type: i8, key: &Str) -> Coordinator {
     let found = match topic_of(key_type) {
-        Some(topic) => find(broker, topic, key),
+        Some(topic) => {
+            let access = access(broker, context);
+            let authorized = if topic == GROUPS_TOPIC {
+                access.group(Operation::Describe, key)
+            } else {
+                access.transactional_id(Operation::Describe, key)
+            };
+            authorized.map_err(|code| (code, code.message())).and_then(|()| find(broker, topic, key))
+        }
         None => Err((
             ErrorCode::InvalidRequest,
             "only groups and transactions have coordinators; there are no share groups",

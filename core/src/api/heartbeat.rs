@@ -5,7 +5,7 @@ use kauri_protocol::{
     messages::{HeartbeatRequest, HeartbeatResponse},
 };
 
-use super::{Progress, RequestContext, done, groups};
+use super::{Operation, Progress, RequestContext, access, done, groups};
 use crate::{
     broker::Broker,
     coordinator::group::{reply::Refusal, state::GroupsState},
@@ -13,7 +13,8 @@ use crate::{
 };
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: HeartbeatRequest) -> Progress {
-    let error_code = beat(broker, now, &request).err().unwrap_or(ErrorCode::None);
+    let authorized = access(broker, context).group(Operation::Read, &request.group_id);
+    let error_code = authorized.and_then(|()| beat(broker, now, &request)).err().unwrap_or(ErrorCode::None);
     done(context, &HeartbeatResponse { error_code, ..Default::default() })
 }
 

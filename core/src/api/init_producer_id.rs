@@ -11,7 +11,9 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done, transactions, transactions::TransactionEvent, wait, waits_for};
+use super::{
+    Operation, Progress, RequestContext, access, done, transactions, transactions::TransactionEvent, wait, waits_for,
+};
 use crate::{
     broker::Broker,
     coordinator::transaction::{Action, LAST_EPOCH, Reply},
@@ -43,7 +45,7 @@ pub(super) fn with_producer_id<S: Send + 'static>(
 ) -> Progress {
     if let Some(id) = broker.controller_client.take_producer_id(context.id) {
         // `next` waits for other events.
-        broker.forget(context.id);
+        broker.stop_waiting(context.id);
         return next(broker, now, context, state, Ok(id));
     }
     broker.set_deadline(context.id, context.started + WAIT_MAX);
@@ -63,6 +65,13 @@ pub(super) fn start(
     context: &RequestContext,
     request: InitProducerIdRequest,
 ) -> Progress {
+    let authorized = match &request.transactional_id {
+        Some(id) => access(broker, context).transactional_id(Operation::Write, id),
+        None => access(broker, context).idempotent_write(),
+    };
+    if let Err(refused) = authorized {
+        return finish(context, Err(refused));
+    }
     let Some(id) = request.transactional_id else {
         return with_producer_id(broker, now, context, (), |_, _, context, (), id| {
             finish(context, id.map(|id| ProducerIdentity::new(id.0, 0)))

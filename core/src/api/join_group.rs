@@ -8,7 +8,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -66,6 +66,7 @@ fn join(
     request: &JoinGroupRequest,
 ) -> Result<Option<(GroupId, GroupName, MemberId)>, Refused> {
     let client = context.client.id.as_str();
+    access(broker, context).group(Operation::Read, &request.group_id)?;
     let group = groups::group_with_members(&request.group_id)?;
     let session = u64::try_from(request.session_timeout_ms).map(Duration::from_millis).unwrap_or_default();
     if !(broker.config.group_session_min..=broker.config.group_session_max).contains(&session) {

@@ -10,7 +10,7 @@ use kauri_protocol::{
 };
 
 use super::{
-    Progress, RequestContext,
+    Operation, Progress, RequestContext, access,
     describe_configs::{BROKER, BROKER_LOGGER, GROUP, TOPIC},
     done,
 };
@@ -22,6 +22,9 @@ pub(super) fn start(
     context: &RequestContext,
     request: ListConfigResourcesRequest,
 ) -> Progress {
+    if let Err(error_code) = access(broker, context).cluster(Operation::DescribeConfigs) {
+        return done(context, &ListConfigResourcesResponse { error_code, ..Default::default() });
+    }
     let is_known = |kind: &i8| [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP].contains(kind);
     if !request.resource_types.iter().all(is_known) {
         let error_code = ErrorCode::UnsupportedVersion;

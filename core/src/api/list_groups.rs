@@ -5,7 +5,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done};
+use super::{Operation, Progress, RequestContext, Resource, access, done};
 use crate::{broker::Broker, coordinator::group::state::GroupsState, time::Now};
 
 /// The one type of group that there is.
@@ -19,6 +19,9 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     let wanted = all.filter(|(_, group)| {
         passes(&request.states_filter, group.phase().name()) && passes(&request.types_filter, CLASSIC)
     });
+    let access = access(broker, context);
+    let sees_all = access.may_on_cluster(Operation::Describe);
+    let wanted = wanted.filter(|(name, _)| sees_all || access.may(Operation::Describe, Resource::Group, name.as_str()));
     let groups = wanted.map(|(name, group)| ListedGroup {
         group_id: Str::from(name.as_str()),
         protocol_type: Str::from(group.protocol_type()),

@@ -18,7 +18,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, wait, waits_for};
 use crate::{
     broker::{
         Broker,
@@ -85,7 +85,9 @@ fn wait_for_leaders(
     request: ListOffsetsRequest,
     give_up: Monotonic,
 ) -> Progress {
-    let partitions = request.topics.iter().flat_map(|topic| {
+    let visible =
+        request.topics.iter().filter(|it| access(broker, context).may(Operation::Describe, Resource::Topic, &it.name));
+    let partitions = visible.flat_map(|topic| {
         topic
             .partitions
             .iter()
@@ -107,6 +109,7 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
     let read_committed = request.isolation_level == 1;
     let mut pending = Asked { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0, read_committed };
     for topic in request.topics {
+        let authorized = access(broker, context).topic(Operation::Describe, &topic.name);
         let topic_place = pending.response.topics.len();
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
@@ -114,7 +117,7 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
                 ListOffsetsPartitionResponse { partition_index: partition.partition_index, ..Default::default() };
             let leader_epoch = LeaderEpoch(partition.current_leader_epoch);
             let part = u32::try_from(pending.parts.len()).expect("a frame holds fewer than 2^32 partitions");
-            let started = check_timestamp(context.version, partition.timestamp).and_then(|()| {
+            let started = authorized.and(check_timestamp(context.version, partition.timestamp)).and_then(|()| {
                 let view = broker
                     .fetch_view(&topic.name, partition.partition_index, leader_epoch)
                     .map_err(|refusal| not_available(context.version, refusal.error))?;

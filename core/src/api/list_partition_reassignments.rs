@@ -3,14 +3,15 @@
 
 use kauri_protocol::messages::{ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse};
 
-use super::{Progress, RequestContext, done};
+use super::{Operation, Progress, RequestContext, access, done};
 use crate::{broker::Broker, time::Now};
 
 pub(super) fn start(
-    _: &mut Broker,
+    broker: &mut Broker,
     _: Now,
     context: &RequestContext,
     _: ListPartitionReassignmentsRequest,
 ) -> Progress {
-    done(context, &ListPartitionReassignmentsResponse::default())
+    let error_code = access(broker, context).cluster(Operation::Describe).err().unwrap_or_default();
+    done(context, &ListPartitionReassignmentsResponse { error_code, ..Default::default() })
 }

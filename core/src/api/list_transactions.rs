@@ -9,7 +9,7 @@ use kauri_protocol::{
 };
 use regex_lite::{Regex, RegexBuilder};
 
-use super::{Progress, RequestContext, done};
+use super::{Operation, Progress, RequestContext, Resource, access, done};
 use crate::{
     broker::Broker,
     coordinator::transaction::{TRANSACTIONS_TOPIC, TransactionsState},
@@ -59,6 +59,8 @@ pub(super) fn start(
             && (producers.is_empty() || producers.contains(&known.producer.id.0))
             && (request.duration_filter < 0 || now.wall.0.saturating_sub(known.started.0) > request.duration_filter)
     });
+    let wanted =
+        wanted.filter(|(id, _)| access(broker, context).may(Operation::Describe, Resource::TransactionalId, id));
     let mut wanted: Vec<_> = wanted.collect();
     if let Some(pattern) = pattern {
         if wanted.iter().map(|(id, _)| id.len()).sum::<usize>() > MATCHED_BYTES_MAX {

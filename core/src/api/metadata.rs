@@ -9,6 +9,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kauri_protocol::{
+    acl::CLUSTER_NAME,
     error::ErrorCode,
     messages::{
         MetadataRequest, MetadataResponse,
@@ -17,7 +18,10 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{CONFIRM_WAIT, Progress, RequestContext, authorized_operations, done, wait, waits_for};
+use super::{
+    CONFIRM_WAIT, Operation, Progress, RequestContext, Resource, access, done, quotas::charge_mutations, wait,
+    waits_for,
+};
 use crate::{
     broker::Broker,
     coordinator::kind_for_topic,
@@ -62,7 +66,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         topics.retain(|topic| seen.insert((topic.name.clone(), TopicId(topic.topic_id))));
     }
     let mut open = BTreeSet::new();
-    if broker.config.auto_create_topics && (context.version < 4 || request.allow_auto_topic_creation) {
+    if creates_topics(broker, context, &request) {
         let missing: BTreeSet<&Str> = request
             .topics
             .iter()
@@ -71,13 +75,19 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
             .filter(|name| broker.image().topic_by_name(name).is_none() && TopicName::new(name).is_ok())
             // That one comes to be with the first group.
             .filter(|name| kind_for_topic(name) == MachineKind::PARTITION)
+            .filter(|name| access(broker, context).may(Operation::Describe, Resource::Topic, name))
+            .take(AUTO_CREATED_TOPICS_MAX)
+            .filter(|name| access(broker, context).topic_or_cluster(Operation::Create, name, Operation::Create).is_ok())
             .collect();
         // Most requests name only what exists.
         let mut placer = (!missing.is_empty()).then(|| Placer::new(broker.image()));
-        for (name, part) in missing.into_iter().take(AUTO_CREATED_TOPICS_MAX).zip(0..) {
+        for (name, part) in missing.into_iter().zip(0..) {
             let waiter = Waiter { request: context.id, part };
             let placer = placer.as_mut().expect("there is one if a topic is missing");
-            if broker.create_default_topic(now, placer, name, waiter).is_ok() {
+            let partitions = broker.config.default_partitions.unsigned_abs() as usize;
+            if charge_mutations(broker, now, context, partitions, &mut 0).is_ok()
+                && broker.create_default_topic(now, placer, name, waiter).is_ok()
+            {
                 open.insert(part);
             }
         }
@@ -87,6 +97,20 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
     }
     broker.set_deadline(context.id, now.monotonic + CREATE_WAIT_MAX);
     wait(Pending { request, awaits: Awaited::Topics(open) }, resume)
+}
+
+fn creates_topics(broker: &Broker, context: &RequestContext, request: &MetadataRequest) -> bool {
+    broker.config.auto_create_topics && (context.version < 4 || request.allow_auto_topic_creation)
+}
+
+/// The named topics that the client may know of. Others must not change how long the response takes.
+fn visible<'a>(
+    broker: &'a Broker,
+    context: &'a RequestContext,
+    request: &'a MetadataRequest,
+) -> impl Iterator<Item = &'a MetadataRequestTopic> {
+    let may_see = |name: &Str| access(broker, context).may(Operation::Describe, Resource::Topic, name);
+    request.topics.iter().flatten().filter(move |topic| topic.name.as_ref().is_none_or(may_see))
 }
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
@@ -115,7 +139,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
 
 /// Goes on when the topics that were created can be shown. The deadline stays that of their creation.
 fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
-    let names = request.topics.iter().flatten().filter_map(|topic| topic.name.as_ref());
+    let names = visible(broker, context, &request).filter_map(|topic| topic.name.as_ref());
     let topics = names.filter_map(|name| broker.image().topic_by_name(name));
     let new = topics.filter(|topic| broker.shown_partitions(topic) < topic.partitions.len());
     let new: Vec<TopicId> = new.map(|topic| topic.id).collect();
@@ -135,7 +159,7 @@ fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: Met
         Some(name) => image.topic_by_name(name).is_none() && TopicName::new(name).is_ok(),
         None => asked.topic_id != Uuid::ZERO && image.topic(TopicId(asked.topic_id)).is_none(),
     };
-    let is_confirmed = !request.topics.iter().flatten().any(is_unknown);
+    let is_confirmed = !visible(broker, context, &request).any(is_unknown);
     let is_confirmed = is_confirmed || planted!(TopicsDeniedTooEarly);
     if is_confirmed {
         return done(context, &answer(broker, context, request, true));
@@ -155,16 +179,21 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
     };
     let (of_cluster, of_topics) =
         (request.include_cluster_authorized_operations, request.include_topic_authorized_operations);
+    let (access, creates) = (access(broker, context), creates_topics(broker, context, &request));
     let mut topics: Vec<MetadataResponseTopic> = if all {
-        image.topics().filter(|topic| broker.shown_partitions(topic) > 0).map(|topic| describe(broker, topic)).collect()
+        let shown = image.topics().filter(|topic| broker.shown_partitions(topic) > 0);
+        let shown = shown.filter(|topic| access.may(Operation::Describe, Resource::Topic, topic.name.as_str()));
+        shown.map(|topic| describe(broker, topic)).collect()
     } else {
-        request.topics.into_iter().flatten().map(|asked| describe_asked(broker, context, asked, is_confirmed)).collect()
+        let asked = request.topics.into_iter().flatten();
+        asked.map(|asked| describe_asked(broker, context, asked, is_confirmed, creates)).collect()
     };
-    if of_topics {
-        topics.iter_mut().for_each(|topic| topic.topic_authorized_operations = authorized_operations::TOPIC);
+    for topic in topics.iter_mut().filter(|topic| topic.error_code != ErrorCode::TopicAuthorizationFailed) {
+        topic.topic_authorized_operations =
+            access.operations(of_topics, Resource::Topic, topic.name.as_deref().unwrap_or_default());
     }
     MetadataResponse {
-        cluster_authorized_operations: authorized_operations::if_asked(of_cluster, authorized_operations::CLUSTER),
+        cluster_authorized_operations: access.operations(of_cluster, Resource::Cluster, CLUSTER_NAME),
         brokers: brokers(broker),
         cluster_id: broker.cluster_id().map(|id| Str::from(id.to_string())),
         // Any node may be asked to administer the cluster: it forwards. Naming the one that was asked saves a hop.
@@ -192,31 +221,32 @@ fn describe_asked(
     context: &RequestContext,
     asked: MetadataRequestTopic,
     is_confirmed: bool,
+    creates: bool,
 ) -> MetadataResponseTopic {
-    let image = broker.image();
+    let (image, access) = (broker.image(), access(broker, context));
     // Clients that hear of a missing leader ask again soon.
     let unknown = |error| if is_confirmed { error } else { ErrorCode::LeaderNotAvailable };
-    match asked.name {
-        Some(name) => match image.topic_by_name(&name) {
-            Some(topic) => describe(broker, topic),
-            None => {
-                let error_code = match TopicName::new(&name) {
-                    Err(_) => ErrorCode::InvalidTopicException,
-                    Ok(_) => unknown(ErrorCode::UnknownTopicOrPartition),
-                };
-                MetadataResponseTopic { error_code, name: Some(name), ..Default::default() }
-            }
-        },
-        None => match image.topic(TopicId(asked.topic_id)) {
-            Some(topic) if asked.topic_id != Uuid::ZERO => describe(broker, topic),
-            Some(_) | None => MetadataResponseTopic {
-                error_code: unknown(ErrorCode::UnknownTopicId),
-                name: if context.version >= 12 { None } else { Some(Str::default()) },
-                topic_id: asked.topic_id,
-                ..Default::default()
-            },
-        },
-    }
+    let Some(name) = asked.name else {
+        let topic = image.topic(TopicId(asked.topic_id)).filter(|_| asked.topic_id != Uuid::ZERO);
+        let error_code = match topic.map(|topic| (topic, access.topic(Operation::Describe, topic.name.as_str()))) {
+            Some((topic, Ok(()))) => return describe(broker, topic),
+            Some((_, Err(refused))) => refused,
+            None => unknown(ErrorCode::UnknownTopicId),
+        };
+        let name = if context.version >= 12 { None } else { Some(Str::default()) };
+        return MetadataResponseTopic { error_code, name, topic_id: asked.topic_id, ..Default::default() };
+    };
+    let may_create =
+        || access.may_on_cluster(Operation::Create) || access.may(Operation::Create, Resource::Topic, &name);
+    let error_code = match (access.topic(Operation::Describe, &name), image.topic_by_name(&name)) {
+        (_, None) if planted!(ExistenceBeforeAuthorization) => unknown(ErrorCode::UnknownTopicOrPartition),
+        (Err(refused), _) => refused,
+        (Ok(()), Some(topic)) => return describe(broker, topic),
+        (Ok(()), None) if TopicName::new(&name).is_err() => ErrorCode::InvalidTopicException,
+        (Ok(()), None) if creates && !may_create() => unknown(ErrorCode::TopicAuthorizationFailed),
+        (Ok(()), None) => unknown(ErrorCode::UnknownTopicOrPartition),
+    };
+    MetadataResponseTopic { error_code, name: Some(name), ..Default::default() }
 }
 
 fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {

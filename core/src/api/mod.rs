@@ -7,18 +7,17 @@
 //! [`table`] is the one place where an API key meets its handler.
 
 mod aborted_transactions;
+mod access;
 mod acls;
 mod add_offsets_to_txn;
 mod add_partitions_to_txn;
 mod alter_configs;
 mod api_versions;
-mod authorized_operations;
 mod create_partitions;
 mod create_topics;
 mod delete_groups;
 mod delete_records;
 mod delete_topics;
-mod describe_client_quotas;
 mod describe_cluster;
 mod describe_configs;
 mod describe_groups;
@@ -27,7 +26,6 @@ mod describe_producers;
 mod describe_quorum;
 mod describe_topic_partitions;
 mod describe_transactions;
-mod describe_user_scram_credentials;
 mod elect_leaders;
 mod end_txn;
 mod fetch;
@@ -49,10 +47,14 @@ mod offset_delete;
 mod offset_fetch;
 mod offset_for_leader_epoch;
 mod produce;
+mod quotas;
+mod sasl;
+mod security_changes;
 mod sync_group;
 pub mod table;
 mod transactions;
 mod txn_offset_commit;
+mod users;
 mod wait;
 mod write_txn_markers;
 
@@ -65,8 +67,14 @@ use kauri_protocol::{
     wire::Writer,
 };
 
-use self::wait::{MetadataRead, wait, waits_for};
-pub(crate) use self::wait::{Pending, Progress};
+use self::{
+    access::{Operation, Resource, access},
+    wait::{MetadataRead, wait, waits_for},
+};
+pub(crate) use self::{
+    quotas::throttled_until,
+    wait::{Pending, Progress},
+};
 use crate::{
     broker::Broker,
     ids::NodeId,
@@ -79,6 +87,9 @@ const CONFIRM_WAIT: Duration = Duration::from_secs(2);
 
 /// Starts a request.
 pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Progress {
+    if !access(broker, &request.context).admits(now) {
+        return Progress::Done(Reply::Close(CloseReason::NotLoggedIn));
+    }
     if request.unknown_version {
         return Progress::Done(api_versions::unsupported(&request.context));
     }
@@ -140,7 +151,7 @@ mod tests {
     use super::*;
     use crate::{
         ids::{ConnectionId, RequestId},
-        session::{Client, Principal},
+        session::Client,
     };
 
     #[test]
@@ -149,7 +160,8 @@ mod tests {
         let body = Reader::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0, 0]));
         let id = RequestId { connection: ConnectionId(1), sequence: 0 };
         let address = core::net::Ipv4Addr::LOCALHOST.into();
-        let client = Client { id: String::new(), address, listener: "", principal: Principal::Anonymous }.into();
+        let client =
+            Client { id: String::new(), address, listener: "", is_tls: false, login: Default::default() }.into();
         let context = RequestContext {
             id,
             client,

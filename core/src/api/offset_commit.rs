@@ -11,7 +11,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -27,7 +27,8 @@ use crate::{
 };
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: OffsetCommitRequest) -> Progress {
-    let (results, topics) = positions(broker, &request.topics);
+    let authorized = access(broker, context).group(Operation::Read, &request.group_id);
+    let (results, topics) = positions(broker, context, authorized, &request.topics);
     if topics.is_empty() {
         return finish(context, results, ErrorCode::None);
     }
@@ -40,16 +41,20 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
 }
 
 /// The response if the group takes the commit, and the positions of the partitions that have no error in it.
+/// `authorized`: the decision on everything but the topics.
 pub(super) fn positions(
     broker: &Broker,
+    context: &RequestContext,
+    authorized: Result<(), ErrorCode>,
     sent: &[OffsetCommitRequestTopic],
 ) -> (Vec<OffsetCommitResponseTopic>, Positions) {
     let (mut results, mut topics) = (Vec::new(), Vec::new());
     for topic in sent {
+        let authorized = authorized.and_then(|()| access(broker, context).topic(Operation::Read, &topic.name));
         let known = broker.image().topic_by_name(&topic.name).map(AsRef::as_ref);
         let mut taken = Vec::new();
         let partitions = topic.partitions.iter().map(|partition| {
-            let result = position(known, partition).map(|position| taken.push(position));
+            let result = authorized.and_then(|()| position(known, partition)).map(|position| taken.push(position));
             let error_code = result.err().unwrap_or(ErrorCode::None);
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });

@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Progress, RequestContext, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -27,38 +27,42 @@ struct Pending {
 }
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: OffsetDeleteRequest) -> Progress {
-    match delete(broker, context, &request) {
-        Ok(()) => {}
-        Err(error_code) => return done(context, &OffsetDeleteResponse { error_code, ..Default::default() }),
+    match delete(broker, context, request) {
+        Ok(response) => wait(Pending { response }, resume),
+        Err(error_code) => done(context, &OffsetDeleteResponse { error_code, ..Default::default() }),
     }
-    let topics = request.topics.into_iter().map(|topic| {
-        let partitions = topic.partitions.into_iter().map(|partition| OffsetDeleteResponsePartition {
-            partition_index: partition.partition_index,
-            ..Default::default()
-        });
-        OffsetDeleteResponseTopic { name: topic.name, partitions: partitions.collect() }
-    });
-    let response = OffsetDeleteResponse { topics: topics.collect(), ..Default::default() };
-    wait(Pending { response }, resume)
 }
 
-fn delete(broker: &mut Broker, context: &RequestContext, request: &OffsetDeleteRequest) -> Result<(), ErrorCode> {
+/// The partitions that have no error in the response wait for the group.
+fn delete(
+    broker: &mut Broker,
+    context: &RequestContext,
+    request: OffsetDeleteRequest,
+) -> Result<OffsetDeleteResponse, ErrorCode> {
+    access(broker, context).group(Operation::Delete, &request.group_id)?;
     let group = GroupName::new(&request.group_id);
     let partition = broker.coordinated::<GroupsState>(group.as_str())?;
-    let topics = request.topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|partition| PartitionIndex(partition.partition_index));
-        (topic.name.as_str().into(), partitions.collect())
-    });
-    let delete = Action::DeleteOffsets(DeleteOffsets { topics: topics.collect() });
+    let (mut response, mut topics) = (OffsetDeleteResponse::default(), Vec::new());
+    for topic in request.topics {
+        let indexes = topic.partitions.iter().map(|partition| partition.partition_index);
+        let error_code = access(broker, context).topic(Operation::Read, &topic.name).err().unwrap_or_default();
+        if error_code == ErrorCode::None {
+            topics.push((topic.name.as_str().into(), indexes.clone().map(PartitionIndex).collect()));
+        }
+        let partitions =
+            indexes.map(|partition_index| OffsetDeleteResponsePartition { partition_index, error_code }).collect();
+        response.topics.push(OffsetDeleteResponseTopic { name: topic.name, partitions });
+    }
+    let delete = Action::DeleteOffsets(DeleteOffsets { topics });
     groups::submit(broker, partition, &group, delete, Waiter { request: context.id, part: 0 });
-    Ok(())
+    Ok(response)
 }
 
 fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: GroupEvent) -> Progress {
     match event.outcome {
         Ok(GroupReply::Each(results)) => {
             let partitions = pending.response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-            for (partition, result) in partitions.zip(results) {
+            for (partition, result) in partitions.filter(|partition| !partition.error_code.is_error()).zip(results) {
                 partition.error_code = result.map_or_else(Refusal::code, |()| ErrorCode::None);
             }
         }

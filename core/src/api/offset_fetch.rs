@@ -15,7 +15,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done, groups, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, groups, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -66,7 +66,10 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     let groups = asked.zip(0..).map(|(request, part)| {
         let response = OffsetFetchResponseGroup { group_id: request.group_id.clone(), ..Default::default() };
         let mut asked = Asked { request, waits: None, response };
-        match groups::confirm(broker, &asked.request.group_id, Waiter { request: context.id, part }) {
+        let authorized = access(broker, context).group(Operation::Describe, &asked.request.group_id);
+        match authorized
+            .and_then(|()| groups::confirm(broker, &asked.request.group_id, Waiter { request: context.id, part }))
+        {
             Ok(waits) => asked.waits = Some(waits),
             Err(error) => asked.fail(context.version, error),
         }
@@ -80,7 +83,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     let asked = &mut pending.groups[part as usize];
     let (group, partition) = asked.waits.take().expect("each is confirmed once");
     match result {
-        Ok(_) => asked.fill(broker, &group, partition, pending.require_stable),
+        Ok(_) => asked.fill(broker, context, &group, partition, pending.require_stable),
         Err(_) => asked.fail(context.version, ErrorCode::NotCoordinator),
     }
     respond_if_complete(context, pending)
@@ -108,7 +111,11 @@ impl Asked {
         // Consumers give up on COORDINATOR_NOT_AVAILABLE here; on this one they look for the coordinator, and so wait for it.
         let error = if error == ErrorCode::CoordinatorNotAvailable { ErrorCode::NotCoordinator } else { error };
         self.response.error_code = error;
-        let error_code = if version >= UNSTABLE_FROM { ErrorCode::UnstableOffsetCommit } else { error };
+        let error_code = if version >= UNSTABLE_FROM && error != ErrorCode::GroupAuthorizationFailed {
+            ErrorCode::UnstableOffsetCommit
+        } else {
+            error
+        };
         let refuse = |partition_index| OffsetFetchResponsePartition {
             partition_index,
             committed_offset: ASK_AGAIN,
@@ -125,7 +132,14 @@ impl Asked {
     }
 
     /// With `require_stable`, a partition that an open transaction has sent an offset for gets an error that clients retry.
-    fn fill(&mut self, broker: &Broker, group: &GroupName, partition: GroupId, require_stable: bool) {
+    fn fill(
+        &mut self,
+        broker: &Broker,
+        context: &RequestContext,
+        group: &GroupName,
+        partition: GroupId,
+        require_stable: bool,
+    ) {
         let offsets = groups::get(broker, partition, group).map(|group| group.offsets());
         let state = broker.coordinator::<GroupsState>(partition).filter(|_| require_stable);
         let pending = state.map(|state| state.pending().of(group)).unwrap_or_default();
@@ -139,11 +153,14 @@ impl Asked {
                 }
                 all.last_mut().expect("it was just pushed").partition_indexes.push(partition.0);
             }
+            all.retain(|topic| access(broker, context).may(Operation::Describe, Resource::Topic, &topic.name));
             all
         });
         let describe = |asked: OffsetFetchRequestTopic| {
             let name = asked.name.clone();
+            let authorized = access(broker, context).topic(Operation::Describe, &name);
             describe(asked, |index| {
+                authorized?;
                 if unstable.contains(&(name.as_str(), index)) {
                     return Err(ErrorCode::UnstableOffsetCommit);
                 }

@@ -14,7 +14,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Progress, RequestContext, done, wait, waits_for};
+use super::{Operation, Progress, RequestContext, access, done, wait, waits_for};
 use crate::{
     broker::Broker,
     ids::{GroupId, LeaderEpoch, Offset, Waiter},
@@ -57,12 +57,15 @@ pub(super) fn start(
     let mut response = OffsetForLeaderEpochResponse::default();
     let mut waiting = Vec::new();
     for topic in request.topics {
+        let authorized =
+            access(broker, context).topic_or_cluster(Operation::Describe, &topic.topic, Operation::ClusterAction);
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
             let current = LeaderEpoch(partition.current_leader_epoch);
             let part = u32::try_from(waiting.len()).expect("a frame holds fewer than 2^32 partitions");
-            let started =
-                broker.fetch_view(&topic.topic, partition.partition, current).map_err(|refusal| refusal.error);
+            let started = authorized.and_then(|()| {
+                broker.fetch_view(&topic.topic, partition.partition, current).map_err(|refusal| refusal.error)
+            });
             let started = started.and_then(|view| {
                 broker.confirm(view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)

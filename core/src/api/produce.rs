@@ -12,11 +12,12 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Progress, RequestContext, done, tell_endpoint, wait, waits_for};
+use super::{Operation, Progress, RequestContext, access, done, tell_endpoint, wait, waits_for};
 use crate::{
     broker::{Broker, Leader, Produced, Refusal},
     ids::{LeaderEpoch, TopicId, Waiter},
     limits::RECORD_ERRORS_MAX,
+    metadata::security::QuotaKey,
     partition::AppendOutcome,
     session::{CloseReason, Reply},
     time::Now,
@@ -47,13 +48,12 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ProduceRequest) -> Progress {
-    let refused = match request.acks {
-        -1..=1 => None,
-        _ => Some(ErrorCode::InvalidRequiredAcks),
-    };
     let silent = request.acks == 0;
     let transactional_id = request.transactional_id.as_deref();
-    let mut response = ProduceResponse::default();
+    let refused = transactional_id.and_then(|id| access(broker, context).transactional_id(Operation::Write, id).err());
+    let invalid = (!(-1..=1).contains(&request.acks)).then_some(ErrorCode::InvalidRequiredAcks);
+    let throttle_time_ms = broker.charge(now.monotonic, &context.client, QuotaKey::ProducerBytes, context.frame_bytes);
+    let mut response = ProduceResponse { throttle_time_ms, ..Default::default() };
     let mut open = Vec::new();
     let mut failed = false;
     let mut record_errors_left = if context.version >= 8 { RECORD_ERRORS_MAX } else { 0 };
@@ -65,6 +65,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
                 None => refused = refused.or(Some(ErrorCode::UnknownTopicId)),
             }
         }
+        let refused =
+            refused.or_else(|| access(broker, context).topic(Operation::Write, &topic.name).err()).or(invalid);
         let mut partitions = Vec::with_capacity(topic.partition_data.len());
         for partition in topic.partition_data {
             let part = u32::try_from(open.len()).expect("a frame holds fewer than 2^32 partitions");

@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Progress, RequestContext, done, groups, groups::GroupEvent, offset_commit, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, offset_commit, wait};
 use crate::{
     broker::Broker,
     codec::{self, Encode},
@@ -38,7 +38,10 @@ pub(super) fn start(
         });
         OffsetCommitRequestTopic { name: topic.name, partitions: partitions.collect() }
     });
-    let (results, positions) = offset_commit::positions(broker, &topics.collect::<Vec<_>>());
+    let access = access(broker, context);
+    let authorized = access.transactional_id(Operation::Write, &request.transactional_id);
+    let authorized = authorized.and_then(|()| access.group(Operation::Read, &request.group_id));
+    let (results, positions) = offset_commit::positions(broker, context, authorized, &topics.collect::<Vec<_>>());
     if positions.is_empty() {
         return finish(context, results, ErrorCode::None);
     }

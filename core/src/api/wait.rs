@@ -4,7 +4,7 @@
 
 use crate::{
     broker::{Broker, Event},
-    session::{Reply, RequestContext},
+    session::{CloseReason, Login, Reply, RequestContext},
     time::Now,
 };
 
@@ -12,6 +12,8 @@ use crate::{
 pub(crate) enum Progress {
     Done(Reply),
     Waiting(Pending),
+    /// The connection has this login from now on, or is closed behind the reply.
+    Login(Reply, Result<Login, CloseReason>),
 }
 
 /// Resumes a request with its next event.

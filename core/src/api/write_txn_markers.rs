@@ -11,7 +11,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Progress, RequestContext, done, wait, waits_for};
+use super::{Operation, Progress, RequestContext, access, done, wait, waits_for};
 use crate::{broker::Broker, ids::Waiter, participant::ProducerIdentity, time::Now};
 
 /// Transactions that one request may abort. The tool names one.
@@ -37,13 +37,16 @@ pub(super) fn start(
     context: &RequestContext,
     request: WriteTxnMarkersRequest,
 ) -> Progress {
+    let authorized = access(broker, context).cluster_or(Operation::Alter, Operation::ClusterAction);
     let mut pending = Pending::default();
     for marker in request.markers {
         let (producer, mut topics) = (ProducerIdentity::new(marker.producer_id, marker.producer_epoch), Vec::new());
         for topic in marker.topics {
             let mut partitions = Vec::new();
             for partition_index in topic.partition_indexes {
-                let started = if marker.transaction_result || pending.places.len() == ABORTS_MAX {
+                let started = if authorized.is_err() {
+                    authorized
+                } else if marker.transaction_result || pending.places.len() == ABORTS_MAX {
                     Err(ErrorCode::InvalidRequest)
                 } else {
                     let waiter = Waiter { request: context.id, part: pending.places.len() as u32 };

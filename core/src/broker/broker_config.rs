@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::Broker;
+use kauri_protocol::sasl::Mechanism;
+
 use crate::{
     config::{ConfigError, NodeConfig},
     ids::NodeId,
@@ -86,7 +88,7 @@ pub static TABLE: &[BrokerKey] = &[
     fixed("offsets.topic.num.partitions", Int, |node| node.coordinator_partitions.to_string(), "Partitions that consumer groups are spread over."),
     fixed("offsets.topic.replication.factor", Int, |node| node.default_replication_factor.to_string(), "Replicas of what groups committed."),
     set("producer.id.expiration.ms", Int, "producer_id_expiration_ms", |node| node.producer_id_expiration.as_millis().to_string(), "How long partitions remember idempotent producers that write nothing."),
-    fixed("sasl.enabled.mechanisms", List, |_| String::new(), "Clients are not authenticated: keep listeners on networks that you trust."),
+    fixed("sasl.enabled.mechanisms", List, mechanisms, "How clients log in. Empty without a cluster key."),
     fixed("socket.request.max.bytes", Int, |_| limits::PRODUCE_FRAME_BYTES_MAX.to_string(), "Largest request; smaller for everything but Produce."),
     set("transaction.max.timeout.ms", Int, "transaction_max_timeout_ms", |node| node.transaction_max_timeout.as_millis().to_string(), "The longest transaction.timeout.ms that a producer may have."),
     fixed("transaction.state.log.num.partitions", Int, |node| node.coordinator_partitions.to_string(), "Partitions that transactional ids are spread over."),
@@ -143,6 +145,12 @@ fn static_lines(config: &NodeConfig) -> impl Iterator<Item = DescribedConfig> {
     });
     // The node's own default for a topic configuration replaces Kafka's.
     of_topics.chain(of_node).map(|line| (line.name, line)).collect::<BTreeMap<_, _>>().into_values()
+}
+
+fn mechanisms(node: &NodeConfig) -> String {
+    let Some(security) = &node.security else { return String::new() };
+    let offered = Mechanism::ALL.into_iter().filter(|it| *it != Mechanism::OAuthBearer || security.oauth.is_some());
+    offered.map(Mechanism::name).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

@@ -3,7 +3,13 @@
 use kauri_protocol::ErrorCode;
 
 use super::{controller_client::ControllerError, logs::ReadOutcome};
-use crate::{coordinator::AnyReply, ids::Offset, metadata::MetadataOutcome, partition::AppendOutcome};
+use crate::{
+    coordinator::AnyReply,
+    ids::{NodeId, Offset},
+    metadata::MetadataOutcome,
+    partition::AppendOutcome,
+    security::Verified,
+};
 
 /// Something a pending request waited for.
 #[derive(Debug)]
@@ -18,6 +24,10 @@ pub enum Event {
     Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
     /// This node's image holds everything that was decided before it was asked for.
     MetadataConfirmed,
+    /// Every other node serves the image that this one had, except those that cannot be reached.
+    AppliedEverywhere { unreachable: Vec<NodeId> },
+    /// The driver has verified a password or a token.
+    Verified { result: Verified },
     /// Producer ids arrived.
     ProducerIds,
     /// A coordinator's reply to a command, or why this node cannot tell.

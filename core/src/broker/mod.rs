@@ -47,6 +47,7 @@ mod replica_assignment;
 mod replica_creation;
 mod replica_lifecycle;
 mod response_budget;
+pub(crate) mod security;
 mod shutdown;
 mod storage;
 mod topics;
@@ -96,6 +97,7 @@ use self::{
     repair::Repairs,
     replica_creation::Creations,
     response_budget::ResponseBudget,
+    security::Security,
     shutdown::Shutdown,
     transactions::Transactions,
     transfer::Transfers,
@@ -146,6 +148,7 @@ pub struct Broker {
     pub config: NodeConfig,
     static_config: NodeConfig,
     pub(crate) fetch_sessions: FetchSessions,
+    pub(crate) security: Security,
     logger: Logger,
     identity: Identity,
     ids: OperationIds,
@@ -241,7 +244,8 @@ impl Broker {
         let address = config.peers.iter().find(|peer| peer.node == config.node).map_or("", |peer| &peer.address);
         let registration = Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address);
         let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
-        let has_metadata = replicas.contains_key(&GroupId::METADATA);
+        // The metadata on the disk may have users and rules that were revoked meanwhile.
+        let has_metadata = replicas.contains_key(&GroupId::METADATA) && !config.requires_login();
         let controller_client = ControllerClient::new(now.monotonic, logger.clone(), registration, has_metadata);
         let gone: BTreeSet<GroupId> = destroyed.iter().map(|(group, _)| *group).collect();
         let removed = gone.into_iter().filter(|group| !replicas.contains_key(group));
@@ -257,6 +261,7 @@ impl Broker {
             })?;
         let mut broker = Self {
             fetch_sessions: FetchSessions::new(&mut stream("fetch sessions")),
+            security: Security::new(&config, identity.boot, logger.clone()),
             joining: Joining::new(logger.clone(), formation),
             logger,
             ids,
@@ -349,6 +354,10 @@ impl Broker {
                 }
             }
             Input::Shutdown => self.begin_shutdown(now),
+            Input::Verified { request, result } => {
+                self.security.verifications.ended();
+                self.events.push_back((request, Event::Verified { result }));
+            }
             Input::ClientConnected { .. }
             | Input::ClientFrame { .. }
             | Input::ClientWritten { .. }
@@ -406,6 +415,7 @@ impl Broker {
             self.advance_transfers(now);
             self.with_logs(|logs, host| logs.poll(host, now));
             self.advance_metadata(now, effects);
+            self.advance_barrier(now);
             if self.distrusted.is_some() {
                 return;
             }
@@ -449,6 +459,7 @@ impl Broker {
         self.take_wal_events(now);
         self.write_behind(now, effects);
         self.keeper.poll(effects, &mut self.ids);
+        self.security.finish_turn(now, effects);
         self.advance_shutdown(now);
         self.tell_full_disk(now);
         self.flush_transaction_messages(now);
@@ -467,12 +478,19 @@ impl Broker {
         self.response_budget.remove(request);
         self.controller_client.forget(request);
         self.coordinators.forget(request);
+        self.security.forget(request);
+    }
+
+    /// The request goes on, and gets none of the events that it has waited for so far, not even one of this turn.
+    pub(crate) fn stop_waiting(&mut self, request: RequestId) {
+        self.forget(request);
+        self.events.retain(|(waiting, _)| *waiting != request);
     }
 
     /// A connection was closed by us.
     pub(crate) fn client_closed(&mut self, connection: ConnectionId, reason: CloseReason) {
-        if reason == CloseReason::NotServing {
-            // Clients come back until somebody serves them.
+        if matches!(reason, CloseReason::NotServing | CloseReason::NotLoggedIn) {
+            // Clients come back until somebody serves them, and the audit log has the failed logins.
             return;
         }
         if let CloseReason::UnsupportedRequest { key, version, from } = reason

@@ -7,7 +7,7 @@ use super::{
     controller_client::{calls, joining, read_index},
     full_disks,
     logs::PartitionLogs,
-    preferred_leader, repair, transactions, transfer,
+    preferred_leader, repair, security, transactions, transfer,
 };
 use crate::{
     ids::NodeId,
@@ -33,6 +33,7 @@ impl Broker {
         }
         self.tell_metadata_members(now, node);
         self.tell_full_disk_to(now, node);
+        self.ask_for_image(now, node);
     }
 
     pub(super) fn take_peer_events(&mut self, now: Now) {
@@ -79,6 +80,7 @@ impl Broker {
                         self.with_logs(|logs, host| logs.receive(host, now, from, kind, &bytes));
                     }
                     transactions::MESSAGES => self.receive_transaction_messages(from, &bytes),
+                    security::MESSAGE => self.receive_barrier_message(from, &bytes),
                     calls::FORWARD => self.on_forwarded_command(from, &bytes),
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),
                     read_index::REQUEST => self.on_read_index_request(from, &bytes),

@@ -33,6 +33,7 @@ impl Broker {
             self.logs.reconfigure(now.monotonic, &self.config);
         }
         self.peers.set_level(image.level());
+        self.security.follow(self.image.security(), image.security());
         self.image = image;
         self.new_partitions.follow(now, &delta, first || !self.takes_requests());
         if first || !delta.nodes.is_empty() {

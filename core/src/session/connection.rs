@@ -10,11 +10,12 @@ use kauri_protocol::{
     wire::{DecodeError, Reader},
 };
 
-use super::{Budget, Client, Principal, Request, RequestContext, unsent::Unsent};
+use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Unsent};
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, RequestId},
     limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX},
+    security::Transport,
     time::Monotonic,
 };
 
@@ -47,6 +48,11 @@ pub enum CloseReason {
     Stalled,
     #[error("cluster metadata is not loaded yet: another one may serve the client")]
     NotServing,
+    /// The audit log has the reason.
+    #[error("it has not logged in, or its session is over")]
+    NotLoggedIn,
+    #[error("its user was removed")]
+    UserRemoved,
 }
 
 impl Reply {
@@ -81,9 +87,11 @@ pub(super) struct Connection {
     started: VecDeque<Slot>,
     first_sequence: u64,
     unsent: Unsent,
-    /// The fetch under way. As in Kafka nothing that follows it starts before it is answered, so that one connection
-    /// holds the records of one fetch at most.
-    fetching: Option<u64>,
+    /// Nothing that follows this request starts before it is answered. So a connection holds the records of one fetch at
+    /// most, as in Kafka, and no request overtakes a login.
+    alone: Option<u64>,
+    /// The newest request waits for a quota.
+    pub(super) is_throttled: bool,
     /// A frame came that is too short for a header: nothing behind it is taken, for frames without bytes cost no credit.
     ended: bool,
     /// Set by the first request that closes the connection; nothing is started any more.
@@ -107,14 +115,25 @@ pub(super) struct Flushed {
 }
 
 impl Connection {
-    pub(super) fn new(now: Monotonic, id: ConnectionId, address: IpAddr, budget_of: fn(ApiKey) -> Budget) -> Self {
+    pub(super) fn new(
+        now: Monotonic,
+        id: ConnectionId,
+        address: IpAddr,
+        transport: Transport,
+        budget_of: fn(ApiKey) -> Budget,
+    ) -> Self {
+        let (is_tls, user) = match transport {
+            Transport::Plaintext => (false, None),
+            Transport::Tls { user } => (true, user),
+        };
         Self {
             id,
             client: Arc::new(Client {
                 id: String::new(),
                 address,
                 listener: NodeConfig::LISTENER,
-                principal: Principal::Anonymous,
+                is_tls,
+                login: Login { session: user.as_deref().map(Session::of_certificate), exchange: None },
             }),
             budget_of,
             heard: now,
@@ -122,7 +141,8 @@ impl Connection {
             started: VecDeque::new(),
             first_sequence: 0,
             unsent: Unsent::default(),
-            fetching: None,
+            alone: None,
+            is_throttled: false,
             ended: false,
             closing: false,
             closed: false,
@@ -131,6 +151,22 @@ impl Connection {
 
     pub(super) fn address(&self) -> IpAddr {
         self.client.address
+    }
+
+    pub(super) fn session(&self) -> Option<&Session> {
+        self.client.login.session.as_ref()
+    }
+
+    /// Applies to the requests that start from now on.
+    pub(super) fn set_login(&mut self, login: Login) {
+        Arc::make_mut(&mut self.client).login = login;
+    }
+
+    /// Closes the connection behind the responses of the requests that have started.
+    pub(super) fn close_behind(&mut self, frame_bytes: usize, reason: CloseReason) {
+        self.started.push_back(Slot { frame_bytes, reply: Some(Reply::Close(reason)) });
+        self.closing = true;
+        self.waiting.clear();
     }
 
     /// Since when the client has wanted nothing; whoever waits for an answer, or has to take one, comes behind all others.
@@ -171,8 +207,8 @@ impl Connection {
             }
         }
         slot.reply = Some(reply);
-        if self.fetching == Some(sequence) {
-            self.fetching = None;
+        if self.alone == Some(sequence) {
+            self.alone = None;
         }
     }
 
@@ -197,7 +233,8 @@ impl Connection {
     pub(super) fn can_start(&self) -> bool {
         !self.waiting.is_empty()
             && !self.closing
-            && self.fetching.is_none()
+            && self.alone.is_none()
+            && !self.is_throttled
             && self.started.len() < CLIENT_REQUESTS_MAX
             && self.unsent.held_bytes() < CLIENT_UNSENT_BYTES_MAX
     }
@@ -212,15 +249,13 @@ impl Connection {
         match parse(now, id, &mut self.client, frame) {
             Ok(request) => {
                 self.started.push_back(Slot { frame_bytes, reply: None });
-                if (self.budget_of)(request.context.api) == Budget::Records {
-                    self.fetching = Some(id.sequence);
+                if matches!((self.budget_of)(request.context.api), Budget::Records | Budget::Login) {
+                    self.alone = Some(id.sequence);
                 }
                 Some(request)
             }
             Err(reason) => {
-                self.started.push_back(Slot { frame_bytes, reply: Some(Reply::Close(reason)) });
-                self.closing = true;
-                self.waiting.clear();
+                self.close_behind(frame_bytes, reason);
                 None
             }
         }
@@ -292,7 +327,13 @@ mod tests {
     use super::*;
 
     fn connection() -> Connection {
-        Connection::new(Monotonic(0), ConnectionId(1), core::net::Ipv4Addr::LOCALHOST.into(), |_| Budget::Responses)
+        Connection::new(
+            Monotonic(0),
+            ConnectionId(1),
+            core::net::Ipv4Addr::LOCALHOST.into(),
+            Transport::Plaintext,
+            |_| Budget::Responses,
+        )
     }
 
     fn metadata_frame(correlation: i32) -> Bytes {

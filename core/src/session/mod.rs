@@ -3,11 +3,13 @@
 //! Invariant: answers leave a connection in the order its requests came (Kafka's clients match them by position), and
 //! neither unanswered requests nor unsent answers of a connection exceed their limits; a client that takes nothing of
 //! its answers for too long is closed, so that what it holds is needed by others for a bounded time. There are at most
-//! [`CLIENTS_MAX`](crate::limits::CLIENTS_MAX) connections, and whoever has fewest gets the next one. What a request
+//! [`CLIENTS_MAX`](crate::limits::CLIENTS_MAX) connections. Those without a required login give way first, and then whoever
+//! has fewest gets the next one. What a request
 //! means is not known here: [`crate::api`] answers it, now or later, by its [`RequestId`].
 
 mod connection;
 mod connection_quotas;
+pub(crate) mod login;
 mod request;
 mod stalls;
 mod unsent;
@@ -25,17 +27,20 @@ pub use connection::{CloseReason, Reply};
 use connection_quotas::ConnectionQuotas;
 pub use connection_quotas::Crowd;
 use kauri_protocol::api::ApiKey;
-pub use request::{Budget, Client, Principal, Request, RequestContext};
+pub use login::{Login, Session, is_user_name};
+pub use request::{Budget, Client, Request, RequestContext};
 use stalls::Stalls;
 
 use crate::{
     ids::{ConnectionId, RequestId},
     io::{ClientSend, Effects},
     limits::{
-        CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX,
+        CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
         RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES,
     },
-    time::{Monotonic, Now},
+    metadata::security::SecurityState,
+    security::Transport,
+    time::{Monotonic, Now, earliest},
 };
 
 /// While all connections are taken and busy, they are looked at once in this time.
@@ -64,11 +69,19 @@ pub struct Sessions {
     /// Connections that may have answers to send or credit to return.
     touched: BTreeSet<ConnectionId>,
     stalls: Stalls,
+    requires_login: bool,
+    /// Connections that have yet to log in, and until when. Drivers number connections in the order in which they report
+    /// them, so the first is the oldest.
+    strangers: BTreeMap<ConnectionId, Monotonic>,
+    /// Connections that have logged in during this turn.
+    logins: Vec<ConnectionId>,
+    /// Requests that wait for a quota: until when, and since when, so that the oldest goes first.
+    throttled: BTreeMap<(Monotonic, Monotonic, ConnectionId), Request>,
 }
 
 impl Sessions {
     /// `per_address`: how many connections one address may have.
-    pub fn new(per_address: usize, budget_of: fn(ApiKey) -> Budget) -> Self {
+    pub fn new(per_address: usize, requires_login: bool, budget_of: fn(ApiKey) -> Budget) -> Self {
         Self {
             connections: BTreeMap::new(),
             budget_of,
@@ -82,6 +95,10 @@ impl Sessions {
             await_answer_room: BTreeSet::new(),
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
+            requires_login,
+            strangers: BTreeMap::new(),
+            logins: Vec::new(),
+            throttled: BTreeMap::new(),
         }
     }
 
@@ -91,19 +108,25 @@ impl Sessions {
     }
 
     /// Whether it is one too many, so that [`Sessions::close_surplus`] has something to do.
-    pub fn connected(&mut self, now: Now, id: ConnectionId, address: IpAddr) -> bool {
-        let previous = self.connections.insert(id, Connection::new(now.monotonic, id, address, self.budget_of));
+    pub fn connected(&mut self, now: Now, id: ConnectionId, address: IpAddr, transport: Transport) -> bool {
+        let connection = Connection::new(now.monotonic, id, address, transport, self.budget_of);
+        if self.requires_login && connection.session().is_none() {
+            self.strangers.insert(id, now.monotonic + LOGIN_TIMEOUT);
+        }
+        let previous = self.connections.insert(id, connection);
         assert!(previous.is_none(), "the driver gives each connection an id of its own");
         self.quotas.opened(address);
         let surplus = if self.quotas.is_exceeded_by(address) {
             id
         } else if self.quotas.is_exceeded() {
-            self.give_way(now.monotonic, address).unwrap_or(id)
+            let stranger = self.strangers.keys().find(|other| **other != id).copied();
+            stranger.or_else(|| self.give_way(now.monotonic, address)).unwrap_or(id)
         } else {
             return false;
         };
         self.quotas.closed(self.connections[&surplus].address());
         self.surplus.insert(surplus);
+        self.strangers.remove(&surplus);
         true
     }
 
@@ -173,7 +196,66 @@ impl Sessions {
         let connection = self.connections.remove(&id)?;
         self.held_bytes -= connection.held_bytes();
         self.stalls.remove(id);
+        self.strangers.remove(&id);
+        if connection.is_throttled {
+            self.throttled.retain(|(.., of), _| *of != id);
+        }
         Some(connection)
+    }
+
+    /// Takes the result of a SASL request, before its reply. An error closes the connection behind that reply.
+    pub fn set_login(&mut self, id: ConnectionId, login: Result<Login, CloseReason>) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        match login {
+            Ok(login) => {
+                if login.session.is_some() && self.strangers.remove(&id).is_some() {
+                    self.logins.push(id);
+                }
+                connection.set_login(login);
+            }
+            Err(reason) => connection.close_behind(0, reason),
+        }
+    }
+
+    /// Closes the connections whose credential was removed, and drops what they were still to get.
+    pub fn close_revoked(&mut self, state: &SecurityState, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
+        let revoked =
+            self.connections.iter().filter(|(_, it)| it.session().is_some_and(|session| session.is_revoked(state)));
+        let revoked: Vec<ConnectionId> = revoked.map(|(id, _)| *id).collect();
+        revoked.into_iter().map(|id| self.abort(id, CloseReason::UserRemoved, effects)).collect()
+    }
+
+    fn abort(&mut self, id: ConnectionId, reason: CloseReason, effects: &mut Effects) -> (ConnectionId, CloseReason) {
+        effects.client_aborts.push(id);
+        // What it held is dropped with it.
+        self.remove(id);
+        (id, reason)
+    }
+
+    /// Takes a request back that has not begun. [`Sessions::next_request`] returns it again at `until`, and nothing behind it
+    /// before.
+    pub fn throttle(&mut self, request: Request, until: Monotonic) {
+        let id = request.context.id.connection;
+        self.connections.get_mut(&id).expect("the request has just come from it").is_throttled = true;
+        self.throttled.insert((until, request.context.started, id), request);
+    }
+
+    /// Quotas have changed, so every throttled request is due.
+    pub fn end_throttles(&mut self) {
+        let all = std::mem::take(&mut self.throttled).into_iter();
+        self.throttled = all.map(|((_, since, id), request)| ((Monotonic(0), since, id), request)).collect();
+    }
+
+    fn next_unthrottled(&mut self, now: Monotonic, has_room: bool) -> Option<Request> {
+        loop {
+            let ((_, since, id), request) = self.throttled.first_entry().filter(|it| it.key().0 <= now)?.remove_entry();
+            if has_room {
+                self.connections.get_mut(&id).expect("its requests go with a connection").is_throttled = false;
+                self.ready.insert(id);
+                return Some(request);
+            }
+            self.throttled.insert((now + LOOK_PAUSE, since, id), request);
+        }
     }
 
     /// Memory of answers that sockets have not taken.
@@ -252,6 +334,9 @@ impl Sessions {
         if has_answer_room {
             self.ready.append(&mut self.await_answer_room);
         }
+        if let Some(request) = self.next_unthrottled(now.monotonic, has_proposal_room && has_answer_room) {
+            return Some(request);
+        }
         let crowded = self.is_crowded();
         while let Some(id) = self.next_ready() {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
@@ -263,7 +348,7 @@ impl Sessions {
                 Some(Budget::Proposals) if !has_proposal_room => {
                     self.await_proposal_room.insert(id);
                 }
-                Some(Budget::Responses | Budget::Records) if !has_answer_room => {
+                Some(Budget::Responses | Budget::Records | Budget::Login) if !has_answer_room => {
                     self.await_answer_room.insert(id);
                 }
                 Some(_) => match connection.start_next(now.monotonic) {
@@ -293,6 +378,7 @@ impl Sessions {
     /// they asked after the request that closed them is not answered. They count until the driver says that they are
     /// gone, for their last answers may take long.
     pub fn flush(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
+        effects.client_logins.append(&mut self.logins);
         let mut closed = Vec::new();
         for id in std::mem::take(&mut self.touched) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
@@ -318,14 +404,15 @@ impl Sessions {
     }
 
     /// Closes clients that have taken nothing for too long: any for [`CLIENT_STALL_MAX`], and while others wait for the
-    /// memory the slowest of those that have not for [`CLIENT_STALL_CROWDED_MAX`].
+    /// memory the slowest of those that have not for [`CLIENT_STALL_CROWDED_MAX`]. Also closes those that have not logged in
+    /// within [`LOGIN_TIMEOUT`].
     pub fn close_stalled(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         let mut closed = Vec::new();
         while let Some((_, id)) = self.stalls.first().filter(|_| self.stall_deadline() <= Some(now.monotonic)) {
-            effects.client_aborts.push(id);
-            // What it held is dropped with it.
-            self.remove(id);
-            closed.push((id, CloseReason::Stalled));
+            closed.push(self.abort(id, CloseReason::Stalled, effects));
+        }
+        while let Some((&id, _)) = self.strangers.first_key_value().filter(|(_, until)| **until <= now.monotonic) {
+            closed.push(self.abort(id, CloseReason::NotLoggedIn, effects));
         }
         closed
     }
@@ -335,9 +422,10 @@ impl Sessions {
         self.stalls.first().map(|(since, _)| since + patience)
     }
 
-    /// When [`Sessions::close_stalled`] has something to do.
+    /// When [`Sessions::close_stalled`] has something to do, or a throttled request is due.
     pub fn next_deadline(&self) -> Option<Monotonic> {
-        self.stall_deadline()
+        let login = self.strangers.values().next().copied();
+        earliest(self.stall_deadline(), earliest(login, self.throttled.keys().next().map(|(until, ..)| *until)))
     }
 
     /// Whether [`Sessions::next_request`] may have something.

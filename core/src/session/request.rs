@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use kauri_protocol::{api::ApiKey, wire::Reader};
 
-use crate::{ids::RequestId, time::Monotonic};
+use super::Login;
+use crate::{ids::RequestId, security::ANONYMOUS, time::Monotonic};
 
 /// A request whose header was understood.
 #[derive(Debug)]
@@ -39,13 +40,15 @@ pub struct Client {
     pub address: IpAddr,
     /// The name of the listener that it connected to.
     pub listener: &'static str,
-    pub principal: Principal,
+    pub is_tls: bool,
+    pub login: Login,
 }
 
-/// Who a client has proven to be. Kauri has no authentication yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Principal {
-    Anonymous,
+impl Client {
+    /// Its principal without `User:`.
+    pub fn user(&self) -> &str {
+        self.login.session.as_ref().map_or(ANONYMOUS, |session| &session.user)
+    }
 }
 
 /// The memory budget that must have room before a request starts. See [`crate::limits`].
@@ -57,6 +60,8 @@ pub enum Budget {
     Responses,
     /// As `Responses`. The response may take a large share, so the connection starts nothing else meanwhile.
     Records,
+    /// As `Responses`. It may change who the client is, so the connection starts nothing else meanwhile.
+    Login,
 }
 
 impl RequestContext {

@@ -19,6 +19,7 @@ mod hibernation;
 mod hostile;
 mod liveness;
 mod load;
+mod logins;
 mod lost_majority;
 mod producer_expiry;
 mod quarantine;

@@ -20,6 +20,7 @@ use crate::{
     limits,
     log::segment::Content,
     replication::group::Role,
+    security::{Transport, Verification},
     shard::Shard,
     time::{Monotonic, Now, Wall},
 };
@@ -47,6 +48,8 @@ pub(super) struct World {
     pub(super) windows_lie: bool,
     /// Turns take so long for each byte that they write and send, and no node has a turn meanwhile.
     pub(super) byte_takes: Duration,
+    /// How clients connect from now on.
+    pub(super) transport: Transport,
 }
 
 pub(super) struct Node {
@@ -103,6 +106,7 @@ impl World {
             change_config,
             windows_lie: false,
             byte_takes: Duration::ZERO,
+            transport: Transport::Plaintext,
         };
         for node in 1..=nodes {
             world.nodes.insert(
@@ -240,10 +244,11 @@ impl World {
     }
 
     pub(super) fn connect_from(&mut self, node: NodeId, address: core::net::IpAddr) -> ConnectionId {
+        let transport = self.transport.clone();
         let connection = ConnectionId(self.next_connection);
         self.next_connection += 1;
         self.clients.insert(connection, Client { node, credit: limits::CLIENT_WINDOW_BYTES, ..Client::default() });
-        self.input(node, Input::ClientConnected { connection, address });
+        self.input(node, Input::ClientConnected { connection, address, transport });
         connection
     }
 
@@ -383,6 +388,9 @@ impl World {
             if !client.stuck {
                 self.input(id, Input::ClientWritten { connection: send.connection, bytes: bytes.len() });
             }
+        }
+        for Verification { request, proof } in effects.verifications {
+            self.input(id, Input::Verified { request, result: super::logins::verify(proof) });
         }
         for (connection, credit) in effects.client_credits {
             if let Some(client) = self.clients.get_mut(&connection) {

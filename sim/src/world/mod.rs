@@ -309,7 +309,7 @@ impl<C: Core> World<C> {
             }
             Arrival::Accepted { socket, port: Port::Clients, .. } => {
                 let connection = process.accept_client(socket);
-                Some(Input::ClientConnected { connection, address: client::ADDRESS })
+                Some(Input::ClientConnected { connection, address: client::ADDRESS, transport: Default::default() })
             }
             Arrival::Connected { socket, .. } => match owner(&socket) {
                 Some(Owner::Link(link)) => Some(Input::LinkUp { link }),

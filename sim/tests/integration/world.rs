@@ -176,6 +176,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
                 self.up.retain(|up| *up != link);
             }
             Input::ClientConnected { .. }
+            | Input::Verified { .. }
             | Input::ClientWritten { .. }
             | Input::ClientClosed { .. }
             | Input::LinkAccepted { .. }

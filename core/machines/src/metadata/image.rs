@@ -16,6 +16,7 @@ use super::{
     creation::{GroupCreation, GroupMember},
     dynamic_config::DynamicConfigs,
     node::Node,
+    security::SecurityState,
     topic::{Partition, Topic, TopicName},
 };
 
@@ -29,6 +30,7 @@ pub struct MetadataImage {
     pub(super) deleted: Arc<DeletedGroups>,
     pub(super) dynamic_configs: Arc<DynamicConfigs>,
     pub(super) transaction_version: u8,
+    pub(super) security: SecurityState,
 }
 
 /// All topics, by what they are looked up with.
@@ -86,6 +88,11 @@ impl MetadataImage {
     /// The broker configurations that clients have set.
     pub fn dynamic_configs(&self) -> &DynamicConfigs {
         &self.dynamic_configs
+    }
+
+    /// Access rules, users and quotas.
+    pub fn security(&self) -> &SecurityState {
+        &self.security
     }
 
     pub fn node(&self, node: NodeId) -> Option<&Node> {

@@ -16,6 +16,7 @@ pub mod leaders;
 pub mod node;
 pub mod placement;
 pub mod refusal;
+pub mod security;
 pub mod state;
 pub mod topic;
 pub mod topic_config;

@@ -86,6 +86,12 @@ pub enum Refusal {
     ProducerIdsExhausted,
     #[error("the cluster has finalized transaction.version {transaction_version}: start this node with a newer build")]
     OldBuild { transaction_version: u8 },
+    #[error(
+        "a cluster has at most {} ACLs, users and quotas each, in {} MiB together: delete some, or use prefixes",
+        kauri_base::limits::SECURITY_ENTRIES_MAX,
+        kauri_base::limits::SECURITY_BYTES_MAX >> 20
+    )]
+    SecurityFull,
 }
 
 /// What a configuration may be instead.
@@ -120,6 +126,7 @@ impl Refusal {
             Self::InvalidProducerIdBlock | Self::FixedPartitions | Self::NotDynamic(_) | Self::ClusterWideConfig(_) => {
                 ErrorCode::InvalidRequest
             }
+            Self::SecurityFull => ErrorCode::PolicyViolation,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -215,6 +222,7 @@ impl Refusal {
                 out.put_text(name);
             }
             Self::OldBuild { transaction_version } => out.put(&[29, *transaction_version]),
+            Self::SecurityFull => out.put_u8(30),
         }
     }
 
@@ -265,6 +273,7 @@ impl Refusal {
             27 => Self::NotDynamic(from.text()?.to_owned()),
             28 => Self::ClusterWideConfig(from.text()?.to_owned()),
             29 => Self::OldBuild { transaction_version: from.u8()? },
+            30 => Self::SecurityFull,
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -310,6 +319,7 @@ mod tests {
             Refusal::NotDynamic("a".to_owned()),
             Refusal::ClusterWideConfig("b".to_owned()),
             Refusal::OldBuild { transaction_version: 2 },
+            Refusal::SecurityFull,
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let mut bytes = Vec::new();

@@ -21,6 +21,7 @@ use super::{
     image::{MetadataImage, Topics},
     node::{Node, Registration},
     refusal::Refusal,
+    security::SecurityState,
     topic::{Partition, Replica, Topic},
 };
 
@@ -224,6 +225,7 @@ impl StateMachine for MetadataState {
         }
         self.image.dynamic_configs.encode(out);
         out.put_u8(self.image.transaction_version);
+        self.image.security.encode(out);
         out.put_count(self.image.topics.by_id.len());
         for topic in self.image.topics.by_id.values() {
             topic.encode(out);
@@ -245,6 +247,7 @@ impl StateMachine for MetadataState {
         let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
         let dynamic_configs = DynamicConfigs::decode(from)?;
         let transaction_version = from.u8()?;
+        let security = SecurityState::decode(from)?;
         let defaults = dynamic_configs.topic_defaults();
         let mut topics = Topics::default();
         for _ in 0..from.count(34)? {
@@ -269,6 +272,7 @@ impl StateMachine for MetadataState {
                 topics: Arc::new(topics),
                 dynamic_configs: Arc::new(dynamic_configs),
                 transaction_version,
+                security,
                 deleted: Arc::new(super::image::DeletedGroups(deleted.into_iter().collect())),
             },
             next_group: from.u64()?,

@@ -295,6 +295,7 @@ impl Peers {
             Input::LinkWritten { link, bytes } => return Some(self.link_written(*link, *bytes)),
             Input::LinkDown { link } => self.link_down(now, *link),
             Input::ClientConnected { .. }
+            | Input::Verified { .. }
             | Input::ClientFrame { .. }
             | Input::ClientWritten { .. }
             | Input::ClientClosed { .. }

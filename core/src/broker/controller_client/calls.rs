@@ -312,7 +312,9 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
         | (MetadataCommand::AllocateProducerIds(_), MetadataOutcome::ProducerIds { .. })
         | (MetadataCommand::SetNodeLiveness(_), MetadataOutcome::LivenessSet)
         | (
-            MetadataCommand::AlterTopicConfigs(_) | MetadataCommand::AlterBrokerConfigs(_),
+            MetadataCommand::AlterTopicConfigs(_)
+            | MetadataCommand::AlterBrokerConfigs(_)
+            | MetadataCommand::AlterSecurity(_),
             MetadataOutcome::ConfigsAltered,
         ) => true,
         (

@@ -6,7 +6,7 @@
 //!
 //! Invariant: a node that starts serves no metadata before it is registered, because a client that hears that its topic does
 //! not exist may drop its records. If the controller cannot be reached, the node serves the metadata from its disk after a
-//! timeout: the partitions that it leads need no controller.
+//! timeout: the partitions that it leads need no controller. With security on it does not.
 
 pub(super) mod calls;
 pub(super) mod joining;
@@ -89,7 +89,7 @@ pub(super) enum Action {
 }
 
 impl ControllerClient {
-    /// `has_metadata`: the node's disk holds a replica of the metadata group.
+    /// `has_metadata`: the node's disk holds a replica of the metadata group, which it may serve without the controller.
     pub(super) fn new(now: Monotonic, logger: Logger, registration: RegisterNode, has_metadata: bool) -> Self {
         let (directory, boot) = (registration.directory, registration.registration.boot);
         Self {

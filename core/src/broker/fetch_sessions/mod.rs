@@ -8,7 +8,7 @@
 
 mod topic;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -127,6 +127,8 @@ impl Size {
 
 #[derive(Debug)]
 struct State {
+    /// The user that created it, if it had logged in.
+    owner: Option<Arc<str>>,
     /// Requests of versions that name topics in another way do not fit.
     names_ids: bool,
     next_epoch: i32,
@@ -156,8 +158,26 @@ impl FetchSessions {
         Self { sessions: BTreeMap::new(), last_id, size: Size::default() }
     }
 
-    /// Resolves a request into the partitions to read and the kind of answer.
-    pub(crate) fn open(
+    /// Resolves a request into the partitions to read and the kind of answer. Ids can be guessed, so the session of another user
+    /// does not exist for this one.
+    pub(crate) fn open_as(
+        &mut self,
+        user: Option<&Arc<str>>,
+        now: Monotonic,
+        version: i16,
+        request: &mut FetchRequest,
+    ) -> Result<(Session, Vec<Target>), ErrorCode> {
+        if self.sessions.get(&request.session_id).is_some_and(|state| state.owner.as_ref() != user) {
+            request.session_id = 0;
+        }
+        let opened = self.open(now, version, request)?;
+        if let Session::Created(id) = opened.0 {
+            self.sessions.get_mut(&id).expect("it was just created").owner = user.cloned();
+        }
+        Ok(opened)
+    }
+
+    fn open(
         &mut self,
         now: Monotonic,
         version: i16,
@@ -260,6 +280,7 @@ impl FetchSessions {
         }
         self.last_id = id;
         let mut state = State {
+            owner: None,
             names_ids: TopicKey::is_id(version),
             next_epoch: 1,
             used: now,

@@ -6,6 +6,7 @@
 mod add_partitions;
 mod allocate_producer_ids;
 mod alter_broker_configs;
+mod alter_security;
 mod alter_topic_configs;
 mod create_topic;
 mod delete_topic;
@@ -17,6 +18,7 @@ mod set_node_liveness;
 pub use add_partitions::AddPartitions;
 pub use allocate_producer_ids::AllocateProducerIds;
 pub use alter_broker_configs::AlterBrokerConfigs;
+pub use alter_security::AlterSecurity;
 pub use alter_topic_configs::AlterTopicConfigs;
 use bytes::Bytes;
 pub use create_topic::CreateTopic;
@@ -45,6 +47,7 @@ pub enum MetadataCommand {
     AlterBrokerConfigs(AlterBrokerConfigs),
     AlterTopicConfigs(AlterTopicConfigs),
     AddPartitions(AddPartitions),
+    AlterSecurity(AlterSecurity),
 }
 
 /// What a command did.
@@ -91,6 +94,7 @@ mod kind {
     pub(super) const ALTER_TOPIC_CONFIGS: u8 = 8;
     pub(super) const ADD_PARTITIONS: u8 = 9;
     pub(super) const ALTER_BROKER_CONFIGS: u8 = 10;
+    pub(super) const ALTER_SECURITY: u8 = 11;
 }
 
 impl MetadataCommand {
@@ -107,6 +111,7 @@ impl MetadataCommand {
             Self::AlterBrokerConfigs(_) => kind::ALTER_BROKER_CONFIGS,
             Self::AlterTopicConfigs(_) => kind::ALTER_TOPIC_CONFIGS,
             Self::AddPartitions(_) => kind::ADD_PARTITIONS,
+            Self::AlterSecurity(_) => kind::ALTER_SECURITY,
         }
     }
 
@@ -124,6 +129,7 @@ impl MetadataCommand {
             Self::AlterBrokerConfigs(command) => command.encode(&mut out),
             Self::AlterTopicConfigs(command) => command.encode(&mut out),
             Self::AddPartitions(command) => command.encode(&mut out),
+            Self::AlterSecurity(command) => command.encode(&mut out),
         }
         Bytes::from(out)
     }
@@ -143,6 +149,7 @@ impl MetadataCommand {
             kind::ALTER_BROKER_CONFIGS => Self::AlterBrokerConfigs(AlterBrokerConfigs::decode(&mut from)?),
             kind::ALTER_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from)?),
             kind::ADD_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from)?),
+            kind::ALTER_SECURITY => Self::AlterSecurity(AlterSecurity::decode(&mut from)?),
             _ => return Err(CodecError::Value("the kind of a metadata command")),
         };
         from.finish()?;
@@ -161,6 +168,7 @@ impl MetadataCommand {
             Self::AlterBrokerConfigs(command) => command.apply(state, version),
             Self::AlterTopicConfigs(command) => command.apply(state, version),
             Self::AddPartitions(command) => command.apply(state, version),
+            Self::AlterSecurity(command) => command.apply(state, version),
         }
     }
 }

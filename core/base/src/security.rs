@@ -1,0 +1,114 @@
+//! What a node is told about security at its start, and what its driver reports about the identity of clients.
+//!
+//! TLS, PBKDF2 and signatures are the driver's work. The core gets their results as data and makes every decision.
+
+use std::time::Duration;
+
+use kauri_protocol::sasl::{Secret, scram::Hash};
+
+use crate::{ids::RequestId, time::Wall};
+
+/// The super user whose password is derived from the cluster key.
+pub const ADMIN: &str = "kauri-admin";
+/// The user of a connection that has not logged in.
+pub const ANONYMOUS: &str = "ANONYMOUS";
+/// The slog tag of the records that make up the audit log.
+pub const AUDIT_TAG: &str = "audit";
+
+/// The part of a node's configuration that exists if it has a cluster key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SecurityConfig {
+    pub mode: Mode,
+    /// The lines of the key file; at least one. Each yields a password of [`ADMIN`].
+    pub keys: Vec<Secret>,
+    /// Kafka's connections.max.reauth.ms.
+    pub session_lifetime: Duration,
+    /// Kafka's allow.everyone.if.no.acl.found.
+    pub allow_without_acl: bool,
+    /// Kafka's super.users, without `User:`.
+    pub super_users: Vec<String>,
+    /// `None`: OAUTHBEARER is not offered.
+    pub oauth: Option<OAuthConfig>,
+    /// The audit log also gets the reads and writes that were allowed.
+    pub audits_all: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Plaintext and clients without a login are served. What [`Mode::On`] would refuse is counted and logged.
+    Migrate,
+    On,
+}
+
+/// What the claims of every token must name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OAuthConfig {
+    pub issuer: String,
+    pub audience: String,
+}
+
+impl SecurityConfig {
+    /// kafkajs logs in again whenever less than 10 s are left, so sessions must be much longer.
+    pub const SESSION_LIFETIME_MIN: Duration = Duration::from_secs(60);
+
+    pub fn new(mode: Mode, keys: Vec<Secret>) -> Self {
+        Self {
+            mode,
+            keys,
+            session_lifetime: Duration::from_secs(3600),
+            allow_without_acl: false,
+            super_users: Vec::new(),
+            oauth: None,
+            audits_all: false,
+        }
+    }
+}
+
+/// The password of [`ADMIN`] for one line of the key file.
+pub fn admin_password(key: &Secret) -> Secret {
+    Secret::new(kauri_protocol::sasl::scram::printable(key.derive("admin password", &[]).expose()))
+}
+
+/// How a client is connected.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Transport {
+    #[default]
+    Plaintext,
+    /// `user`: whom the client's verified certificate names.
+    Tls { user: Option<String> },
+}
+
+/// Cryptography that is too slow for the core's thread. [`crate::io::Input::Verified`] follows, exactly once.
+#[derive(Debug)]
+pub struct Verification {
+    pub request: RequestId,
+    pub proof: Proof,
+}
+
+/// What a client has sent to log in.
+#[derive(Debug)]
+pub enum Proof {
+    /// The driver applies PBKDF2 to it.
+    Password { hash: Hash, password: Secret, salt: Vec<u8>, iterations: u32 },
+    /// A JSON Web Token. The driver checks its signature and reads its claims.
+    Token(Secret),
+}
+
+/// The result of a [`Verification`].
+#[derive(Debug)]
+pub enum Verified {
+    SaltedPassword(Secret),
+    /// The error says why the token is refused, for the audit log.
+    Token(Result<Claims, &'static str>),
+}
+
+/// The claims of a token whose signature is valid (RFC 7519).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claims {
+    pub subject: String,
+    pub issuer: String,
+    pub audiences: Vec<String>,
+    /// The later of `iat` and `nbf`.
+    pub valid_from: Wall,
+    pub expires: Wall,
+}

@@ -1,0 +1,226 @@
+//! The replicated part of security: access rules, users and quotas.
+//!
+//! Invariant: their number and their size in the image stay within the limits, and applying a [`Change`] twice is the same as
+//! applying it once. Knows no connections: the session layer logs clients in, and the broker enforces the rules.
+
+mod acls;
+mod quotas;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::ImageVersion,
+    limits::{SECURITY_BYTES_MAX, SECURITY_ENTRIES_MAX},
+};
+use kauri_protocol::sasl::{
+    Secret,
+    scram::{Hash, Keys},
+};
+
+pub use self::{
+    acls::{Acl, Acls, Decision, Host, Subject},
+    quotas::{Entity, Name, Quota, QuotaKey, Quotas},
+};
+use super::refusal::Refusal;
+
+/// See the module head. A clone shares the parts that do not change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SecurityState {
+    acls: Arc<Acls>,
+    users: Arc<BTreeMap<Arc<str>, User>>,
+    quotas: Arc<Quotas>,
+    bytes: usize,
+}
+
+/// The credentials of a user; at least one.
+pub type User = Arc<BTreeMap<Hash, Credential>>;
+
+/// What is stored of one password for one SCRAM mechanism.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credential {
+    pub salt: Vec<u8>,
+    pub iterations: u32,
+    pub keys: Keys,
+    /// When the user got this mechanism. A new password keeps it, so it tells a user from an earlier one of the same name.
+    pub since: ImageVersion,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    AddAcl(Acl),
+    RemoveAcl(Acl),
+    /// `None` removes it. Apply sets [`Credential::since`].
+    Credential {
+        user: Arc<str>,
+        hash: Hash,
+        credential: Option<Credential>,
+    },
+    /// `None` removes it.
+    Quota {
+        entity: Entity,
+        key: QuotaKey,
+        quota: Option<Quota>,
+    },
+}
+
+impl SecurityState {
+    pub fn acls(&self) -> &Acls {
+        &self.acls
+    }
+
+    pub fn users(&self) -> &BTreeMap<Arc<str>, User> {
+        &self.users
+    }
+
+    pub fn credential(&self, user: &str, hash: Hash) -> Option<&Credential> {
+        self.users.get(user)?.get(&hash)
+    }
+
+    pub fn quotas(&self) -> &Quotas {
+        &self.quotas
+    }
+
+    /// Whether users or quotas may differ from those of an earlier state.
+    pub fn has_other_users_or_quotas(&self, earlier: &Self) -> bool {
+        !(Arc::ptr_eq(&self.users, &earlier.users) && Arc::ptr_eq(&self.quotas, &earlier.quotas))
+    }
+
+    /// The state after all the changes.
+    pub(super) fn after(&self, changes: Vec<Change>, version: ImageVersion) -> Result<Self, Refusal> {
+        let mut state = self.clone();
+        changes.into_iter().for_each(|change| state.apply(change, version));
+        let entries = state.acls.len().max(state.users.len()).max(state.quotas.len());
+        if entries > SECURITY_ENTRIES_MAX || state.bytes > SECURITY_BYTES_MAX {
+            Err(Refusal::SecurityFull)
+        } else {
+            Ok(state)
+        }
+    }
+
+    fn apply(&mut self, change: Change, version: ImageVersion) {
+        let added = change.bytes();
+        let replaced = match change {
+            Change::AddAcl(acl) => (!Arc::make_mut(&mut self.acls).insert(&acl)).then_some(Change::AddAcl(acl)),
+            Change::RemoveAcl(acl) => Arc::make_mut(&mut self.acls).remove(&acl).then_some(Change::AddAcl(acl)),
+            Change::Credential { user, hash, credential } => {
+                let users = Arc::make_mut(&mut self.users);
+                let own = Arc::make_mut(users.entry(Arc::clone(&user)).or_default());
+                let before = own.remove(&hash);
+                let since = before.as_ref().map_or(version, |before| before.since);
+                own.extend(credential.map(|credential| (hash, Credential { since, ..credential })));
+                if own.is_empty() {
+                    users.remove(&user);
+                }
+                Some(Change::Credential { user, hash, credential: before })
+            }
+            Change::Quota { entity, key, quota } => {
+                let quota = Arc::make_mut(&mut self.quotas).set(&entity, key, quota);
+                Some(Change::Quota { entity, key, quota })
+            }
+        };
+        self.bytes = self.bytes + added - replaced.map_or(0, |replaced| replaced.bytes());
+    }
+
+    /// An image is the list of changes that build the state.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let credentials = self.users.iter().flat_map(|(user, own)| {
+            own.iter().map(|(hash, it)| Change::Credential {
+                user: Arc::clone(user),
+                hash: *hash,
+                credential: Some(it.clone()),
+            })
+        });
+        let quotas = self.quotas.iter().flat_map(|(entity, own)| {
+            own.iter().map(|(key, it)| Change::Quota { entity: entity.clone(), key: *key, quota: Some(*it) })
+        });
+        let changes: Vec<Change> = self.acls.iter().map(Change::AddAcl).chain(credentials).chain(quotas).collect();
+        out.put_count(changes.len());
+        changes.iter().for_each(|change| change.encode(out));
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let mut state = Self::default();
+        for _ in 0..from.count(Change::BYTES_MIN)? {
+            let change = Change::decode(from)?;
+            let since =
+                if let Change::Credential { credential: Some(it), .. } = &change { it.since } else { ImageVersion(0) };
+            state.apply(change, since);
+        }
+        Ok(state)
+    }
+}
+
+impl Change {
+    pub(super) const BYTES_MIN: usize = 5;
+
+    /// What it adds to an image.
+    fn bytes(&self) -> usize {
+        if matches!(
+            self,
+            Self::RemoveAcl(_) | Self::Credential { credential: None, .. } | Self::Quota { quota: None, .. }
+        ) {
+            return 0;
+        }
+        let mut out = Vec::new();
+        self.encode(&mut out);
+        out.len()
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::AddAcl(acl) | Self::RemoveAcl(acl) => {
+                out.put_u8(if matches!(self, Self::AddAcl(_)) { 1 } else { 2 });
+                acl.encode(out);
+            }
+            Self::Credential { user, hash, credential } => {
+                out.put(&[3, *hash as u8]);
+                out.put_text(user);
+                out.put_option(credential.as_ref(), |credential, out| {
+                    out.put_counted(&credential.salt);
+                    out.put_u32(credential.iterations);
+                    out.put(credential.keys.stored.expose());
+                    out.put(credential.keys.server.expose());
+                    out.put_u64(credential.since.0);
+                });
+            }
+            Self::Quota { entity, key, quota } => {
+                out.put(&[4, *key as u8]);
+                entity.encode(out);
+                out.put_option(*quota, |quota, out| out.put_u64(quota.per_second().to_bits()));
+            }
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(match from.u8()? {
+            1 => Self::AddAcl(Acl::decode(from)?),
+            2 => Self::RemoveAcl(Acl::decode(from)?),
+            3 => {
+                let hash = code(from, Hash::from_code)?;
+                let user = from.text()?.into();
+                let credential = from.option(|from| {
+                    let (salt, iterations) = (from.counted()?.to_vec(), from.u32()?);
+                    let (stored, server) =
+                        (Secret::new(from.take(hash.bytes())?), Secret::new(from.take(hash.bytes())?));
+                    Ok(Credential { salt, iterations, keys: Keys { stored, server }, since: ImageVersion(from.u64()?) })
+                })?;
+                Self::Credential { user, hash, credential }
+            }
+            4 => Self::Quota {
+                key: code(from, |code| QuotaKey::ALL.into_iter().find(|key| *key as i8 == code))?,
+                entity: Entity::decode(from)?,
+                quota: from
+                    .option(|from| Quota::new(f64::from_bits(from.u64()?)).ok_or(CodecError::Value("a quota")))?,
+            },
+            _ => return Err(CodecError::Value("the kind of a security change")),
+        })
+    }
+}
+
+/// Reads one byte that stands for a value of an enumeration.
+fn code<T>(from: &mut Decoder<'_>, parse: fn(i8) -> Option<T>) -> Result<T, CodecError> {
+    parse(from.u8()?.cast_signed()).ok_or(CodecError::Value("an enumeration of a security change"))
+}

@@ -1,0 +1,131 @@
+//! The quotas that operators have set, and which of them applies to a client (KIP-55, KIP-546).
+//!
+//! Counts nothing: each node keeps its own token buckets.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use kauri_base::codec::{CodecError, Decoder, Encode};
+
+/// What a quota limits, per second and node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum QuotaKey {
+    ProducerBytes = 1,
+    ConsumerBytes = 2,
+    /// Partitions that are created or deleted (KIP-599).
+    Mutations = 3,
+}
+
+/// A finite rate above zero.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Quota(u64);
+
+/// Whom a quota is set for. At least one part is not [`Name::Any`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entity {
+    pub user: Name,
+    pub client: Name,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Name {
+    Exact(Arc<str>),
+    /// Each name that has no quota of its own, one by one.
+    Default,
+    /// The entity does not have this part: all names share the quota.
+    Any,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Quotas(BTreeMap<Entity, BTreeMap<QuotaKey, Quota>>);
+
+impl QuotaKey {
+    pub const ALL: [Self; 3] = [Self::ProducerBytes, Self::ConsumerBytes, Self::Mutations];
+
+    /// Kafka's name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ProducerBytes => "producer_byte_rate",
+            Self::ConsumerBytes => "consumer_byte_rate",
+            Self::Mutations => "controller_mutation_rate",
+        }
+    }
+}
+
+impl Quota {
+    pub fn new(per_second: f64) -> Option<Self> {
+        (per_second.is_normal() && per_second > 0.0).then(|| Self(per_second.to_bits()))
+    }
+
+    pub fn per_second(self) -> f64 {
+        f64::from_bits(self.0)
+    }
+}
+
+impl Entity {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        for part in [&self.user, &self.client] {
+            match part {
+                Name::Any => out.put_u8(0),
+                Name::Default => out.put_u8(1),
+                Name::Exact(name) => {
+                    out.put_u8(2);
+                    out.put_text(name);
+                }
+            }
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let mut part = || match from.u8()? {
+            0 => Ok(Name::Any),
+            1 => Ok(Name::Default),
+            2 => Ok(Name::Exact(from.text()?.into())),
+            _ => Err(CodecError::Value("the entity of a quota")),
+        };
+        Ok(Self { user: part()?, client: part()? })
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Exact(name) => name,
+            Self::Default => "<default>",
+            Self::Any => "<any>",
+        })
+    }
+}
+
+impl Quotas {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&Entity, &BTreeMap<QuotaKey, Quota>)> {
+        self.0.iter()
+    }
+
+    /// The quota of a client, by Kafka's order of precedence, and the entity that it is set for.
+    pub fn find(&self, key: QuotaKey, user: &str, client: &str) -> Option<(&Entity, Quota)> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let [users, clients] = [user, client].map(|name| [Name::Exact(name.into()), Name::Default, Name::Any]);
+        let mut entities = users.iter().flat_map(|user| clients.iter().map(move |client| (user, client)));
+        entities.find_map(|(user, client)| {
+            let (entity, own) = self.0.get_key_value(&Entity { user: user.clone(), client: client.clone() })?;
+            Some((entity, *own.get(&key)?))
+        })
+    }
+
+    /// Returns the quota that was there.
+    pub(super) fn set(&mut self, entity: &Entity, key: QuotaKey, quota: Option<Quota>) -> Option<Quota> {
+        let own = self.0.entry(entity.clone()).or_default();
+        let before = own.remove(&key);
+        own.extend(quota.map(|quota| (key, quota)));
+        if own.is_empty() {
+            self.0.remove(entity);
+        }
+        before
+    }
+}

@@ -1,0 +1,208 @@
+//! Authorization: whether a connection is served, and whether its user may do something to a resource.
+//!
+//! Invariant: a handler asks before it validates anything or looks at what exists, and only for what its row of
+//! [`super::table`] names. The decision comes from this node's image at that moment.
+
+use std::fmt;
+
+pub(super) use kauri_protocol::acl::{Operation, Resource};
+use kauri_protocol::{
+    acl::{CLUSTER_NAME, Permission},
+    api::ApiKey,
+    error::ErrorCode,
+    messages::metadata::AUTHORIZED_OPERATIONS_OMITTED,
+};
+
+use super::table;
+use crate::{
+    broker::{Broker, security::audit::Outcome},
+    metadata::security::{Decision, Subject},
+    security::{ADMIN, Mode, SecurityConfig},
+    session::RequestContext,
+    time::Now,
+};
+
+/// The rights of one request.
+#[derive(Clone, Copy)]
+pub(super) struct Access<'a> {
+    broker: &'a Broker,
+    context: &'a RequestContext,
+}
+
+enum Verdict<'a> {
+    SuperUser,
+    Acls { decision: Decision<'a>, is_allowed: bool },
+}
+
+pub(super) fn access<'a>(broker: &'a Broker, context: &'a RequestContext) -> Access<'a> {
+    Access { broker, context }
+}
+
+impl Access<'_> {
+    /// Whether the connection may make this request at all. If not, it is closed without a response, as in Kafka.
+    pub(super) fn admits(self, now: Now) -> bool {
+        let Some(config) = &self.broker.config.security else { return true };
+        let (client, api) = (&self.context.client, self.context.api);
+        let (reason, is_enforced) = match &client.login.session {
+            _ if !client.is_tls && config.mode == Mode::On => ("the connection is plaintext", true),
+            _ if matches!(api, ApiKey::SaslHandshake | ApiKey::SaslAuthenticate) => return true,
+            Some(session)
+                if session.until.is_some_and(|until| until <= now.monotonic) && !planted!(SessionNeverEnds) =>
+            {
+                ("the session is over", true)
+            }
+            _ if api == ApiKey::ApiVersions => return true,
+            _ if !client.is_tls => ("the connection is plaintext", false),
+            None => ("the client has not logged in", config.mode == Mode::On),
+            Some(_) => return true,
+        };
+        self.broker.security.audit.record(self.context, refusal(is_enforced), "Connect", "", reason);
+        !is_enforced
+    }
+
+    pub(super) fn topic(self, operation: Operation, name: &str) -> Result<(), ErrorCode> {
+        self.check(operation, Resource::Topic, name, None).ok_or(ErrorCode::TopicAuthorizationFailed)
+    }
+
+    /// The same, or the operation `on_cluster`, which stands for all topics.
+    pub(super) fn topic_or_cluster(
+        self,
+        operation: Operation,
+        name: &str,
+        on_cluster: Operation,
+    ) -> Result<(), ErrorCode> {
+        self.check(operation, Resource::Topic, name, Some(on_cluster)).ok_or(ErrorCode::TopicAuthorizationFailed)
+    }
+
+    pub(super) fn group(self, operation: Operation, name: &str) -> Result<(), ErrorCode> {
+        self.check(operation, Resource::Group, name, None).ok_or(ErrorCode::GroupAuthorizationFailed)
+    }
+
+    pub(super) fn transactional_id(self, operation: Operation, id: &str) -> Result<(), ErrorCode> {
+        self.check(operation, Resource::TransactionalId, id, None).ok_or(ErrorCode::TransactionalIdAuthorizationFailed)
+    }
+
+    pub(super) fn cluster(self, operation: Operation) -> Result<(), ErrorCode> {
+        self.check(operation, Resource::Cluster, CLUSTER_NAME, None).ok_or(ErrorCode::ClusterAuthorizationFailed)
+    }
+
+    /// The same, or the operation `instead`.
+    pub(super) fn cluster_or(self, operation: Operation, instead: Operation) -> Result<(), ErrorCode> {
+        self.check(operation, Resource::Cluster, CLUSTER_NAME, Some(instead))
+            .ok_or(ErrorCode::ClusterAuthorizationFailed)
+    }
+
+    /// An idempotent producer needs IdempotentWrite on the cluster, or a topic that it may write to (KIP-679).
+    pub(super) fn idempotent_write(self) -> Result<(), ErrorCode> {
+        let is_open = self.broker.config.security.as_ref().is_none_or(|config| config.allow_without_acl);
+        if is_open || self.broker.image().security().acls().has_topic_to_write(self.context.client.user()) {
+            return Ok(());
+        }
+        self.cluster(Operation::IdempotentWrite)
+    }
+
+    /// Whether a check would pass. It leaves no audit record: it is for lists, which leave out what the client may not see.
+    pub(super) fn may(self, operation: Operation, resource: Resource, name: &str) -> bool {
+        self.assert_in_table(operation, resource);
+        self.passes(operation, resource, name)
+    }
+
+    pub(super) fn may_on_cluster(self, operation: Operation) -> bool {
+        self.may(operation, Resource::Cluster, CLUSTER_NAME)
+    }
+
+    /// The field of a response that tells what the client may do, one bit each, if it asks (KIP-430).
+    pub(super) fn operations(self, is_asked: bool, resource: Resource, name: &str) -> i32 {
+        if !is_asked {
+            return AUTHORIZED_OPERATIONS_OMITTED;
+        }
+        if resource == Resource::Cluster && !self.passes(Operation::Describe, resource, name) {
+            return 0;
+        }
+        let allowed = resource.operations().iter().filter(|operation| self.passes(**operation, resource, name));
+        allowed.fold(0, |bits, operation| bits | 1 << *operation as u8)
+    }
+
+    fn passes(self, operation: Operation, resource: Resource, name: &str) -> bool {
+        let enforced = self.broker.config.security.as_ref().filter(|config| self.is_enforced(config));
+        enforced.is_none_or(|config| self.decide(config, operation, resource, name).is_allowed())
+    }
+
+    fn check(self, operation: Operation, resource: Resource, name: &str, on_cluster: Option<Operation>) -> Option<()> {
+        self.assert_in_table(operation, resource);
+        on_cluster.into_iter().for_each(|operation| self.assert_in_table(operation, Resource::Cluster));
+        let Some(config) = &self.broker.config.security else { return Some(()) };
+        let for_all = on_cluster.map(|operation| self.decide(config, operation, Resource::Cluster, CLUSTER_NAME));
+        let verdict =
+            for_all.filter(Verdict::is_allowed).unwrap_or_else(|| self.decide(config, operation, resource, name));
+        let outcome = match operation {
+            _ if !verdict.is_allowed() => refusal(self.is_enforced(config)),
+            Operation::Create | Operation::Delete | Operation::Alter | Operation::AlterConfigs => Outcome::Command,
+            Operation::Read | Operation::Write if config.audits_all => Outcome::Allowed,
+            _ => return Some(()),
+        };
+        let resource = format!("{}:{name}", resource.name());
+        self.broker.security.audit.record(self.context, outcome, operation.name(), &resource, &verdict.to_string());
+        (outcome != Outcome::Refused).then_some(())
+    }
+
+    /// A rehearsal protects the users and rules: whoever could change them would keep that access when security is on.
+    fn is_enforced(self, config: &SecurityConfig) -> bool {
+        config.mode == Mode::On
+            || matches!(self.context.api, ApiKey::CreateAcls | ApiKey::DeleteAcls | ApiKey::AlterUserScramCredentials)
+    }
+
+    fn assert_in_table(self, operation: Operation, resource: Resource) {
+        let api = self.context.api;
+        assert!(
+            table::row(api).access.contains(&(operation, resource)),
+            "the row of {api} lacks {operation:?} {resource:?}"
+        );
+    }
+}
+
+impl<'a> Access<'a> {
+    fn decide(self, config: &SecurityConfig, operation: Operation, resource: Resource, name: &str) -> Verdict<'a> {
+        let (client, acls) = (&self.context.client, self.broker.image().security().acls());
+        let (subject, is_known) =
+            (Subject { user: client.user(), address: client.address }, client.login.session.is_some());
+        if is_known
+            && (subject.user == ADMIN
+                || config.super_users.iter().any(|user| user == subject.user)
+                || acls.is_super(subject))
+        {
+            return Verdict::SuperUser;
+        }
+        let decision = acls.decide(subject, operation, resource, name);
+        let is_allowed = match decision {
+            Decision::Rule(permission, ..) => permission == Permission::Allow,
+            Decision::NoMatch => false,
+            Decision::NoRules => config.allow_without_acl,
+        };
+        // With security on, a client without a login gets no further.
+        Verdict::Acls { decision, is_allowed: is_allowed && (is_known || !self.is_enforced(config)) }
+    }
+}
+
+fn refusal(is_enforced: bool) -> Outcome {
+    if is_enforced { Outcome::Refused } else { Outcome::WouldRefuse }
+}
+
+impl Verdict<'_> {
+    fn is_allowed(&self) -> bool {
+        matches!(self, Self::SuperUser | Self::Acls { is_allowed: true, .. })
+    }
+}
+
+impl fmt::Display for Verdict<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SuperUser => f.write_str("super user"),
+            Self::Acls { decision: Decision::Rule(permission, pattern, name), .. } => {
+                write!(f, "{permission:?} on {pattern:?}:{name}")
+            }
+            Self::Acls { decision: Decision::NoMatch, .. } => f.write_str("no ACL allows it"),
+            Self::Acls { decision: Decision::NoRules, .. } => f.write_str("the resource has no ACL"),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! What the APIs that change ACLs, users and quotas have in common.
+//!
+//! Invariant: a change is acknowledged when every node that can be reached enforces it, and the response names the others. A
+//! client may repeat a change that timed out.
+
+use std::time::Duration;
+
+use kauri_protocol::{error::ErrorCode, messages::Message, wire::Str};
+
+use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, waits_for};
+use crate::{
+    broker::{Broker, controller_client::ControllerError, security::audit::Outcome},
+    ids::{NodeId, Waiter},
+    metadata::{MetadataCommand, MetadataOutcome, commands::AlterSecurity, security::Change},
+    time::Now,
+};
+
+/// For the other nodes to apply a change.
+const NODES_WAIT: Duration = Duration::from_secs(5);
+
+/// Why a part of a request is not done.
+pub(super) type Invalid = (ErrorCode, &'static str);
+
+/// A response with a result for each part of its request.
+pub(super) trait Results: Message + Send + 'static {
+    fn results(&mut self) -> impl Iterator<Item = (&mut ErrorCode, &mut Option<Str>)>;
+}
+
+waits_for! {
+    enum Decided {
+        Controller { outcome: Result<MetadataOutcome, ControllerError> },
+    }
+}
+
+waits_for! {
+    enum Spread {
+        AppliedEverywhere { unreachable: Vec<NodeId> },
+        Deadline,
+    }
+}
+
+/// The error code and message of a part.
+pub(super) fn result_of<T>(result: &Result<T, Invalid>) -> (ErrorCode, Option<Str>) {
+    result.as_ref().err().map_or((ErrorCode::None, None), |(code, message)| (*code, Some(Str::from_static(message))))
+}
+
+/// Continues when this node's image has every change that was acknowledged before the request, or with an error.
+pub(super) fn confirmed<R: Send + 'static>(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: R,
+    next: fn(&mut Broker, Now, &RequestContext, R, Result<(), Invalid>) -> Progress,
+) -> Progress {
+    broker.controller_client.confirm_metadata(context.id);
+    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    wait((request, next), |broker, now, context, (request, next), read| {
+        // `next` waits for other events.
+        broker.stop_waiting(context.id);
+        let unconfirmed = (ErrorCode::RequestTimedOut, "the controller did not respond; nothing was done");
+        next(
+            broker,
+            now,
+            context,
+            request,
+            if matches!(read, MetadataRead::MetadataConfirmed) { Ok(()) } else { Err(unconfirmed) },
+        )
+    })
+}
+
+/// Proposes the changes. The parts of `response` that have no error yet get the result. Without changes it still waits for
+/// the other nodes: this may be the repetition of a revocation that some of them lack.
+pub(super) fn submit<R: Results>(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    changes: Vec<Change>,
+    mut response: R,
+) -> Progress {
+    if response.results().all(|(code, _)| code.is_error()) {
+        return done(context, &response);
+    }
+    if changes.is_empty() {
+        return spread(broker, now, context, response);
+    }
+    changes.iter().for_each(|change| audit(broker, context, change));
+    let command = MetadataCommand::AlterSecurity(AlterSecurity(changes));
+    match broker.controller_client.call(now.monotonic, command, Waiter { request: context.id, part: 0 }) {
+        Ok(()) => wait(response, |broker, now, context, response, Decided::Controller { outcome }| match outcome {
+            Ok(_) => spread(broker, now, context, response),
+            Err(error) => finish(context, response, error.code, &error.message),
+        }),
+        Err(error) => finish(context, response, error.code, &error.message),
+    }
+}
+
+fn spread<R: Results>(broker: &mut Broker, now: Now, context: &RequestContext, response: R) -> Progress {
+    broker.await_all_nodes(now, context.id);
+    broker.set_deadline(context.id, now.monotonic + NODES_WAIT);
+    wait(response, |_, _, context, response, event| match event {
+        Spread::AppliedEverywhere { unreachable } if unreachable.is_empty() => done(context, &response),
+        Spread::AppliedEverywhere { unreachable } => {
+            let nodes = unreachable.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+            let message = format!("these nodes cannot be reached, and apply the change when they return: {nodes}");
+            finish(context, response, ErrorCode::None, &message)
+        }
+        Spread::Deadline => {
+            let message =
+                "the change is stored, and some nodes have not applied it yet; repeat the request to wait for them";
+            finish(context, response, ErrorCode::RequestTimedOut, message)
+        }
+    })
+}
+
+fn finish<R: Results>(context: &RequestContext, mut response: R, error: ErrorCode, message: &str) -> Progress {
+    let text = Str::from(message);
+    for (code, message) in response.results().filter(|(code, _)| !code.is_error()) {
+        (*code, *message) = (error, Some(text.clone()));
+    }
+    done(context, &response)
+}
+
+fn audit(broker: &Broker, context: &RequestContext, change: &Change) {
+    let (operation, resource, rule) = match change {
+        Change::AddAcl(acl) => ("AddAcl", format!("User:{}", acl.user), acl.to_string()),
+        Change::RemoveAcl(acl) => ("RemoveAcl", format!("User:{}", acl.user), acl.to_string()),
+        Change::Credential { user, hash, credential } => (
+            if credential.is_some() { "SetPassword" } else { "RemovePassword" },
+            format!("User:{user}"),
+            format!("{hash:?}"),
+        ),
+        Change::Quota { entity, key, quota } => {
+            let value = quota.map_or_else(|| "none".to_owned(), |quota| quota.per_second().to_string());
+            ("SetQuota", format!("User:{} Client:{}", entity.user, entity.client), format!("{}={value}", key.name()))
+        }
+    };
+    broker.security.audit.record(context, Outcome::Command, operation, &resource, &rule);
+}

@@ -1,0 +1,66 @@
+//! Token buckets for the quotas of this node's clients.
+//!
+//! A bucket holds [`BURST`] of its rate. A request may overdraw it, and the next one waits until the debt is paid.
+//! Invariant: there are at most [`BUCKETS_MAX`] buckets of client ids, and a bucket is dropped only when it is full.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    broker::Broker,
+    codec,
+    metadata::security::{Name, Quota, QuotaKey},
+    session::Client,
+    time::Monotonic,
+};
+
+const BURST: Duration = Duration::from_secs(10);
+/// What one request may cost. It keeps the sums finite under absurd quotas.
+const COST_MAX: Duration = Duration::from_secs(86_400);
+/// Beyond them, the new client ids of a user share one bucket.
+const BUCKETS_MAX: usize = 100_000;
+
+/// Hashes of the user and the client id, as far as the quota counts by them. A client id may be long.
+type Bucket = (QuotaKey, Option<u64>, Option<u64>);
+
+#[derive(Debug, Default)]
+pub(super) struct Throttles {
+    /// When each bucket is full again.
+    full_at: BTreeMap<Bucket, Monotonic>,
+    sweep_at: Monotonic,
+}
+
+impl Broker {
+    /// The rate per second that applies to a client.
+    pub(crate) fn quota(&self, client: &Client, key: QuotaKey) -> Option<f64> {
+        self.bucket(client, key).map(|(_, quota)| quota.per_second())
+    }
+
+    /// When the client's debt is paid, if it has one.
+    pub(crate) fn in_debt_until(&self, now: Monotonic, client: &Client, key: QuotaKey) -> Option<Monotonic> {
+        let full_at = *self.security.throttles.full_at.get(&self.bucket(client, key)?.0)?;
+        (full_at > now + BURST).then(|| full_at - BURST)
+    }
+
+    /// Takes bytes or partitions from the client's bucket. Returns `throttle_time_ms` for the response (KIP-219).
+    pub(crate) fn charge(&mut self, now: Monotonic, client: &Client, key: QuotaKey, amount: usize) -> i32 {
+        let Some((bucket, quota)) = self.bucket(client, key) else { return 0 };
+        let Throttles { full_at, sweep_at } = &mut self.security.throttles;
+        if *sweep_at <= now {
+            *sweep_at = now + BURST;
+            full_at.retain(|_, at| *at > now);
+        }
+        let cost = Duration::from_secs_f64((amount as f64 / quota.per_second()).min(COST_MAX.as_secs_f64()));
+        let at = full_at.entry(bucket).or_default();
+        *at = now.max(*at) + cost;
+        i32::try_from(at.since(now + BURST).as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
+    }
+
+    fn bucket(&self, client: &Client, key: QuotaKey) -> Option<(Bucket, Quota)> {
+        let (entity, quota) = self.image.security().quotas().find(key, client.user(), &client.id)?;
+        let part = |name: &Name, own: &str| (*name != Name::Any).then(|| codec::hash(own.as_bytes()));
+        let bucket = (key, part(&entity.user, client.user()), part(&entity.client, &client.id));
+        let full_at = &self.security.throttles.full_at;
+        let has_room = full_at.len() < BUCKETS_MAX || full_at.contains_key(&bucket);
+        Some((if has_room { bucket } else { (key, part(&Name::Default, client.user()), None) }, quota))
+    }
+}
