@@ -8,4 +8,5 @@
 pub mod command;
 pub mod driver;
 pub mod logging;
+pub mod security;
 pub mod settings;

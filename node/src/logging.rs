@@ -8,7 +8,10 @@
 
 use std::{
     fmt::{self, Write as _},
+    fs::File,
     io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
     sync::{
         atomic::{AtomicU64, Ordering},
         mpsc::{self, SyncSender, TrySendError},
@@ -17,18 +20,21 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use slog::{Drain, Fuse, KV, Key, Level, LevelFilter, Logger, Never, OwnedKVList, Record, Serializer, o};
+use kauri_core::security::AUDIT_TAG;
+use slog::{Drain, Duplicate, Fuse, KV, Key, Level, LevelFilter, Logger, Never, OwnedKVList, Record, Serializer, o};
 
 use crate::settings::LogFormat;
 
 /// Lines that wait to be written.
 const LINES_MAX: usize = 8192;
+/// One request may change thousands of access rules, and each gets a line.
+const AUDIT_LINES_MAX: usize = 1 << 17;
 /// How long the end of the process waits for them.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The process's log. [`Log::flush`] before the end of the process, or its last lines are lost.
 pub struct Log {
-    lines: SyncSender<Line>,
+    queues: Vec<SyncSender<Line>>,
     pub logger: Logger,
 }
 
@@ -49,8 +55,34 @@ impl Log {
         Self::to(io::stderr(), format, level)
     }
 
-    pub(crate) fn to(mut out: impl Write + Send + 'static, format: LogFormat, level: Level) -> io::Result<Self> {
-        let (queue, lines) = mpsc::sync_channel(LINES_MAX);
+    pub(crate) fn to(out: impl Write + Send + 'static, format: LogFormat, level: Level) -> io::Result<Self> {
+        let drain = Lines::start(out, format, LINES_MAX)?;
+        Ok(Self { queues: vec![drain.queue.clone()], logger: Logger::root(Fuse(LevelFilter::new(drain, level)), o!()) })
+    }
+
+    /// Also appends the audit records of every level to a file, as JSON.
+    pub fn with_audit(mut self, path: &Path) -> io::Result<Self> {
+        let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+        let audit = Lines::start(file, LogFormat::Json, AUDIT_LINES_MAX)?;
+        self.queues.push(audit.queue.clone());
+        let audit = audit.filter(|record| record.tag() == AUDIT_TAG);
+        Ok(Self { logger: Logger::root(Duplicate::new(self.logger, audit).ignore_res(), o!()), queues: self.queues })
+    }
+
+    /// Waits, for a bounded time, until everything logged so far was written.
+    pub fn flush(&self) {
+        for queue in &self.queues {
+            let (done, is_done) = mpsc::channel();
+            if queue.try_send(Line::Flush(done)).is_ok() {
+                let _ = is_done.recv_timeout(FLUSH_PATIENCE);
+            }
+        }
+    }
+}
+
+impl Lines {
+    fn start(mut out: impl Write + Send + 'static, format: LogFormat, lines_max: usize) -> io::Result<Self> {
+        let (queue, lines) = mpsc::sync_channel(lines_max);
         Builder::new().name("log".to_owned()).spawn(move || {
             for line in lines {
                 match line {
@@ -63,16 +95,13 @@ impl Log {
                 }
             }
         })?;
-        let drain = Lines { format, queue: queue.clone(), dropped: AtomicU64::new(0) };
-        let logger = Logger::root(Fuse(LevelFilter::new(drain, level)), o!());
-        Ok(Self { lines: queue, logger })
+        Ok(Self { format, queue, dropped: AtomicU64::new(0) })
     }
 
-    /// Waits, for a bounded time, until everything logged so far was written.
-    pub fn flush(&self) {
-        let (done, is_done) = mpsc::channel();
-        if self.lines.try_send(Line::Flush(done)).is_ok() {
-            let _ = is_done.recv_timeout(FLUSH_PATIENCE);
+    fn notice(&self, dropped: u64) -> String {
+        match self.format {
+            LogFormat::Human => format!("{dropped} lines of the log were dropped\n"),
+            LogFormat::Json => format!("{{\"message\":\"lines of the log were dropped\",\"count\":{dropped}}}\n"),
         }
     }
 }
@@ -83,8 +112,7 @@ impl Drain for Lines {
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         let dropped = self.dropped.swap(0, Ordering::Relaxed);
-        if dropped > 0 && self.queue.try_send(Line::Text(format!("{dropped} lines of the log were dropped\n"))).is_err()
-        {
+        if dropped > 0 && self.queue.try_send(Line::Text(self.notice(dropped))).is_err() {
             self.dropped.fetch_add(dropped, Ordering::Relaxed);
         }
         let line = format_line(self.format, wall_clock(), record, values);
@@ -173,7 +201,11 @@ impl Serializer for Pairs {
     fn emit_arguments(&mut self, key: Key, value: &fmt::Arguments<'_>) -> slog::Result {
         let text = value.to_string();
         let written = match self.format {
-            LogFormat::Human if text.is_empty() || text.contains([' ', '=', '"', '\n']) => format!("{text:?}"),
+            LogFormat::Human
+                if text.is_empty() || text.contains([' ', '=', '"']) || text.contains(char::is_control) =>
+            {
+                format!("{text:?}")
+            }
             LogFormat::Human => text,
             LogFormat::Json => {
                 let mut json = String::with_capacity(text.len() + 2);

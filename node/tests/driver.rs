@@ -69,6 +69,7 @@ impl Fixture {
             client_listener,
             peer_listener,
             metrics_listener: None,
+            security: None,
             logger: Logger::root(Discard, o!()),
         };
         Self { node: Node::start(setup, core).unwrap(), clients, peers, directory }
@@ -179,7 +180,7 @@ fn a_socket_is_not_read_beyond_its_window() {
     // The first connection is answered only when the second asks for it.
     let mut greedy = None;
     let fixture = Fixture::scripted(move |input, effects| match input {
-        Input::ClientConnected { connection, address } => {
+        Input::ClientConnected { connection, address, .. } => {
             assert!(address.is_loopback());
             greedy.get_or_insert(connection);
         }

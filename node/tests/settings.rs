@@ -55,6 +55,8 @@ fn a_short_file_and_its_defaults() {
         metrics_listen: None,
         log_format: LogFormat::Human,
         log_level: Level::Info,
+        security: None,
+        insecure: false,
     };
     assert_eq!(settings(FILE, &[], &[]).unwrap(), expected);
 }
@@ -87,6 +89,23 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
         (Key::ProducerIdExpiration, "3600000", "3_600_000"),
         (Key::TransactionMaxTimeout, "3600000", "3_600_000"),
         (Key::CompactionCheckInterval, "1000", "1_000"),
+        (Key::ClusterKey, "/key", "\"/key\""),
+        (Key::Security, "migrate", "\"migrate\""),
+        (Key::Insecure, "true", "true"),
+        (Key::Certificate, "/a.pem", "\"/a.pem\""),
+        (Key::CertificateKey, "/a.key", "\"/a.key\""),
+        (Key::CertificateNames, "kauri.example.com", "\"kauri.example.com\""),
+        (Key::ClientCa, "/ca.pem", "\"/ca.pem\""),
+        (Key::ClientCertificate, "require", "\"require\""),
+        (Key::PrincipalMappingRules, "RULE:CN=(.*)/$1/L", "\"RULE:CN=(.*)/$1/L\""),
+        (Key::SuperUsers, "User:a;User:b", "\"User:a;User:b\""),
+        (Key::AllowWithoutAcl, "true", "true"),
+        (Key::ReauthenticateAfter, "60000", "60000"),
+        (Key::OAuthJwks, "/jwks.json", "\"/jwks.json\""),
+        (Key::OAuthIssuer, "issuer", "\"issuer\""),
+        (Key::OAuthAudience, "kauri", "\"kauri\""),
+        (Key::AuditLog, "/audit.log", "\"/audit.log\""),
+        (Key::AuditAll, "true", "true"),
         (Key::LogFormat, "json", "\"json\""),
         (Key::LogLevel, "debug", "\"debug\""),
     ];

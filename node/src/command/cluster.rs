@@ -1,10 +1,16 @@
 //! How client commands reach a cluster.
 
-use std::{collections::BTreeSet, future::Future, time::Duration};
+use std::{
+    collections::BTreeSet,
+    future::Future,
+    io::{self, Write},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use clap::Args;
 use kauri_client::{
-    admin::{AdminError, TopicDescription},
+    admin::{AdminError, Changed, TopicDescription},
     cluster::ClusterConfig,
     tokio::admin,
 };
@@ -12,26 +18,48 @@ use kauri_core::config::Endpoint;
 use kauri_protocol::error::ErrorCode;
 use tokio::{runtime::Builder, task::JoinSet};
 
-use super::failure::Failure;
+use super::{
+    access::{Access, Credentials},
+    failure::Failure,
+};
 
 /// A node that does not answer holds a list up for so long.
 const NODE_PATIENCE: Duration = Duration::from_secs(3);
+/// A cluster that closes every connection for so long expects other flags. One that starts or stops does so for less.
+const HANG_UP_PATIENCE: Duration = Duration::from_secs(3);
+const DEFAULT_BOOTSTRAP: (&str, u16) = ("127.0.0.1", 9092);
 
 /// The flags that all client commands have.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Cluster {
-    /// Where to reach the cluster; one node that answers is enough
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:9092")]
+    /// Where to reach the cluster; one node that answers is enough [default: 127.0.0.1:9092, or where the node listens whose
+    /// cluster key is found]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     bootstrap: Vec<Endpoint>,
     /// How long to try before giving up
     #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     timeout: u32,
+    #[command(flatten)]
+    pub(super) access: Access,
+    #[arg(skip)]
+    config: Arc<OnceLock<ClusterConfig>>,
 }
 
 impl Cluster {
-    pub(super) fn config(&self) -> ClusterConfig {
-        let bootstrap = self.bootstrap.iter().map(|endpoint| (endpoint.host.clone(), endpoint.port)).collect();
-        ClusterConfig::new(bootstrap, "kauri")
+    /// The first call reads the files with the credentials.
+    pub(super) fn config(&self) -> Result<ClusterConfig, Failure> {
+        if let Some(config) = self.config.get() {
+            return Ok(config.clone());
+        }
+        let Credentials { tls, login, node } = self.access.load()?;
+        let endpoints = if self.bootstrap.is_empty() { node.as_slice() } else { &self.bootstrap };
+        let mut bootstrap: Vec<_> = endpoints.iter().map(|endpoint| (endpoint.host.clone(), endpoint.port)).collect();
+        if bootstrap.is_empty() {
+            bootstrap.push((DEFAULT_BOOTSTRAP.0.to_owned(), DEFAULT_BOOTSTRAP.1));
+        }
+        let hang_up_patience = Some(HANG_UP_PATIENCE);
+        let config = ClusterConfig { tls, login, hang_up_patience, ..ClusterConfig::new(bootstrap, "kauri") };
+        Ok(self.config.get_or_init(|| config).clone())
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -44,13 +72,13 @@ impl Cluster {
     }
 
     /// To be called within a runtime.
-    pub(super) fn admin(&self) -> admin::Handle {
+    pub(super) fn admin(&self) -> Result<admin::Handle, Failure> {
         self.admin_within(self.timeout())
     }
 
     /// The same, for calls that may take so long each.
-    pub(super) fn admin_within(&self, timeout: Duration) -> admin::Handle {
-        admin::Handle::start(self.config(), timeout)
+    pub(super) fn admin_within(&self, timeout: Duration) -> Result<admin::Handle, Failure> {
+        Ok(admin::Handle::start(self.config()?, timeout))
     }
 
     /// What all nodes list, sorted, and the nodes that may know more and do not answer. Whoever leads a partition of the
@@ -64,7 +92,7 @@ impl Cluster {
         T: Ord + Send + 'static,
         F: Future<Output = Result<Vec<T>, AdminError>> + Send + 'static,
     {
-        let admin = self.admin();
+        let admin = self.admin()?;
         let nodes = admin.describe_cluster().await.map_err(Failure::Cluster)?.nodes;
         let topics = admin.describe_topics([topic]).await.map_err(Failure::Cluster)?;
         let mut silent = BTreeSet::new();
@@ -77,7 +105,7 @@ impl Cluster {
         }
         let mut answers = JoinSet::new();
         for node in nodes.into_keys() {
-            let listed = list(self.admin_within(self.timeout().min(NODE_PATIENCE)), node);
+            let listed = list(self.admin_within(self.timeout().min(NODE_PATIENCE))?, node);
             answers.spawn(async move { (node, listed.await) });
         }
         let mut all = Vec::new();
@@ -99,7 +127,7 @@ impl Cluster {
     pub(super) async fn topic(&self, name: &str) -> Result<TopicDescription, Failure> {
         let missing = || Failure::NoTopic(name.to_owned());
         let failure = |error| Failure::Topic { action: "found", topic: name.to_owned(), error };
-        let mut topics = self.admin().describe_topics([name]).await.map_err(failure)?;
+        let mut topics = self.admin()?.describe_topics([name]).await.map_err(failure)?;
         topics.remove(name).ok_or_else(missing)?.map_err(|error| match error {
             AdminError::Refused { error: ErrorCode::UnknownTopicOrPartition, .. } => missing(),
             error @ (AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_)) => {
@@ -107,6 +135,18 @@ impl Cluster {
             }
         })
     }
+}
+
+/// Makes a failure of an operation's error; `what` says what could not be done.
+pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(AdminError) -> Failure {
+    |error| Failure::Administration { what: what.into(), error }
+}
+
+/// Tells on standard error of a change, and what the broker says about it.
+pub(super) fn tell(what: &str, changed: &Changed) {
+    let note = changed.note.as_ref().map_or_else(String::new, |note| format!("; {note}"));
+    // The change is made, whether anybody hears of it or not.
+    drop(writeln!(io::stderr(), "{what}{note}"));
 }
 
 /// Runs a client command.

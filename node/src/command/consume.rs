@@ -62,7 +62,7 @@ impl Consume {
     async fn consume(self) -> Result<(), Failure> {
         let assigned = partitions(&self.cluster, &self.topic, &self.partition).await?;
         let config = ConsumerConfig { read_committed: self.read_committed, ..ConsumerConfig::default() };
-        let consumer = Handle::start(self.cluster.config(), config);
+        let consumer = Handle::start(self.cluster.config()?, config);
         let ends = match (self.exit, self.read_committed) {
             (true, false) => Some(Ends::find(&self.cluster, &self.topic, &assigned).await?),
             (true, true) => Some(Ends::stable(&self.cluster, &consumer, &self.topic, &assigned).await?),
@@ -98,7 +98,8 @@ impl Consume {
     /// Who asked for an offset that is not there wants to know which are.
     async fn explain(&self, error: PartitionError) -> Failure {
         let ConsumeError::OutOfRange { offset } = error.error else { return Failure::NotRead(error) };
-        let (admin, partition) = (self.cluster.admin(), error.partition);
+        let Ok(admin) = self.cluster.admin() else { return Failure::NotRead(error) };
+        let partition = error.partition;
         let find = async |at| {
             let found = admin.list_offsets([(self.topic.as_str(), partition, at)]).await.ok()?;
             found.into_values().next()?.ok()?.map(|found| found.offset)
@@ -155,7 +156,7 @@ impl Ends {
     /// The present ends of partitions.
     pub(super) async fn find(cluster: &Cluster, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
         let wanted = partitions.iter().map(|partition| (topic, *partition, OffsetAt::Latest));
-        let found = cluster.admin().list_offsets(wanted).await.map_err(Failure::Cluster)?;
+        let found = cluster.admin()?.list_offsets(wanted).await.map_err(Failure::Cluster)?;
         let mut ends = BTreeMap::new();
         for ((_, partition), result) in found {
             let end = result.map_err(|error| Failure::NoEnd { topic: topic.to_owned(), partition, error })?;

@@ -14,21 +14,26 @@ use kauri_core::{
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::NodeId,
     limits,
+    security::ADMIN,
 };
 use slog::{Logger, o};
 
 use super::{
     failure::Failure,
+    key,
     running::{self, Running},
     say,
 };
 use crate::{
     driver::{Core, DataDirectory, DataDirectoryError, NodeSetup},
     logging::Log,
-    settings::{LogFormat, LogLevel},
+    security::ClusterKey,
+    settings::{LogFormat, LogLevel, SecuritySettings},
 };
 
 const HOST: &str = "127.0.0.1";
+const KEY_FILE: &str = "cluster.key";
+const CA_FILE: &str = "ca.pem";
 const NODES_DEFAULT: u16 = 3;
 /// Files that the write-ahead log of a node may take.
 const WAL_FILES: u64 = 16;
@@ -41,7 +46,8 @@ const GROUP_INITIAL_DELAY: Duration = Duration::from_millis(100);
 #[command(after_help = "Examples:\n  \
                         kauri dev                                three nodes on 127.0.0.1:9092 to 9094\n  \
                         kauri dev --nodes 1 --port 19092         one node on another port\n  \
-                        kauri dev --ephemeral                    forget everything at the end")]
+                        kauri dev --ephemeral                    forget everything at the end\n  \
+                        kauri dev --secure                       with TLS, logins and access rules")]
 pub(super) struct Dev {
     /// How many nodes [default: 3, or as many as the data directory holds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -55,6 +61,9 @@ pub(super) struct Dev {
     /// Keep the data in a temporary directory and remove it at the end
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
+    /// Require TLS and a login, with a cluster key in the data directory
+    #[arg(long)]
+    secure: bool,
     /// The minimum log level: error, warning, info or debug
     #[arg(long, value_name = "LEVEL", default_value = "warning")]
     log_level: LogLevel,
@@ -76,6 +85,7 @@ impl Dev {
         let peer_listeners = peer_listeners(nodes)?;
         let configs = configs(&client_listeners, &peer_listeners)?;
 
+        let key = self.secure.then(|| cluster_key(directory.path())).transpose()?;
         let log = Log::to_standard_error(self.log_format, self.log_level.0).map_err(Failure::System)?;
         let mut running = Running::new(log.logger.clone());
         let bootstrap: Vec<String> = configs.iter().map(|config| config.advertised.to_string()).collect();
@@ -87,12 +97,21 @@ impl Dev {
             config.directory = path.display().to_string();
             let data_directory = DataDirectory::open(&path)?;
             let logger = log.logger.new(o!("broker" => config.node.0));
-            let setup =
-                NodeSetup { name, data_directory, client_listener, peer_listener, metrics_listener: None, logger };
+            let settings = SecuritySettings::new(directory.path().join(KEY_FILE), &config.advertised);
+            let security = self.secure.then(|| settings.load(&mut config)).transpose()?;
+            let setup = NodeSetup {
+                name,
+                data_directory,
+                client_listener,
+                peer_listener,
+                metrics_listener: None,
+                security,
+                logger,
+            };
             running.start(config, setup, new_core.clone())?;
         }
         let result = running.run(
-            || say(&directory.greeting(&bootstrap)),
+            || say(&directory.greeting(&bootstrap, key.as_ref())),
             |nodes| {
                 let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
                 slog::warn!(log.logger, "still waiting for nodes to serve"; "nodes" => nodes.join(","));
@@ -129,6 +148,18 @@ impl Dev {
         })?;
         ports.into_iter().map(|port| running::listen("--port", &endpoint(port))).collect()
     }
+}
+
+/// The key in the directory, which is new unless the cluster has run with one before. Its CA is written beside it.
+fn cluster_key(directory: &Path) -> Result<ClusterKey, Failure> {
+    let (path, ca) = (directory.join(KEY_FILE), directory.join(CA_FILE));
+    fs::create_dir_all(directory).map_err(|error| Failure::Write { path: directory.to_owned(), error })?;
+    if !path.exists() {
+        key::create(&path)?;
+    }
+    let key = ClusterKey::read(&path)?;
+    fs::write(&ca, key.ca_pem()).map_err(|error| Failure::Write { path: ca, error })?;
+    Ok(key)
 }
 
 /// A server keeps its data where a cluster has only the directories of its nodes. It refuses a directory with others
@@ -209,20 +240,24 @@ impl Directory {
         }
     }
 
-    fn greeting(&self, bootstrap: &[String]) -> String {
+    fn greeting(&self, bootstrap: &[String], key: Option<&ClusterKey>) -> String {
         let (count, all, one) = (bootstrap.len(), bootstrap.join(","), &bootstrap[0]);
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         let data = match self {
             Self::Kept(path) => format!("{} (used again at the next start)", path.display()),
             Self::Ephemeral(path) => format!("{} (removed at the end)", path.display()),
         };
+        let examples = key.map_or_else(|| open_examples(one), |key| secure_examples(one, self.path(), key));
+        let version = env!("CARGO_PKG_VERSION");
         format!(
-            r#"Kauri {version} is ready: {nodes}.
+            "Kauri {version} is ready: {nodes}.\n\n  bootstrap servers  {all}\n  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
+        )
+    }
+}
 
-  bootstrap servers  {all}
-  data               {data}
-
-Try it with kcat:
+fn open_examples(one: &str) -> String {
+    format!(
+        r#"Try it with kcat:
   echo hello | kcat -P -b {one} -t greetings
   kcat -C -b {one} -t greetings -e
 
@@ -232,12 +267,34 @@ with Python (pip install kafka-python):
 
 with Python (pip install confluent-kafka):
   python3 -c 'from confluent_kafka import Producer as P; p = P({{"bootstrap.servers": "{one}"}}); p.produce("greetings", b"hello"); p.flush(10)'
+"#
+    )
+}
 
-Ctrl-C stops it.
-"#,
-            version = env!("CARGO_PKG_VERSION"),
-        )
-    }
+fn secure_examples(one: &str, directory: &Path, key: &ClusterKey) -> String {
+    let (path, ca, password) = (directory.join(KEY_FILE), directory.join(CA_FILE), key.admin_password());
+    let (path, ca, password) = (path.display(), ca.display(), String::from_utf8_lossy(password.expose()));
+    format!(
+        r#"Clients need TLS and a login. kauri-admin may do everything, and others need rules:
+  export KAURI_CLUSTER_KEY='{path}'
+  kauri user add bob --bootstrap {one}
+  kauri acl allow bob --produce greetings --bootstrap {one}
+
+Try it with kcat:
+  echo hello | kcat -P -b {one} -t greetings -X security.protocol=SASL_SSL -X ssl.ca.location='{ca}' -X sasl.mechanism=SCRAM-SHA-256 -X sasl.username={ADMIN} -X sasl.password={password}
+
+with Python (pip install kafka-python):
+  python3 -c 'from kafka import KafkaProducer as P; p = P(bootstrap_servers="{one}", security_protocol="SASL_SSL", ssl_cafile="{ca}", sasl_mechanism="SCRAM-SHA-256", sasl_plain_username="{ADMIN}", sasl_plain_password="{password}"); p.send("greetings", b"hello").get(10)'
+
+with Java 15 or later (client.properties):
+  bootstrap.servers={one}
+  security.protocol=SASL_SSL
+  ssl.truststore.type=PEM
+  ssl.truststore.location={ca}
+  sasl.mechanism=SCRAM-SHA-256
+  sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required username="{ADMIN}" password="{password}";
+"#
+    )
 }
 
 impl Drop for Directory {

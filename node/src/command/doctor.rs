@@ -56,7 +56,7 @@ impl Doctor {
     }
 
     async fn examine(self) -> Result<(), Failure> {
-        let (admin, nodes) = (self.cluster.admin(), self.cluster.admin_within(NODE_TIMEOUT));
+        let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
         let mut seen = self.look(&admin, &nodes).await?;
         if seen.partitions.values().any(|partition| partition.leader.is_none()) {
             tokio::time::sleep(ELECTION).await;

@@ -11,9 +11,10 @@ use kauri_client::{
 use kauri_core::{config::Endpoint, io::Exit, recover::NoWayBack};
 use kauri_protocol::records::BatchError;
 
-use super::lines::LineError;
+use super::{access::AccessFlagError, acl::RulesError, lines::LineError};
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
+    security::SecretError,
     settings::{SettingsError, meant},
 };
 
@@ -21,6 +22,15 @@ use crate::{
 pub(crate) enum Failure {
     #[error("{0}")]
     Settings(#[from] SettingsError),
+    #[error("{0}")]
+    Secret(#[from] SecretError),
+    #[error(
+        "{key} {endpoint} can be reached from other machines, and nobody would be asked to log in: set cluster_key \
+         (see `kauri key new --help`), or insecure = true on a network that you trust"
+    )]
+    Insecure { key: &'static str, endpoint: Endpoint },
+    #[error("{} exists, and the nodes that have it would be locked out; `kauri key new --help` shows how to rotate a key", .0.display())]
+    KeyExists(PathBuf),
     #[error("--data-dir: {0}")]
     DataDirectory(#[from] DataDirectoryError),
     #[error("--data-dir is needed: neither XDG_STATE_HOME nor HOME says where to keep data")]
@@ -51,6 +61,26 @@ pub(crate) enum Failure {
     Cluster(AdminError),
     #[error("topic {topic} could not be {action}: {error}")]
     Topic { action: &'static str, topic: String, error: AdminError },
+    #[error("{what}: {error}")]
+    Administration { what: String, error: AdminError },
+    #[error("{0}")]
+    AccessFlags(#[from] AccessFlagError),
+    #[error("{0}")]
+    Rules(#[from] RulesError),
+    #[error("nothing was removed: there are no such rules; `kauri acl list` shows those that exist")]
+    NoRules,
+    #[error("nothing was removed: there is no such quota for {0}; `kauri quota list` shows those that exist")]
+    NoQuota(String),
+    #[error("user {0} exists already; `kauri user password {0}` sets a new password")]
+    UserExists(String),
+    #[error("user {0} does not exist; `kauri user list` shows those that do")]
+    NoUser(String),
+    #[error("`{0}` is not the name of one user; `kauri acl` changes rules for all users")]
+    NotOneUser(String),
+    #[error("kauri-admin is built in and cannot be changed; its password changes with the cluster key")]
+    AdminIsBuiltIn,
+    #[error("--new-password-file: {} is empty; write a password to it, or leave the flag out", .0.display())]
+    EmptyPassword(PathBuf),
     #[error("topic {0} does not exist")]
     NoTopic(String),
     #[error("--reset {name}: a topic has no such configuration{}", meant(.nearest.as_deref()))]
@@ -135,8 +165,14 @@ impl Failure {
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(match self {
             Self::Settings(_)
+            | Self::Secret(_)
             | Self::NoHome
             | Self::SetAndReset(_)
+            | Self::AccessFlags(_)
+            | Self::Rules(_)
+            | Self::NotOneUser(_)
+            | Self::AdminIsBuiltIn
+            | Self::EmptyPassword(_)
             | Self::OtherCluster { .. }
             | Self::Ports { .. }
             | Self::SameDirectory { .. }
@@ -144,6 +180,8 @@ impl Failure {
             | Self::DataDirectory(DataDirectoryError::NotADirectory { .. }) => 2,
             Self::NodeRuns { .. }
             | Self::DataDirectory(DataDirectoryError::Locked { .. })
+            | Self::Insecure { .. }
+            | Self::KeyExists(_)
             | Self::NoConsent
             | Self::NoConsentToReset
             | Self::NoConsentToAbort
@@ -163,6 +201,11 @@ impl Failure {
             | Self::Hurried
             | Self::Cluster(_)
             | Self::Topic { .. }
+            | Self::Administration { .. }
+            | Self::NoRules
+            | Self::NoQuota(_)
+            | Self::UserExists(_)
+            | Self::NoUser(_)
             | Self::NoTopic(_)
             | Self::NoConfig { .. }
             | Self::Group { .. }

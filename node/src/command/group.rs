@@ -170,7 +170,7 @@ impl Progress {
 
 impl Describe {
     async fn run(self) -> Result<(), Failure> {
-        let admin = self.cluster.admin();
+        let admin = self.cluster.admin()?;
         let mut text = String::new();
         let mut objects = Vec::new();
         for name in &self.groups {
@@ -264,7 +264,7 @@ fn json_of(group: &GroupDescription, partitions: &BTreeMap<(Str, i32), Progress>
 
 impl ResetOffsets {
     async fn run(self) -> Result<(), Failure> {
-        let admin = self.cluster.admin();
+        let admin = self.cluster.admin()?;
         let failure = |error| group_failure("reset", &self.name, error);
         let mut places: Vec<(String, i32)> = Vec::new();
         for name in &self.topic {
@@ -334,7 +334,7 @@ impl ResetOffsets {
 
 impl Delete {
     async fn run(self) -> Result<(), Failure> {
-        let admin = self.cluster.admin();
+        let admin = self.cluster.admin()?;
         for name in &self.groups {
             admin.delete_group(name).await.map_err(|error| group_failure("deleted", name, error))?;
         }

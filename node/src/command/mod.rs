@@ -6,6 +6,8 @@
 //! Exit codes: 0 success, 1 it failed, 2 the command line or the configuration is wrong, 3 refused, because going on
 //! would endanger data.
 
+mod access;
+mod acl;
 mod bench;
 mod cluster;
 mod completions;
@@ -14,15 +16,18 @@ mod dev;
 mod doctor;
 mod failure;
 mod group;
+mod key;
 mod lines;
 mod log;
 mod produce;
+mod quota;
 mod recover;
 mod running;
 mod server;
 mod status;
 mod topic;
 mod transaction;
+mod user;
 
 use std::{
     io::{self, Write},
@@ -59,6 +64,11 @@ enum Command {
     Topic(topic::Topic),
     Group(group::Group),
     Transaction(transaction::Transaction),
+    User(user::User),
+    Acl(acl::AclCommand),
+    Quota(quota::Quota),
+    Key(key::Key),
+    Ca(key::Ca),
     Produce(produce::Produce),
     Consume(consume::Consume),
     Bench(bench::Bench),
@@ -79,6 +89,11 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Topic(topic) => topic.run(),
         Command::Group(group) => group.run(),
         Command::Transaction(transaction) => transaction.run(),
+        Command::User(user) => user.run(),
+        Command::Acl(acl) => acl.run(),
+        Command::Quota(quota) => quota.run(),
+        Command::Key(key) => key.run(),
+        Command::Ca(ca) => ca.run(),
         Command::Produce(produce) => produce.run(),
         Command::Consume(consume) => consume.run(),
         Command::Bench(bench) => bench.run(),
@@ -95,7 +110,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => {
             // Without standard error there is nobody to tell.
-            drop(writeln!(io::stderr(), "kauri: {failure}"));
+            drop(writeln!(io::stderr(), "kauri: {failure}{}", access::hint(&failure)));
             failure.exit_code()
         }
     }

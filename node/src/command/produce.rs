@@ -109,7 +109,7 @@ impl Produce {
     }
 
     async fn produce(self) -> Result<(), Failure> {
-        let producer = Handle::start(self.cluster.config(), self.sending.config(self.cluster.timeout()));
+        let producer = Handle::start(self.cluster.config()?, self.sending.config(self.cluster.timeout()));
         let mut groups = standard_input()?;
         let mut number = 0;
         let mut partitions = 0;

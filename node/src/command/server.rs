@@ -1,9 +1,9 @@
 //! `kauri server`: one node of a cluster.
 
-use std::path::PathBuf;
+use std::{net::ToSocketAddrs, path::PathBuf};
 
 use clap::Args;
-use kauri_core::config::NodeConfig;
+use kauri_core::{config::NodeConfig, security::Mode};
 use slog::{Logger, info, o, warn};
 
 use super::{
@@ -113,6 +113,57 @@ pub(super) struct Server {
     /// error, warning, info or debug [default: info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
+    /// The file that switches TLS, logins and access rules on; see `kauri key new`
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    cluster_key: Option<String>,
+    /// on, or migrate: serve plaintext and clients without a login too, and log what on would refuse [default: on]
+    #[arg(long, value_name = "MODE", help_heading = "Security")]
+    security: Option<String>,
+    /// Listen beyond loopback without a cluster key [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = "Security")]
+    insecure: Option<String>,
+    /// Certificate chains for clients (PEM); the first is the default [default: signed with the cluster key]
+    #[arg(long, value_name = "FILE,...", help_heading = "Security")]
+    certificate: Option<String>,
+    /// Their private keys (PEM)
+    #[arg(long, value_name = "FILE,...", help_heading = "Security")]
+    certificate_key: Option<String>,
+    /// Names beside the advertised one for the certificate that the cluster key signs
+    #[arg(long, value_name = "HOST,...", help_heading = "Security")]
+    certificate_names: Option<String>,
+    /// The authorities whose client certificates are a login (PEM)
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    client_ca: Option<String>,
+    /// off, accept or require [default: accept with --client-ca]
+    #[arg(long, value_name = "MODE", help_heading = "Security")]
+    client_certificate: Option<String>,
+    /// Kafka's ssl.principal.mapping.rules [default: DEFAULT]
+    #[arg(long, value_name = "RULES", help_heading = "Security")]
+    principal_mapping_rules: Option<String>,
+    /// Users that no access rule applies to, beside those of `kauri user add --super`
+    #[arg(long, value_name = "User:NAME;...", help_heading = "Security")]
+    super_users: Option<String>,
+    /// Every user may do everything to a resource that has no access rule [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = "Security")]
+    allow_without_acl: Option<String>,
+    /// How long a SASL login lasts; at least 60000 [default: 3600000]
+    #[arg(long, value_name = "MS", help_heading = "Security")]
+    reauthenticate_after_ms: Option<String>,
+    /// The keys of the OAuth provider
+    #[arg(long, value_name = "URL|FILE", help_heading = "Security")]
+    oauth_jwks: Option<String>,
+    /// What the claim iss of every token must be
+    #[arg(long, value_name = "ISSUER", help_heading = "Security")]
+    oauth_issuer: Option<String>,
+    /// What the claim aud of every token must name
+    #[arg(long, value_name = "AUDIENCE", help_heading = "Security")]
+    oauth_audience: Option<String>,
+    /// Append logins, refusals and administrative commands to this file, as JSON lines
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    audit_log: Option<String>,
+    /// Add the reads and writes that were allowed [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = "Security")]
+    audit_all: Option<String>,
 }
 
 impl Server {
@@ -121,25 +172,42 @@ impl Server {
         new_core: impl FnOnce(NodeConfig, Logger) -> C + Send + 'static,
     ) -> Result<(), Failure> {
         let check_only = self.check_config;
-        let settings = self.settings()?;
+        let mut settings = self.settings()?;
+        let security = settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
+        refuse_open_listeners(&settings)?;
         if check_only {
             DataDirectory::check(&settings.data_directory)?;
             return say(&summary(&settings));
         }
-        let ServerSettings { config, data_directory, listen, peer_listen, metrics_listen, log_format, log_level } =
-            settings;
+        let ServerSettings {
+            config,
+            data_directory,
+            listen,
+            peer_listen,
+            metrics_listen,
+            log_format,
+            log_level,
+            security: files,
+            insecure,
+        } = settings;
         let data_directory = DataDirectory::open(&data_directory)?;
         let client_listener = running::listen("--listen", &listen)?;
         let peer_listener = running::listen("--peer-listen", &peer_listen)?;
         let metrics_listener = metrics_listen.map(|listen| running::listen("--metrics-listen", &listen)).transpose()?;
 
-        let log = Log::to_standard_error(log_format, log_level).map_err(Failure::System)?;
+        let mut log = Log::to_standard_error(log_format, log_level).map_err(Failure::System)?;
+        if let Some(path) = files.and_then(|files| files.audit_log) {
+            log = log.with_audit(&path).map_err(|error| Failure::Write { path, error })?;
+        }
         let logger = log.logger.new(o!("broker" => config.node.0));
         info!(logger, "starting"; "version" => super::version(), "clients" => %listen, "peers" => %peer_listen,
             "data_dir" => %data_directory.path().display());
-        if peer_listener.local_addr().is_ok_and(|address| !address.ip().is_loopback()) {
-            warn!(logger, "peers are not authenticated: keep their address on a network that only the nodes reach";
-                "peers" => %peer_listen);
+        match config.security.as_ref().map(|security| security.mode) {
+            None if insecure => warn!(logger, "security is off: whoever reaches a port may do everything"),
+            Some(Mode::Migrate) => {
+                warn!(logger, "security is rehearsed: whoever reaches a port may still do everything")
+            }
+            None | Some(Mode::On) => {}
         }
         let mut running = Running::new(logger.clone());
         let name = format!("node-{}", config.node);
@@ -150,6 +218,7 @@ impl Server {
             client_listener,
             peer_listener,
             metrics_listener,
+            security,
             logger: logger_of_node,
         };
         running.start(config, setup, new_core)?;
@@ -206,7 +275,40 @@ impl Server {
             .with_flag(Key::CompactionCheckInterval, self.compaction_check_interval_ms)
             .with_flag(Key::LogFormat, self.log_format)
             .with_flag(Key::LogLevel, self.log_level)
+            .with_flag(Key::ClusterKey, self.cluster_key)
+            .with_flag(Key::Security, self.security)
+            .with_flag(Key::Insecure, self.insecure)
+            .with_flag(Key::Certificate, self.certificate)
+            .with_flag(Key::CertificateKey, self.certificate_key)
+            .with_flag(Key::CertificateNames, self.certificate_names)
+            .with_flag(Key::ClientCa, self.client_ca)
+            .with_flag(Key::ClientCertificate, self.client_certificate)
+            .with_flag(Key::PrincipalMappingRules, self.principal_mapping_rules)
+            .with_flag(Key::SuperUsers, self.super_users)
+            .with_flag(Key::AllowWithoutAcl, self.allow_without_acl)
+            .with_flag(Key::ReauthenticateAfter, self.reauthenticate_after_ms)
+            .with_flag(Key::OAuthJwks, self.oauth_jwks)
+            .with_flag(Key::OAuthIssuer, self.oauth_issuer)
+            .with_flag(Key::OAuthAudience, self.oauth_audience)
+            .with_flag(Key::AuditLog, self.audit_log)
+            .with_flag(Key::AuditAll, self.audit_all)
     }
+}
+
+/// Without a cluster key, whoever reaches the peer port can replace a node, and whoever reaches the client port can delete
+/// every topic.
+fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
+    if settings.security.is_some() || settings.insecure {
+        return Ok(());
+    }
+    for (key, endpoint) in [(Key::Listen, &settings.listen), (Key::PeerListen, &settings.peer_listen)] {
+        // A name without an address fails when the node listens.
+        let mut addresses = (endpoint.host.as_str(), endpoint.port).to_socket_addrs().into_iter().flatten();
+        if addresses.any(|address| !address.ip().is_loopback()) {
+            return Err(Failure::Insecure { key: key.name(), endpoint: endpoint.clone() });
+        }
+    }
+    Ok(())
 }
 
 fn summary(settings: &ServerSettings) -> String {

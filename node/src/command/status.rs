@@ -73,7 +73,7 @@ impl ClusterCommand {
 
 impl Show {
     async fn run(self) -> Result<(), Failure> {
-        let (admin, nodes) = (self.cluster.admin(), self.cluster.admin_within(NODE_TIMEOUT));
+        let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
         let clears = self.watch.is_some() && !self.json && io::stdout().is_terminal();
         loop {
             let text = match (look(&admin, &nodes).await, self.json, self.watch) {

@@ -186,7 +186,7 @@ impl Create {
             assignments: BTreeMap::new(),
             configs: self.config.into_iter().collect(),
         };
-        let mut created = self.cluster.admin().create_topics([topic], false).await.map_err(failure)?;
+        let mut created = self.cluster.admin()?.create_topics([topic], false).await.map_err(failure)?;
         match created.remove(self.name.as_str()) {
             Some(result) => result.map(drop).map_err(failure),
             None => Err(Failure::NoTopic(self.name)),
@@ -196,7 +196,7 @@ impl Create {
 
 impl List {
     async fn run(self) -> Result<(), Failure> {
-        let topics = self.cluster.admin().list_topics().await.map_err(Failure::Cluster)?;
+        let topics = self.cluster.admin()?.list_topics().await.map_err(Failure::Cluster)?;
         let topics = topics.into_iter().filter_map(|(name, topic)| Some((name, topic.ok()?)));
         let topics = topics.filter(|(_, topic)| !topic.is_internal);
         let text = if self.json {
@@ -211,7 +211,7 @@ impl List {
 
 impl Describe {
     async fn run(self) -> Result<(), Failure> {
-        let admin = self.cluster.admin();
+        let admin = self.cluster.admin()?;
         let mut text = String::new();
         let mut objects = Vec::new();
         for name in &self.names {
@@ -235,7 +235,7 @@ impl Configure {
         if let Some((name, _)) = self.set.iter().find(|(name, _)| self.reset.contains(name)) {
             return Err(Failure::SetAndReset(name.clone()));
         }
-        let admin = self.cluster.admin();
+        let admin = self.cluster.admin()?;
         let resource = ConfigResource::Topic(self.name.clone());
         if !self.reset.is_empty() {
             // To a broker, what it does not know has its default already.
@@ -255,7 +255,7 @@ impl Configure {
 
 impl AddPartitions {
     async fn run(self) -> Result<(), Failure> {
-        let added = self.cluster.admin().add_partitions(&self.name, self.to).await;
+        let added = self.cluster.admin()?.add_partitions(&self.name, self.to).await;
         added.map_err(|error| Failure::Topic { action: "given more partitions", topic: self.name, error })
     }
 }
@@ -270,7 +270,7 @@ impl DeleteRecords {
             let (topic, partitions) = (self.name, topic.partitions.len());
             return Err(Failure::NoPartition { topic, partition: *partition, partitions });
         }
-        let admin = self.cluster.admin();
+        let admin = self.cluster.admin()?;
         let name = self.name.as_str();
         let ends = |at| partitions.iter().map(move |index| (name, *index, at));
         let first = admin.list_offsets(ends(OffsetAt::Earliest)).await.map_err(failure)?;
@@ -303,7 +303,7 @@ impl DeleteRecords {
 
 impl Delete {
     async fn run(self) -> Result<(), Failure> {
-        let (admin, names) = (self.cluster.admin(), self.names.iter().map(String::as_str));
+        let (admin, names) = (self.cluster.admin()?, self.names.iter().map(String::as_str));
         if !self.yes {
             let topics = admin.describe_topics(names.clone()).await.map_err(Failure::Cluster)?;
             // What cannot be described is for the deletion to say.

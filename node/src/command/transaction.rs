@@ -109,7 +109,7 @@ impl List {
 
 impl Describe {
     async fn run(self) -> Result<(), Failure> {
-        let (admin, mut all) = (self.cluster.admin(), Vec::new());
+        let (admin, mut all) = (self.cluster.admin()?, Vec::new());
         for id in &self.ids {
             all.push(admin.describe_transaction(id).await.map_err(|error| failure("described", id, error))?);
         }
@@ -123,7 +123,7 @@ impl Describe {
 
 impl Abort {
     async fn run(self) -> Result<(), Failure> {
-        let (admin, failure) = (self.cluster.admin(), |error| failure("aborted", &self.id, error));
+        let (admin, failure) = (self.cluster.admin()?, |error| failure("aborted", &self.id, error));
         let found = admin.describe_transaction(&self.id).await.map_err(failure)?;
         if found.state != "Ongoing" {
             return say(&format!("{} has no open transaction: its state is {}\n", self.id, found.state));
@@ -148,7 +148,7 @@ async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<Transac
 
 /// The transactions that have been running for at least `seconds`, oldest first, as far as their coordinators answer.
 pub(super) async fn older_than(cluster: &Cluster, seconds: i64) -> Result<Vec<TransactionDescription>, Failure> {
-    let (admin, mut old) = (cluster.admin(), Vec::new());
+    let (admin, mut old) = (cluster.admin()?, Vec::new());
     for listed in list(cluster, &RUNNING).await?.0 {
         let found = admin.describe_transaction(&listed.id).await;
         old.extend(found.ok().filter(|found| age_seconds(found) >= Some(seconds)));

@@ -7,25 +7,44 @@
 //!
 //! Does not look into frames, except that the splitter allows large ones to those that carry records.
 
-use std::{io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
+    },
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
-use kauri_core::{ids::ConnectionId, io::Input, limits};
+use kauri_core::{
+    ids::ConnectionId,
+    io::Input,
+    limits,
+    security::{Mode, Transport},
+};
 use kauri_protocol::frame::{FrameError, FrameLimits, FrameSplitter};
-use slog::{Logger, debug, info, o, warn};
+use slog::{Logger, debug, info, o};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream, tcp::ReadHalf},
+    net::TcpListener,
+    runtime::Handle,
     sync::{Notify, mpsc, watch},
     time::{Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
+    crypto::{Crypto, Handshakes},
     event::{Event, Events, Farewell, tell},
-    places::Places,
-    socket,
+    places::{Place, Places},
+    socket::{self, Reader},
     window::{ALLOWANCE_BYTES, BUDGET_BYTES, Budget, Window},
 };
+use crate::security::{Accepted, Socket};
 
 /// A connection on which nothing arrives for this long, and nothing is answered, is closed (Kafka's
 /// connections.max.idle.ms).
@@ -49,8 +68,8 @@ const BUFFER_KEPT: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(1);
 /// What is read meanwhile at most.
 const LINGER_BYTES_MAX: usize = 1 << 20;
-/// How long the listener rests when the system refuses to accept, as it does without free descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Handshakes at a time. The clients of a node that has died come at once, and often from one address.
+const HANDSHAKES_MAX: usize = 1024;
 
 /// What the core's thread holds of a connection. Dropping it ends the connection once everything sent was written.
 pub(crate) struct Client {
@@ -58,6 +77,8 @@ pub(crate) struct Client {
     sends: Option<mpsc::UnboundedSender<Vec<Bytes>>>,
     window: Arc<Window>,
     aborted: Arc<Notify>,
+    /// It has logged in, or need not.
+    is_known: Arc<AtomicBool>,
 }
 
 impl Client {
@@ -70,6 +91,10 @@ impl Client {
 
     pub(crate) fn credit(&self, bytes: usize) {
         self.window.credit(bytes);
+    }
+
+    pub(crate) fn logged_in(&self) {
+        self.is_known.store(true, SeqCst);
     }
 
     /// Ends the connection once everything sent was written.
@@ -98,104 +123,137 @@ enum End {
     Stalled,
     #[error("no memory became free for a frame")]
     Starved,
+    #[error("it sent too much before it logged in")]
+    Stranger,
+    #[error("its certificate has expired")]
+    Expired,
     #[error("{0}")]
     Frame(#[from] FrameError),
     #[error("{0}")]
     Socket(#[from] io::Error),
 }
 
+/// What all connections of a listener share.
+struct Listener {
+    events: Events,
+    budget: Arc<Budget>,
+    connections: AtomicU64,
+    requires_login: bool,
+    runtime: Handle,
+    logger: Logger,
+}
+
 /// Accepts connections until it is aborted.
-pub(crate) async fn accept(listener: TcpListener, places: Places, events: Events, logger: Logger) {
-    let budget = Arc::new(Budget::new(BUDGET_BYTES));
-    let mut connection = ConnectionId(0);
+pub(crate) async fn accept(
+    listener: TcpListener,
+    places: Places,
+    crypto: Option<Arc<Crypto>>,
+    events: Events,
+    logger: Logger,
+) {
+    let requires_login = crypto.as_ref().is_some_and(|crypto| crypto.security.mode == Mode::On);
+    let (budget, connections) = (Arc::new(Budget::new(BUDGET_BYTES)), AtomicU64::new(0));
+    let shared = Arc::new(Listener { events, budget, connections, requires_login, runtime: Handle::current(), logger });
+    let mut handshakes = crypto.map(|crypto| Handshakes::new(crypto, "client", HANDSHAKES_MAX));
     loop {
-        let place = places.take().await;
-        let (stream, address) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                warn!(logger, "a client could not be accepted"; "error" => %error);
-                sleep(ACCEPT_PAUSE).await;
-                continue;
+        let (stream, address) = socket::accept(&listener, &shared.logger).await;
+        let Some(handshakes) = &mut handshakes else {
+            shared.adopt(Accepted::plaintext(stream), address, places.take().await);
+            continue;
+        };
+        // The core cannot close what it has not heard of, so a handshake must not hold one of its places.
+        let (shared, places) = (Arc::clone(&shared), places.clone());
+        let adopt = move |accepted| {
+            if let Some(place) = places.try_take() {
+                shared.adopt(accepted, address, place);
             }
         };
-        connection = ConnectionId(connection.0 + 1);
-        let logger = logger.new(o!("connection" => connection.0, "client" => address.to_string()));
-        let (events, budget) = (events.clone(), Arc::clone(&budget));
-        tokio::spawn(async move {
-            let _place = place;
-            serve(stream, connection, address.ip(), &events, budget, &logger).await;
+        handshakes.start(address.ip(), async move |security| security.accept_client(stream).await, adopt).await;
+    }
+}
+
+impl Listener {
+    fn adopt(self: &Arc<Self>, accepted: Accepted, address: SocketAddr, place: Place) {
+        let listener = Arc::clone(self);
+        self.runtime.spawn(async move {
+            let (_place, connection) = (place, ConnectionId(listener.connections.fetch_add(1, Relaxed) + 1));
+            let logger = listener.logger.new(o!("connection" => connection.0, "client" => address.to_string()));
+            serve(accepted, connection, address.ip(), &listener, &logger).await;
         });
     }
 }
 
-async fn serve(
-    mut stream: TcpStream,
-    connection: ConnectionId,
-    address: IpAddr,
-    events: &Events,
-    budget: Arc<Budget>,
-    logger: &Logger,
-) {
-    let window = Arc::new(Window::new(budget));
+async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, listener: &Listener, logger: &Logger) {
+    let (Accepted { mut socket, transport, until }, events) = (accepted, &listener.events);
+    let window = Arc::new(Window::new(Arc::clone(&listener.budget)));
     let (sends, mut outgoing) = mpsc::unbounded_channel();
     let aborted = Arc::new(Notify::new());
-    let client = Client { sends: Some(sends), window: Arc::clone(&window), aborted: Arc::clone(&aborted) };
-    drop(events.send(Event::ClientConnected { connection, address, client }));
+    let is_known =
+        Arc::new(AtomicBool::new(!listener.requires_login || matches!(transport, Transport::Tls { user: Some(_) })));
+    let client = Client {
+        sends: Some(sends),
+        window: Arc::clone(&window),
+        aborted: Arc::clone(&aborted),
+        is_known: Arc::clone(&is_known),
+    };
+    drop(events.send(Event::ClientConnected { connection, address, transport, client }));
     let _farewell = Farewell::new(events.clone(), Input::ClientClosed { connection });
-    if let Err(error) = stream.set_nodelay(true) {
-        debug!(logger, "closed"; "reason" => %error);
-        return;
-    }
-    let (mut reader, mut writer) = stream.split();
+    let (mut reader, mut writer) = socket.split();
     let write = socket::write_all(&mut writer, &mut outgoing, IDLE, |bytes| {
         tell(events, Input::ClientWritten { connection, bytes });
     });
+    let valid_for = until.map(|until| until.duration_since(SystemTime::now()).unwrap_or_default());
     let end = tokio::select! {
-        end = read(&mut reader, connection, events, &window) => end,
+        read = read_frames(&mut reader, connection, events, &window, &is_known) => read.err().unwrap_or(End::Closed),
+        () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => End::Expired,
         written = write => written.map_or_else(End::Socket, |()| End::Answered),
         () = aborted.notified() => End::Aborted,
     };
+    drop((reader, writer));
     match end {
         // The core has said why.
         End::Closed | End::Answered | End::Aborted | End::Idle | End::Socket(_) => {
             debug!(logger, "closed"; "reason" => %end);
         }
-        End::Stalled | End::Starved | End::Frame(_) => {
+        End::Stalled | End::Starved | End::Stranger | End::Expired | End::Frame(_) => {
             info!(logger, "a client's connection is closed"; "reason" => %end);
         }
     }
     match end {
-        End::Answered => linger(&mut stream).await,
+        End::Answered => linger(&mut socket).await,
         // What the system holds for a client that does not read is dropped as well.
-        End::Aborted => drop(stream.set_zero_linger()),
-        End::Closed | End::Idle | End::Stalled | End::Starved | End::Frame(_) | End::Socket(_) => {}
+        End::Aborted => drop(socket.tcp().set_zero_linger()),
+        End::Closed
+        | End::Idle
+        | End::Stalled
+        | End::Starved
+        | End::Stranger
+        | End::Expired
+        | End::Frame(_)
+        | End::Socket(_) => {}
     }
 }
 
-/// Reads frames until there is a reason not to.
-async fn read(socket: &mut ReadHalf<'_>, connection: ConnectionId, events: &Events, window: &Window) -> End {
-    let frames = FrameSplitter::new(FrameLimits::ByApi {
-        produce_bytes_max: limits::PRODUCE_FRAME_BYTES_MAX,
-        other_bytes_max: limits::SMALL_FRAME_BYTES_MAX,
-    });
-    match read_frames(socket, frames, connection, events, window).await {
-        Ok(()) => End::Closed,
-        Err(end) => end,
-    }
-}
-
+/// Reads frames until the client closes the connection, or there is a reason not to.
 async fn read_frames(
-    socket: &mut ReadHalf<'_>,
-    mut frames: FrameSplitter,
+    socket: &mut Reader<'_>,
     connection: ConnectionId,
     events: &Events,
     window: &Window,
+    is_known: &AtomicBool,
 ) -> Result<(), End> {
+    const STRANGER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::LOGIN_BYTES_MAX };
+    const KNOWN: FrameLimits = FrameLimits::ByApi {
+        produce_bytes_max: limits::PRODUCE_FRAME_BYTES_MAX,
+        other_bytes_max: limits::SMALL_FRAME_BYTES_MAX,
+    };
+    let (mut frames, mut stranger_bytes) = (FrameSplitter::new(STRANGER), limits::LOGIN_BYTES_MAX);
     let mut pace = Pace::new();
     let mut scarcity = window.scarcity();
     loop {
         loop {
             window.open().await;
+            frames.set_limits(if is_known.load(SeqCst) { KNOWN } else { STRANGER });
             let Some(frame) = frames.next_frame()? else { break };
             window.deliver(frame.len());
             tell(events, Input::ClientFrame { connection, frame });
@@ -206,8 +264,12 @@ async fn read_frames(
             wait_for_first_byte(socket, &mut frames).await?;
         }
         let spare = frames.spare();
+        let wanted = if is_known.load(SeqCst) { spare.len() } else { spare.len().min(stranger_bytes) };
+        if wanted == 0 {
+            return Err(End::Stranger);
+        }
         let waiting = Instant::now();
-        let room = timeout(STARVED_AFTER, window.room(spare.len())).await.map_err(|_elapsed| End::Starved)?;
+        let room = timeout(STARVED_AFTER, window.room(wanted)).await.map_err(|_elapsed| End::Starved)?;
         pace.paused(waiting.elapsed());
         let count = if idle {
             // A socket may call itself readable and have nothing: between frames that is no stall.
@@ -219,6 +281,7 @@ async fn read_frames(
             return Ok(());
         }
         window.hold(count);
+        stranger_bytes = stranger_bytes.saturating_sub(count);
         if idle {
             pace = Pace::new();
         }
@@ -254,7 +317,7 @@ async fn read_on(
 }
 
 /// Between frames a connection may be idle for long, and many are: the read buffer is given back meanwhile.
-async fn wait_for_first_byte(socket: &ReadHalf<'_>, frames: &mut FrameSplitter) -> Result<(), End> {
+async fn wait_for_first_byte(socket: &mut Reader<'_>, frames: &mut FrameSplitter) -> Result<(), End> {
     match timeout(BUFFER_KEPT, socket.readable()).await {
         Ok(ready) => Ok(ready?),
         Err(_elapsed) => {
@@ -266,18 +329,22 @@ async fn wait_for_first_byte(socket: &ReadHalf<'_>, frames: &mut FrameSplitter) 
 
 /// Closes our side and, if the client is still sending, reads on for a while: closing a socket with unread bytes
 /// resets the connection, and a reset overtakes the answer that says what was wrong.
-async fn linger(stream: &mut TcpStream) {
+async fn linger(socket: &mut Socket) {
     let mut sink = [0; 1024];
     let drain = async {
-        stream.shutdown().await?;
+        socket.split().1.shutdown().await?;
+        let stream = socket.tcp();
         let mut drained = match stream.try_read(&mut sink) {
             Ok(count) if count > 0 => count,
             Ok(_) | Err(_) => return Ok(()),
         };
         while drained < LINGER_BYTES_MAX {
-            match stream.read(&mut sink).await? {
-                0 => break,
-                count => drained += count,
+            stream.readable().await?;
+            match stream.try_read(&mut sink) {
+                Ok(0) => break,
+                Ok(count) => drained += count,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
             }
         }
         io::Result::Ok(())

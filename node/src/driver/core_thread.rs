@@ -3,7 +3,10 @@
 //! Invariant: nothing here blocks except waiting for the next event or deadline, and both clocks are read once after each
 //! waiting: what is handed in then, and the turn that may follow, see the same time.
 
-use std::{collections::BTreeMap, sync::mpsc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, mpsc},
+};
 
 use kauri_core::{
     ids::{ConnectionId, LinkId},
@@ -17,6 +20,7 @@ use super::{
     clients::Client,
     clock::Clock,
     core::Core,
+    crypto::Crypto,
     disk_threads::DiskQueues,
     event::{Event, Events},
     inbox::Inbox,
@@ -30,6 +34,8 @@ pub(crate) struct World {
     pub(crate) disk: DiskQueues,
     /// Where links with peers are served.
     pub(crate) links_runtime: Handle,
+    /// `None` without a cluster key.
+    pub(crate) crypto: Option<Arc<Crypto>>,
     pub(crate) state: watch::Sender<NodeState>,
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
     pub(crate) links: BTreeMap<LinkId, Link>,
@@ -88,9 +94,9 @@ impl World {
                 self.forget(&input);
                 input
             }
-            Event::ClientConnected { connection, address, client } => {
+            Event::ClientConnected { connection, address, transport, client } => {
                 self.clients.insert(connection, client);
-                Input::ClientConnected { connection, address }
+                Input::ClientConnected { connection, address, transport }
             }
             Event::LinkAccepted { id, link } => {
                 self.links.insert(id, link);
@@ -104,7 +110,9 @@ impl World {
             }
             Event::Measure(answer) => {
                 if !answer.is_closed() {
-                    drop(answer.send(core.measure(now)));
+                    let mut families = core.measure(now);
+                    self.crypto.iter().for_each(|crypto| crypto.measure(&mut families));
+                    drop(answer.send(families));
                 }
                 return Ok(Urgency::CanWait);
             }
@@ -122,6 +130,7 @@ impl World {
             Input::ClientConnected { .. }
             | Input::ClientFrame { .. }
             | Input::ClientWritten { .. }
+            | Input::Verified { .. }
             | Input::LinkUp { .. }
             | Input::LinkAccepted { .. }
             | Input::LinkFrame { .. }
@@ -147,6 +156,17 @@ impl World {
                 return Some(NodeEnd::Panicked { thread: "disk".to_owned() });
             }
         }
+        for connection in effects.client_logins.drain(..) {
+            if let Some(client) = self.clients.get(&connection) {
+                client.logged_in();
+            }
+        }
+        for verification in effects.verifications.drain(..) {
+            self.crypto
+                .as_ref()
+                .expect("clients log in only with a cluster key")
+                .verify(verification, self.events.clone());
+        }
         for send in effects.client_sends.drain(..) {
             if let Some(client) = self.clients.get(&send.connection) {
                 client.send(send.slices);
@@ -169,7 +189,7 @@ impl World {
         }
         for dial in effects.peer_dials.drain(..) {
             let id = dial.link;
-            let link = Link::dial(dial, self.events.clone(), &self.links_runtime, &self.logger);
+            let link = Link::dial(dial, self.crypto.clone(), self.events.clone(), &self.links_runtime, &self.logger);
             self.links.insert(id, link);
         }
         for send in effects.peer_sends.drain(..) {

@@ -74,6 +74,7 @@ impl Inbox {
                 Input::ClientConnected { .. }
                 | Input::ClientFrame { .. }
                 | Input::ClientWritten { .. }
+                | Input::Verified { .. }
                 | Input::ClientClosed { .. } => true,
                 Input::LinkUp { .. }
                 | Input::LinkAccepted { .. }

@@ -4,32 +4,39 @@
 //! windows in the core. Only a peer that ignores those meets [`QUEUED_BYTES_MAX`], and then its socket is not read until
 //! the core has caught up.
 //!
-//! Does not look into frames. Who may open a link is decided in the core, by the first frame; before it was cut, an
-//! accepted link has no more memory than a hello takes.
+//! Does not look into frames. With a cluster key, only those who have it get past the handshake. The core judges the
+//! first frame; before it was cut, an accepted link has no more memory than a hello takes.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kauri_core::{
     ids::LinkId,
     io::{Input, PeerDial},
     limits,
+    security::Mode,
 };
 use kauri_protocol::frame::{FrameError, FrameLimits, FrameSplitter};
-use slog::{Logger, debug, o, warn};
+use slog::{Logger, debug, o};
 use tokio::{
     io::AsyncReadExt,
-    net::{TcpListener, TcpStream, tcp::ReadHalf},
+    net::{TcpListener, TcpStream},
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     task::AbortHandle,
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use super::{
+    crypto::{Crypto, Handshakes},
     event::{Event, Events, Farewell, tell},
-    socket::{self, Shortcut},
+    socket::{self, Reader, Shortcut},
 };
+use crate::security::Socket;
 
 /// Accepted links at a time. Far more than a cluster has nodes; whoever opens so many is no peer.
 const ACCEPTED_MAX: usize = 256;
@@ -37,8 +44,6 @@ const ACCEPTED_MAX: usize = 256;
 const DIAL_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a socket may take nothing. The core closes links that do not answer much earlier.
 const WRITE_PATIENCE: Duration = Duration::from_secs(60);
-/// How long the listener rests when the system refuses to accept, as it does without free descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of one link that wait for the core's thread.
 const QUEUED_BYTES_MAX: usize = 2 * limits::PEER_FRAME_BYTES_MAX;
 
@@ -63,7 +68,13 @@ impl Link {
     }
 
     /// Starts to dial. The core learns the outcome as `LinkUp` or `LinkDown`.
-    pub(crate) fn dial(dial: PeerDial, events: Events, runtime: &Handle, logger: &Logger) -> Self {
+    pub(crate) fn dial(
+        dial: PeerDial,
+        crypto: Option<Arc<Crypto>>,
+        events: Events,
+        runtime: &Handle,
+        logger: &Logger,
+    ) -> Self {
         let id = dial.link;
         let logger = logger.new(o!("link" => id.0, "peer" => dial.node.0, "address" => dial.address.clone()));
         let (sends, outgoing) = mpsc::unbounded_channel();
@@ -73,7 +84,7 @@ impl Link {
         let farewell = Farewell::new(events.clone(), Input::LinkDown { link: id });
         let task = runtime.spawn(async move {
             let _farewell = farewell;
-            let connect = timeout(DIAL_PATIENCE, TcpStream::connect(dial.address)).await;
+            let connect = timeout(DIAL_PATIENCE, connect(&dial, crypto.as_deref())).await;
             match connect.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
                     tell(&events, Input::LinkUp { link: id });
@@ -109,57 +120,83 @@ enum End {
     Socket(#[from] io::Error),
 }
 
-/// Accepts links until the runtime ends.
-pub(crate) async fn accept(listener: TcpListener, events: Events, logger: Logger) {
-    let slots = Arc::new(Semaphore::new(ACCEPTED_MAX));
-    let mut id = LinkId::FIRST_ACCEPTED;
-    loop {
-        let slot = Arc::clone(&slots).acquire_owned().await.expect("the slots are never closed");
-        let (stream, address) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                warn!(logger, "a peer could not be accepted"; "error" => %error);
-                sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
-        let logger = logger.new(o!("link" => id.0, "address" => address.to_string()));
-        let (sends, outgoing) = mpsc::unbounded_channel();
-        let shortcut = Arc::<Shortcut>::default();
-        let shared = Arc::clone(&shortcut);
-        let (known, is_known) = oneshot::channel::<Farewell>();
-        let task = tokio::spawn({
-            let events = events.clone();
-            async move {
-                let _slot = slot;
-                // The core must hear of the link before it hears from it.
-                let Ok(_farewell) = is_known.await else { return };
-                serve(stream, id, outgoing, &shared, &events, &logger).await;
-            }
-        });
-        let link = Link { sends, shortcut, task: task.abort_handle() };
-        drop(events.send(Event::LinkAccepted { id, link }));
-        drop(known.send(Farewell::new(events.clone(), Input::LinkDown { link: id })));
-        id = LinkId(id.0 + 1);
+/// With TLS if the node has a cluster key. While the cluster migrates, the peer may have none yet.
+async fn connect(dial: &PeerDial, crypto: Option<&Crypto>) -> io::Result<Socket> {
+    let open = async || {
+        let stream = TcpStream::connect(&dial.address).await?;
+        stream.set_nodelay(true).map(|()| stream)
+    };
+    let Some(crypto) = crypto else { return open().await.map(Socket::Plaintext) };
+    match crypto.security.connect_peer(open().await?, dial.node).await {
+        Err(_) if crypto.security.mode == Mode::Migrate => {
+            let stream = open().await?;
+            crypto.plaintext_links.fetch_add(1, Relaxed);
+            Ok(Socket::Plaintext(stream))
+        }
+        result => result.inspect_err(|error| crypto.report("dialled peer", &dial.address, error)),
     }
 }
 
+/// Accepts links until the runtime ends.
+pub(crate) async fn accept(listener: TcpListener, crypto: Option<Arc<Crypto>>, events: Events, logger: Logger) {
+    let slots = Arc::new(Semaphore::new(ACCEPTED_MAX));
+    let mut handshakes = crypto.map(|crypto| (Handshakes::new(Arc::clone(&crypto), "peer", ACCEPTED_MAX), crypto));
+    for id in (LinkId::FIRST_ACCEPTED.0..).map(LinkId) {
+        let (stream, address) = socket::accept(&listener, &logger).await;
+        let logger = logger.new(o!("link" => id.0, "address" => address.to_string()));
+        let (events, slots, runtime) = (events.clone(), Arc::clone(&slots), Handle::current());
+        let Some((handshakes, crypto)) = &mut handshakes else {
+            let slot = slots.acquire_owned().await.expect("the slots are never closed");
+            adopt(Socket::Plaintext(stream), id, slot, &events, &runtime, logger);
+            continue;
+        };
+        let crypto = Arc::clone(crypto);
+        let adopt = move |socket| {
+            crypto.plaintext_links.fetch_add(matches!(socket, Socket::Plaintext(_)).into(), Relaxed);
+            if let Ok(slot) = slots.try_acquire_owned() {
+                adopt(socket, id, slot, &events, &runtime, logger);
+            }
+        };
+        handshakes.start(address.ip(), async move |security| security.accept_peer(stream).await, adopt).await;
+    }
+}
+
+fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events, runtime: &Handle, logger: Logger) {
+    let (sends, outgoing) = mpsc::unbounded_channel();
+    let shortcut = Arc::<Shortcut>::default();
+    let shared = Arc::clone(&shortcut);
+    let (known, is_known) = oneshot::channel::<Farewell>();
+    let task = runtime.spawn({
+        let events = events.clone();
+        async move {
+            let _slot = slot;
+            // The core must hear of the link before it hears from it.
+            let Ok(_farewell) = is_known.await else { return };
+            serve(socket, id, outgoing, &shared, &events, &logger).await;
+        }
+    });
+    let link = Link { sends, shortcut, task: task.abort_handle() };
+    drop(events.send(Event::LinkAccepted { id, link }));
+    drop(known.send(Farewell::new(events.clone(), Input::LinkDown { link: id })));
+}
+
 async fn serve(
-    mut stream: TcpStream,
+    mut socket: Socket,
     id: LinkId,
     mut outgoing: mpsc::UnboundedReceiver<Vec<Bytes>>,
     shortcut: &Shortcut,
     events: &Events,
     logger: &Logger,
 ) {
-    let _attached = match stream.set_nodelay(true).and_then(|()| shortcut.attach(&stream)) {
+    // The shortcut writes bytes as they are, so a link with TLS has none.
+    let _attached = match matches!(socket, Socket::Plaintext(_)).then(|| shortcut.attach(socket.tcp())).transpose() {
         Ok(attached) => attached,
         Err(error) => {
             debug!(logger, "closed"; "reason" => %error);
             return;
         }
     };
-    let (mut reader, mut writer) = stream.split();
+    let (mut reader, mut writer) = socket.split();
     let write = socket::write_all(&mut writer, &mut outgoing, WRITE_PATIENCE, |bytes| {
         shortcut.task_wrote(bytes);
         tell(events, Input::LinkWritten { link: id, bytes });
@@ -172,7 +209,7 @@ async fn serve(
     debug!(logger, "closed"; "reason" => %end);
 }
 
-async fn read_frames(socket: &mut ReadHalf<'_>, link: LinkId, events: &Events) -> Result<(), End> {
+async fn read_frames(socket: &mut Reader<'_>, link: LinkId, events: &Events) -> Result<(), End> {
     const PEER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_FRAME_BYTES_MAX };
     const STRANGER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_HELLO_BYTES_MAX };
     // The same holds for links that we dialled: what comes there the wrong way is no frame that anybody needs.

@@ -2,7 +2,8 @@
 //!
 //! Threads of a node: one for the core (it owns the shard and never blocks on anything but its queue of events), one
 //! for the WAL (strictly in order), one for large writes, a few for all other disk operations, and two small tokio runtimes
-//! for sockets: one for clients, and one for peers, whose heartbeats must not wait behind clients. They talk through queues,
+//! for sockets: one for clients, and one for peers, whose heartbeats must not wait behind clients. A node with a cluster key has
+//! one more, for handshakes and logins. They talk through queues,
 //! except that the core's thread writes small messages to idle links itself.
 //!
 //! Invariant: no queue is ever waited for by the core's thread. Each is bounded by what the core hands out: credits
@@ -14,6 +15,7 @@ mod clients;
 mod clock;
 mod core;
 mod core_thread;
+mod crypto;
 mod data_directory;
 mod disk;
 mod disk_threads;

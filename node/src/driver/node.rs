@@ -24,6 +24,7 @@ use super::{
     clients,
     core::Core,
     core_thread::{self, AbortOnDrop, World},
+    crypto::Crypto,
     data_directory::DataDirectory,
     disk::Disk,
     disk_threads::{self, Counts, Started},
@@ -33,13 +34,14 @@ use super::{
     places::Places,
     thread,
 };
+use crate::security::NodeSecurity;
 
 /// Threads for sockets of clients: the work on them is copying bytes to and from the kernel.
 const CLIENT_THREADS: usize = 2;
 /// Links with peers have a thread of their own. Heartbeats are a few bytes, and must not wait behind thousands of clients.
 const LINK_THREADS: usize = 1;
-/// Threads for looking up host names.
-const NAME_THREADS: usize = 2;
+/// Threads of each runtime for work that blocks: host names and PBKDF2.
+const BLOCKING_THREADS: usize = 2;
 /// How long clients of a node that ended get to receive what was answered.
 const FLUSH_PATIENCE: Duration = Duration::from_millis(1500);
 
@@ -52,6 +54,8 @@ pub struct NodeSetup {
     pub peer_listener: TcpListener,
     /// Where to tell how the node is, if anybody wants to know.
     pub metrics_listener: Option<TcpListener>,
+    /// Present if the core's configuration has security.
+    pub security: Option<NodeSecurity>,
     pub logger: Logger,
 }
 
@@ -80,6 +84,7 @@ pub struct Node {
     state: watch::Receiver<NodeState>,
     clients_runtime: Runtime,
     links_runtime: Runtime,
+    crypto_runtime: Option<Runtime>,
     places: Places,
     threads: Vec<JoinHandle<()>>,
     disk: Arc<Counts>,
@@ -89,26 +94,37 @@ pub struct Node {
 impl Node {
     /// Starts a node around the core that `new_core` makes. Errors are the system's, out of threads or descriptors.
     pub fn start<C: Core>(setup: NodeSetup, new_core: impl FnOnce() -> C + Send + 'static) -> io::Result<Self> {
-        let NodeSetup { name, data_directory, client_listener, peer_listener, metrics_listener, logger } = setup;
+        let NodeSetup { name, data_directory, client_listener, peer_listener, metrics_listener, security, logger } =
+            setup;
         let (events, queue) = mpsc::channel();
         let (state, watched) = watch::channel(NodeState::default());
         let disk = Arc::new(Disk::new(data_directory)?);
         let Started { queues: disk, mut threads, counts } = disk_threads::start(&name, &disk, &events)?;
         let runtime = |threads, of: &str| {
             let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(threads).max_blocking_threads(NAME_THREADS).thread_name(format!("{name}-{of}"));
+            builder.worker_threads(threads).max_blocking_threads(BLOCKING_THREADS).thread_name(format!("{name}-{of}"));
             builder.enable_io().enable_time().build()
         };
         let clients_runtime = runtime(CLIENT_THREADS, "clients")?;
         let links_runtime = runtime(LINK_THREADS, "links")?;
+        let crypto_runtime = security.as_ref().map(|_| runtime(1, "crypto")).transpose()?;
+        let crypto = security
+            .zip(crypto_runtime.as_ref())
+            .map(|(security, runtime)| Crypto::start(security, runtime.handle().clone(), logger.clone()));
         let places = Places::new();
         let mut listeners = vec![{
             let _entered = links_runtime.enter();
-            links_runtime.spawn(links::accept(listen(peer_listener)?, events.clone(), logger.clone()))
+            links_runtime.spawn(links::accept(listen(peer_listener)?, crypto.clone(), events.clone(), logger.clone()))
         }];
         {
             let _entered = clients_runtime.enter();
-            let clients = clients::accept(listen(client_listener)?, places.clone(), events.clone(), logger.clone());
+            let clients = clients::accept(
+                listen(client_listener)?,
+                places.clone(),
+                crypto.clone(),
+                events.clone(),
+                logger.clone(),
+            );
             listeners.push(clients_runtime.spawn(clients));
             if let Some(listener) = metrics_listener {
                 let monitor = Monitor::new(events.clone(), logger.clone());
@@ -119,6 +135,7 @@ impl Node {
             events: events.clone(),
             disk,
             links_runtime: links_runtime.handle().clone(),
+            crypto,
             state: state.clone(),
             clients: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -131,7 +148,17 @@ impl Node {
             let end = catch_unwind(run).unwrap_or(NodeEnd::Panicked { thread: thread_name });
             state.send_modify(|state| state.end = Some(end));
         })?);
-        Ok(Self { events, state: watched, clients_runtime, links_runtime, places, threads, disk: counts, logger })
+        Ok(Self {
+            events,
+            state: watched,
+            clients_runtime,
+            links_runtime,
+            crypto_runtime,
+            places,
+            threads,
+            disk: counts,
+            logger,
+        })
     }
 
     /// What became of the node so far; can be waited on.
@@ -151,6 +178,7 @@ impl Node {
 
     /// Waits until nothing of the node is left. To be called after the end, and outside asynchronous code.
     pub fn join(self) {
+        self.crypto_runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(FLUSH_PATIENCE));
         self.clients_runtime.block_on(self.places.all_left(FLUSH_PATIENCE));
         self.clients_runtime.shutdown_timeout(FLUSH_PATIENCE);
         self.links_runtime.shutdown_timeout(FLUSH_PATIENCE);

@@ -31,6 +31,10 @@ impl Places {
         Arc::clone(&self.free).acquire_owned().await.expect("the places are never closed")
     }
 
+    pub(crate) fn try_take(&self) -> Option<Place> {
+        Arc::clone(&self.free).try_acquire_owned().ok()
+    }
+
     /// Waits until no connection is left, for as long as `patience` lasts.
     pub(crate) async fn all_left(&self, patience: Duration) {
         // Either way the caller goes on.

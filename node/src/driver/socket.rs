@@ -1,26 +1,32 @@
-//! Writes slices to a socket, as they are.
+//! Reads from a socket and writes slices to it, with or without TLS.
 //!
-//! Invariant: no byte is copied between the core's slices and the system call, and the order of slices is the order
+//! Invariant: without TLS no byte is copied between the core's slices and the system call, and the order of slices is the order
 //! of bytes on the wire.
 
 use std::{
     collections::VecDeque,
     io::{self, IoSlice, Write as _},
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     os::fd::AsFd,
+    pin::Pin,
     sync::{
         Arc, OnceLock, Weak,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
+    task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::{Buf, Bytes};
+use slog::{Logger, warn};
 use tokio::{
-    io::{AsyncWrite, AsyncWriteExt},
+    io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf},
+    net::tcp,
     sync::mpsc::UnboundedReceiver,
-    time::timeout,
+    time::{sleep, timeout},
 };
+
+use crate::security::Socket;
 
 /// What one system call writes at most, in slices. An answer to a fetch has two for each partition, and each connection
 /// keeps room for so many.
@@ -28,6 +34,74 @@ const SLICES_MAX: usize = 128;
 
 /// Copying more would take the core's thread longer than waking the socket's task does.
 const SHORTCUT_BYTES_MAX: usize = 16 << 10;
+
+/// How long a listener rests when the system refuses to accept, as it does without free descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The next connection. An IPv4 client of a dual-stack listener gets its IPv4 address.
+pub(crate) async fn accept(listener: &tokio::net::TcpListener, logger: &Logger) -> (tokio::net::TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, address)) => {
+                // It fails only for a connection that is gone, which its first read shows.
+                drop(stream.set_nodelay(true));
+                return (stream, SocketAddr::new(address.ip().to_canonical(), address.port()));
+            }
+            Err(error) => {
+                warn!(logger, "a connection could not be accepted"; "error" => %error);
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// The reading half of a [`Socket`].
+pub(crate) enum Reader<'a> {
+    Plaintext(tcp::ReadHalf<'a>),
+    /// It buffers one byte: only a decrypted byte shows that TLS has something to read.
+    Tls(BufReader<Box<dyn AsyncRead + Send + Unpin + 'a>>),
+}
+
+impl Socket {
+    pub(crate) fn tcp(&self) -> &tokio::net::TcpStream {
+        match self {
+            Self::Plaintext(stream) => stream,
+            Self::Tls(stream) => stream.get_ref().0.get_ref(),
+        }
+    }
+
+    pub(crate) fn split(&mut self) -> (Reader<'_>, Box<dyn AsyncWrite + Send + Unpin + '_>) {
+        match self {
+            Self::Plaintext(stream) => {
+                let (reader, writer) = stream.split();
+                (Reader::Plaintext(reader), Box::new(writer))
+            }
+            Self::Tls(stream) => {
+                let (reader, writer) = tokio::io::split(stream);
+                (Reader::Tls(BufReader::with_capacity(1, Box::new(reader))), Box::new(writer))
+            }
+        }
+    }
+}
+
+impl Reader<'_> {
+    /// Waits for bytes or the end, and needs no buffer meanwhile.
+    pub(crate) async fn readable(&mut self) -> io::Result<()> {
+        match self {
+            Self::Plaintext(reader) => reader.readable().await,
+            Self::Tls(reader) => reader.fill_buf().await.map(drop),
+        }
+    }
+}
+
+impl AsyncRead for Reader<'_> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plaintext(reader) => Pin::new(reader).poll_read(context, buffer),
+            Self::Tls(reader) => Pin::new(reader).poll_read(context, buffer),
+        }
+    }
+}
 
 /// Lets one other thread write small messages to a non-blocking socket while the socket's task has nothing queued.
 #[derive(Default)]
@@ -105,6 +179,10 @@ pub(crate) async fn write_all(
         }
         consume(&mut queue, bytes);
         written(bytes);
+        if queue.is_empty() {
+            // TLS keeps what the socket did not take.
+            timeout(patience, socket.flush()).await??;
+        }
     }
 }
 

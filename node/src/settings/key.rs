@@ -30,6 +30,23 @@ pub enum Key {
     CompactionCheckInterval,
     LogFormat,
     LogLevel,
+    ClusterKey,
+    Security,
+    Insecure,
+    Certificate,
+    CertificateKey,
+    CertificateNames,
+    ClientCa,
+    ClientCertificate,
+    PrincipalMappingRules,
+    SuperUsers,
+    AllowWithoutAcl,
+    ReauthenticateAfter,
+    OAuthJwks,
+    OAuthIssuer,
+    OAuthAudience,
+    AuditLog,
+    AuditAll,
 }
 
 /// What a value looks like in a file.
@@ -42,7 +59,7 @@ pub(crate) enum Kind {
 }
 
 impl Key {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 44] = [
         Self::Node,
         Self::DataDirectory,
         Self::Nodes,
@@ -70,6 +87,23 @@ impl Key {
         Self::CompactionCheckInterval,
         Self::LogFormat,
         Self::LogLevel,
+        Self::ClusterKey,
+        Self::Security,
+        Self::Insecure,
+        Self::Certificate,
+        Self::CertificateKey,
+        Self::CertificateNames,
+        Self::ClientCa,
+        Self::ClientCertificate,
+        Self::PrincipalMappingRules,
+        Self::SuperUsers,
+        Self::AllowWithoutAcl,
+        Self::ReauthenticateAfter,
+        Self::OAuthJwks,
+        Self::OAuthIssuer,
+        Self::OAuthAudience,
+        Self::AuditLog,
+        Self::AuditAll,
     ];
 
     /// As in a file.
@@ -102,6 +136,23 @@ impl Key {
             Self::CompactionCheckInterval => "compaction_check_interval_ms",
             Self::LogFormat => "log_format",
             Self::LogLevel => "log_level",
+            Self::ClusterKey => "cluster_key",
+            Self::Security => "security",
+            Self::Insecure => "insecure",
+            Self::Certificate => "certificate",
+            Self::CertificateKey => "certificate_key",
+            Self::CertificateNames => "certificate_names",
+            Self::ClientCa => "client_ca",
+            Self::ClientCertificate => "client_certificate",
+            Self::PrincipalMappingRules => "principal_mapping_rules",
+            Self::SuperUsers => "super_users",
+            Self::AllowWithoutAcl => "allow_without_acl",
+            Self::ReauthenticateAfter => "reauthenticate_after_ms",
+            Self::OAuthJwks => "oauth_jwks",
+            Self::OAuthIssuer => "oauth_issuer",
+            Self::OAuthAudience => "oauth_audience",
+            Self::AuditLog => "audit_log",
+            Self::AuditAll => "audit_all",
         }
     }
 
@@ -118,7 +169,7 @@ impl Key {
     pub(crate) fn kind(self) -> Kind {
         match self {
             Self::Nodes => Kind::Nodes,
-            Self::AutoCreateTopics => Kind::Switch,
+            Self::AutoCreateTopics | Self::Insecure | Self::AllowWithoutAcl | Self::AuditAll => Kind::Switch,
             Self::Node
             | Self::MaxConnectionsPerAddress
             | Self::DefaultPartitions
@@ -135,7 +186,8 @@ impl Key {
             | Self::RetentionCheckInterval
             | Self::ProducerIdExpiration
             | Self::TransactionMaxTimeout
-            | Self::CompactionCheckInterval => Kind::Number,
+            | Self::CompactionCheckInterval
+            | Self::ReauthenticateAfter => Kind::Number,
             Self::DataDirectory
             | Self::Listen
             | Self::PeerListen
@@ -143,7 +195,20 @@ impl Key {
             | Self::MetricsListen
             | Self::Rack
             | Self::LogFormat
-            | Self::LogLevel => Kind::Text,
+            | Self::LogLevel
+            | Self::ClusterKey
+            | Self::Security
+            | Self::Certificate
+            | Self::CertificateKey
+            | Self::CertificateNames
+            | Self::ClientCa
+            | Self::ClientCertificate
+            | Self::PrincipalMappingRules
+            | Self::SuperUsers
+            | Self::OAuthJwks
+            | Self::OAuthIssuer
+            | Self::OAuthAudience
+            | Self::AuditLog => Kind::Text,
         }
     }
 }

@@ -9,11 +9,13 @@ mod file;
 mod key;
 mod layer;
 mod nearest;
+mod security;
 mod server;
 
 pub use self::{
     key::Key,
     layer::{Layer, Origin},
+    security::SecuritySettings,
     server::{LogFormat, LogLevel, ServerSettings, SettingsError, UnknownName},
 };
 pub(crate) use self::{nearest::nearest, server::meant};

@@ -11,6 +11,7 @@ use slog::Level;
 use super::{
     key::Key,
     layer::{Layer, Origin},
+    security::SecuritySettings,
 };
 
 /// What `kauri server` needs to start.
@@ -26,6 +27,10 @@ pub struct ServerSettings {
     pub metrics_listen: Option<Endpoint>,
     pub log_format: LogFormat,
     pub log_level: Level,
+    /// `None` without a cluster key.
+    pub security: Option<SecuritySettings>,
+    /// The operator accepts that strangers may reach a node without a cluster key.
+    pub insecure: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,6 +76,10 @@ pub enum SettingsError {
     PeersAtOnePlace { origin: Origin, first: NodeId, second: NodeId, address: String },
     #[error("{first} {first_at} and {second} {second_at} are the same port: give each a port of its own")]
     OnePort { first: &'static str, first_at: Endpoint, second: &'static str, second_at: Endpoint },
+    #[error("{origin}: {key} has no effect without {needs}: set that too, or remove it")]
+    Needs { origin: Origin, key: &'static str, needs: &'static str },
+    #[error("{key}: {reason}")]
+    Unusable { key: &'static str, reason: String },
     #[error("{0}")]
     Config(#[from] ConfigError),
 }
@@ -135,6 +144,8 @@ impl ServerSettings {
         check_listeners(&listen, &peer_listen, metrics_listen.as_ref())?;
 
         Ok(Self {
+            security: SecuritySettings::from_values(&values, &config.advertised)?,
+            insecure: values.optional(Key::Insecure, "true or false")?.unwrap_or(false),
             config,
             data_directory,
             listen,
@@ -151,13 +162,36 @@ const NUMBER: &str = "a whole number that is not too large";
 const MILLISECOND: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-struct Values(Layer);
+pub(super) struct Values(Layer);
 
 impl Values {
     fn all<T: Parse>(&self, key: Key, expected: &'static str) -> Result<Vec<T>, SettingsError> {
+        self.all_with(key, expected, T::parse)
+    }
+
+    pub(super) fn has(&self, key: Key) -> bool {
+        self.0.values.contains_key(&key)
+    }
+
+    /// An optional value with a syntax of its own.
+    pub(super) fn with<T>(
+        &self,
+        key: Key,
+        expected: &'static str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, SettingsError> {
+        Ok(self.all_with(key, expected, parse)?.pop())
+    }
+
+    fn all_with<T>(
+        &self,
+        key: Key,
+        expected: &'static str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Vec<T>, SettingsError> {
         let values = self.0.values.get(&key).map_or(&[][..], Vec::as_slice);
         let parse = |(text, origin): &(String, Origin)| {
-            T::parse(text).ok_or_else(|| SettingsError::Value {
+            parse(text).ok_or_else(|| SettingsError::Value {
                 origin: origin.clone(),
                 key: key.name(),
                 expected,
@@ -168,7 +202,7 @@ impl Values {
     }
 
     /// Where a value that is there was written.
-    fn origin(&self, key: Key) -> Origin {
+    pub(super) fn origin(&self, key: Key) -> Origin {
         let (_, origin) = self.0.values[&key].last().expect("a value was found here");
         origin.clone()
     }
@@ -190,7 +224,7 @@ impl Values {
         Ok(())
     }
 
-    fn optional<T: Parse>(&self, key: Key, expected: &'static str) -> Result<Option<T>, SettingsError> {
+    pub(super) fn optional<T: Parse>(&self, key: Key, expected: &'static str) -> Result<Option<T>, SettingsError> {
         Ok(self.all(key, expected)?.pop())
     }
 
@@ -198,7 +232,12 @@ impl Values {
         self.optional(key, expected)?.ok_or_else(|| missing(key))
     }
 
-    fn replace<T: Parse>(&self, default: &mut T, key: Key, expected: &'static str) -> Result<(), SettingsError> {
+    pub(super) fn replace<T: Parse>(
+        &self,
+        default: &mut T,
+        key: Key,
+        expected: &'static str,
+    ) -> Result<(), SettingsError> {
         if let Some(value) = self.optional(key, expected)? {
             *default = value;
         }
@@ -214,7 +253,7 @@ impl Values {
     }
 }
 
-trait Parse: Sized {
+pub(super) trait Parse: Sized {
     fn parse(text: &str) -> Option<Self>;
 }
 

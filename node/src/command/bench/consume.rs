@@ -44,7 +44,7 @@ impl Consume {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let assigned = partitions(&self.cluster, &self.topic, &[]).await?;
         let ends = Ends::find(&self.cluster, &self.topic, &assigned).await?;
-        let consumer = Handle::start(self.cluster.config(), ConsumerConfig::default());
+        let consumer = Handle::start(self.cluster.config()?, ConsumerConfig::default());
         let (ends, timeout) = (Some(ends), self.cluster.timeout());
         let reading = Reading { consumer: &consumer, topic: &self.topic, partitions: &assigned, ends, timeout };
         let run = Run::start();

@@ -64,7 +64,7 @@ pub(super) struct Produce {
 impl Produce {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let partitions = self.create_topic().await?;
-        let producer = Handle::start(self.cluster.config(), self.sending.config(self.cluster.timeout()));
+        let producer = Handle::start(self.cluster.config()?, self.sending.config(self.cluster.timeout()));
         let random = random_bytes();
         let size = self.size as usize;
         // Whole batches go to one partition after the other.
@@ -116,7 +116,7 @@ impl Produce {
             assignments: BTreeMap::new(),
             configs: BTreeMap::new(),
         };
-        let created = self.cluster.admin().create_topics([topic], false).await.map_err(failure)?;
+        let created = self.cluster.admin()?.create_topics([topic], false).await.map_err(failure)?;
         for result in created.into_values() {
             match result {
                 Ok(_) | Err(AdminError::Refused { error: ErrorCode::TopicAlreadyExists, .. }) => {}

@@ -1,0 +1,235 @@
+//! How client commands prove who they are: TLS, logins, and the cluster key of the node that they run on.
+//!
+//! Invariant: secrets come from files, never from flag values. A command that is given or finds any credential uses TLS.
+
+use std::{
+    env,
+    fs::{self, File},
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, ValueEnum};
+use kauri_client::{
+    admin::AdminError,
+    connection::SendError,
+    consumer::{ConsumeError, PartitionError},
+    offsets::OffsetError,
+    producer::{FailureReason, ProduceFailure},
+    security::{AccessError, ClientCertificate, Hash, Login, Secret, Tls, TokenSource},
+};
+use kauri_core::config::Endpoint;
+
+use super::failure::Failure;
+use crate::{
+    security::{ADMIN_SERVER_NAME, ClusterKey, read_secret},
+    settings::{Key, Layer},
+};
+
+const HEADING: &str = "TLS and login";
+const KEY_VARIABLE: &str = "KAURI_CLUSTER_KEY";
+const NODE_SETTINGS: &str = "/etc/kauri.toml";
+const NODE_KEY: &str = "/etc/kauri/cluster.key";
+
+/// Why the flags for TLS and login cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AccessFlagError {
+    #[error("{flag}: {} cannot be read: {error}", path.display())]
+    Unreadable { flag: &'static str, path: PathBuf, error: std::io::Error },
+    #[error("{0}; check --ca, --certificate and --certificate-key")]
+    Tls(AccessError),
+    #[error(
+        "--user names who logs in, and needs --password-file; a user to be changed or listed is named without a flag"
+    )]
+    NoPassword,
+    #[error(
+        "--password-file is the password to log in with, and needs --user; `kauri user` sets one from --new-password-file"
+    )]
+    NoUser,
+    #[error("this needs the cluster key, and none was found; give --cluster-key FILE")]
+    NoKey,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Mechanism {
+    #[value(name = "scram-sha-256")]
+    ScramSha256,
+    #[value(name = "scram-sha-512")]
+    ScramSha512,
+    Plain,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct Access {
+    /// Use TLS; every credential below implies it
+    #[arg(long, help_heading = HEADING)]
+    tls: bool,
+    /// Trust these certificate authorities (PEM) instead of the system's
+    #[arg(long, value_name = "FILE", help_heading = HEADING)]
+    ca: Option<PathBuf>,
+    /// Present this client certificate (PEM)
+    #[arg(long, value_name = "FILE", requires = "certificate_key", help_heading = HEADING)]
+    certificate: Option<PathBuf>,
+    /// The private key of that certificate (PEM)
+    #[arg(long, value_name = "FILE", requires = "certificate", help_heading = HEADING)]
+    certificate_key: Option<PathBuf>,
+    /// Log in as this user
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    user: Option<String>,
+    /// The password of that user
+    #[arg(long, value_name = "FILE", help_heading = HEADING)]
+    password_file: Option<PathBuf>,
+    /// How to log in with the password [default: scram-sha-256]
+    #[arg(long, requires = "user", ignore_case = true, help_heading = HEADING)]
+    mechanism: Option<Mechanism>,
+    /// Log in with this OAuth token; the file is read again for every login
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["user", "password_file"], help_heading = HEADING)]
+    token_file: Option<PathBuf>,
+    /// Act as kauri-admin. Without any flag of this section the key is looked for in $KAURI_CLUSTER_KEY, in cluster_key of
+    /// /etc/kauri.toml and at /etc/kauri/cluster.key
+    #[arg(long, value_name = "FILE", help_heading = HEADING,
+          conflicts_with_all = ["ca", "certificate", "user", "password_file", "token_file"])]
+    cluster_key: Option<PathBuf>,
+    /// Use neither TLS nor a login, even if there is a cluster key
+    #[arg(long, help_heading = HEADING,
+          conflicts_with_all = ["tls", "ca", "certificate", "user", "password_file", "token_file", "cluster_key"])]
+    plaintext: bool,
+}
+
+/// What the flags and their files come to.
+#[derive(Debug, Default)]
+pub(super) struct Credentials {
+    pub(super) tls: Option<Tls>,
+    pub(super) login: Option<Login>,
+    /// Where the node listens whose key was found.
+    pub(super) node: Option<Endpoint>,
+}
+
+impl Access {
+    pub(super) fn load(&self) -> Result<Credentials, Failure> {
+        let credentials = match self.key_path() {
+            Some(path) => {
+                let key = ClusterKey::read(&path)?;
+                let (chain, key_pem) = key.admin_certificate_pem();
+                let tls = Tls {
+                    ca_pem: Some(key.ca_pem().into_bytes()),
+                    certificate: Some(ClientCertificate { chain_pem: chain.into_bytes(), key_pem }),
+                    server_name: Some(ADMIN_SERVER_NAME.to_owned()),
+                };
+                let listen = self.cluster_key.is_none().then(|| node_setting(Key::Listen)).flatten();
+                Credentials { tls: Some(tls), login: None, node: listen.and_then(|it| it.parse().ok()).map(dialable) }
+            }
+            None if self.asks_for_tls() => Credentials { login: self.login()?, tls: Some(self.tls()?), node: None },
+            None => Credentials::default(),
+        };
+        credentials.tls.iter().try_for_each(kauri_client::tokio::check_tls).map_err(AccessFlagError::Tls)?;
+        Ok(credentials)
+    }
+
+    pub(super) fn admin_password(&self) -> Result<Secret, Failure> {
+        Ok(ClusterKey::read(&self.key_path().ok_or(AccessFlagError::NoKey)?)?.admin_password())
+    }
+
+    fn asks_for_tls(&self) -> bool {
+        let files = [&self.ca, &self.certificate, &self.password_file, &self.token_file];
+        self.tls || self.user.is_some() || files.iter().any(|file| file.is_some())
+    }
+
+    fn key_path(&self) -> Option<PathBuf> {
+        if self.cluster_key.is_some() || self.plaintext || self.asks_for_tls() {
+            return self.cluster_key.clone();
+        }
+        find_cluster_key()
+    }
+
+    fn tls(&self) -> Result<Tls, Failure> {
+        let read = |flag, path: &Path| {
+            fs::read(path).map_err(|error| AccessFlagError::Unreadable { flag, path: path.to_owned(), error })
+        };
+        let certificate = match (&self.certificate, &self.certificate_key) {
+            (Some(chain), Some(key)) => {
+                Some(ClientCertificate { chain_pem: read("--certificate", chain)?, key_pem: read_secret(key)? })
+            }
+            _ => None,
+        };
+        Ok(Tls { ca_pem: self.ca.as_deref().map(|ca| read("--ca", ca)).transpose()?, certificate, server_name: None })
+    }
+
+    fn login(&self) -> Result<Option<Login>, Failure> {
+        if let Some(path) = self.token_file.clone() {
+            read_secret(&path)?;
+            let tokens = TokenSource::new(move || read_secret(&path).map_err(|error| error.to_string()));
+            return Ok(Some(Login::OAuthBearer(tokens)));
+        }
+        let (user, password) = match (&self.user, &self.password_file) {
+            (None, None) => return Ok(None),
+            (Some(_), None) => return Err(AccessFlagError::NoPassword.into()),
+            (None, Some(_)) => return Err(AccessFlagError::NoUser.into()),
+            (Some(user), Some(path)) => (user.clone(), read_secret(path)?),
+        };
+        Ok(Some(match self.mechanism {
+            None | Some(Mechanism::ScramSha256) => Login::Scram { hash: Hash::Sha256, user, password },
+            Some(Mechanism::ScramSha512) => Login::Scram { hash: Hash::Sha512, user, password },
+            Some(Mechanism::Plain) => Login::Plain { user, password },
+        }))
+    }
+}
+
+/// A key that the user names must be readable. The node's own is passed over otherwise: the user is not its operator.
+pub(super) fn find_cluster_key() -> Option<PathBuf> {
+    env::var_os(KEY_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from).or_else(|| {
+        let path = PathBuf::from(node_setting(Key::ClusterKey).unwrap_or_else(|| NODE_KEY.to_owned()));
+        File::open(&path).is_ok().then_some(path)
+    })
+}
+
+/// A value from the configuration of this machine's node. Mistakes in that file are for `kauri server` to report.
+fn node_setting(key: Key) -> Option<String> {
+    let (value, _) = Layer::from_file(Path::new(NODE_SETTINGS)).ok()?.values.remove(&key)?.pop()?;
+    Some(value)
+}
+
+/// A node that listens on all addresses is reached by loopback.
+fn dialable(listen: Endpoint) -> Endpoint {
+    match listen.host.parse::<IpAddr>() {
+        Ok(address) if address.is_unspecified() => {
+            Endpoint { host: if address.is_ipv4() { "127.0.0.1" } else { "::1" }.to_owned(), ..listen }
+        }
+        Ok(_) | Err(_) => listen,
+    }
+}
+
+/// The flags that help, as the end of the failure's sentence; empty unless the cluster did not let the command in.
+pub(super) fn hint(failure: &Failure) -> &'static str {
+    let (Failure::Cluster(AdminError::Unsendable(SendError::Access(error)))
+    | Failure::Topic { error: AdminError::Unsendable(SendError::Access(error)), .. }
+    | Failure::Group { error: AdminError::Unsendable(SendError::Access(error)), .. }
+    | Failure::Transaction { error: AdminError::Unsendable(SendError::Access(error)), .. }
+    | Failure::Administration { error: AdminError::Unsendable(SendError::Access(error)), .. }
+    | Failure::NoEnd { error: OffsetError::Unsendable(SendError::Access(error)), .. }
+    | Failure::NotRead(PartitionError { error: ConsumeError::Unsendable(SendError::Access(error)), .. })
+    | Failure::NotWritten {
+        error: ProduceFailure { reason: FailureReason::Unsendable(SendError::Access(error)), .. },
+        ..
+    }) = failure
+    else {
+        return "";
+    };
+    match error {
+        AccessError::MayExpectTls | AccessError::NeedsTls(_) => {
+            ": give --cluster-key FILE, or --ca FILE --user NAME --password-file FILE"
+        }
+        AccessError::MayExpectLogin => {
+            ": give --user NAME --password-file FILE, --token-file FILE or --certificate FILE"
+        }
+        AccessError::MayExpectPlaintext => ": give --plaintext and no credentials",
+        AccessError::BrokerNotTrusted(_) => " (--ca, --bootstrap), or that the cluster key is this cluster's",
+        AccessError::MechanismRefused { .. } => " (--mechanism)",
+        AccessError::TlsRefused(_) => " (--certificate)",
+        AccessError::LoginRefused(_)
+        | AccessError::BrokerNotProven
+        | AccessError::NoToken(_)
+        | AccessError::NoRandomBytes
+        | AccessError::TlsConfig(_) => "",
+    }
+}

@@ -1,0 +1,172 @@
+//! The thread for cryptography that strangers can cause: TLS handshakes, PBKDF2 and the signatures of tokens.
+//!
+//! Invariant: a flood of these takes at most this thread and its helpers, and none that serves peers or clients. A listener
+//! has a bounded number of handshakes under way, and the network that has most of them loses its oldest to a new one.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    net::{IpAddr, Ipv6Addr},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use kauri_core::{
+    io::Input,
+    limits::LOGIN_TIMEOUT,
+    metrics::{Family, Kind},
+    security::{AUDIT_TAG, Proof, Verification, Verified},
+};
+use slog::{Logger, warn};
+use tokio::{
+    runtime::Handle,
+    task::{JoinHandle, spawn_blocking},
+    time::{Instant, timeout},
+};
+
+use super::event::{Events, tell};
+use crate::security::NodeSecurity;
+
+/// Between two audit records about handshakes of one kind.
+const REPORT_PAUSE: Duration = Duration::from_secs(1);
+
+pub(crate) struct Crypto {
+    pub(crate) security: Arc<NodeSecurity>,
+    runtime: Handle,
+    logger: Logger,
+    /// By the kind of handshake: when the next record may be written, and the failures since the last one.
+    reports: Mutex<BTreeMap<&'static str, (Instant, u64)>>,
+    failed_handshakes: AtomicU64,
+    pub(crate) plaintext_links: AtomicU64,
+}
+
+/// The handshakes of one listener.
+pub(crate) struct Handshakes {
+    crypto: Arc<Crypto>,
+    kind: &'static str,
+    places: usize,
+    /// Oldest first.
+    pending: VecDeque<(IpAddr, JoinHandle<()>)>,
+}
+
+impl Crypto {
+    pub(crate) fn start(security: NodeSecurity, runtime: Handle, logger: Logger) -> Arc<Self> {
+        let security = Arc::new(security);
+        runtime.spawn(Arc::clone(&security).reload_certificates(logger.clone()));
+        let (reports, failed_handshakes, plaintext_links) = Default::default();
+        Arc::new(Self { security, runtime, logger, reports, failed_handshakes, plaintext_links })
+    }
+
+    /// The core gets [`Input::Verified`].
+    pub(crate) fn verify(self: &Arc<Self>, Verification { request, proof }: Verification, events: Events) {
+        let crypto = Arc::clone(self);
+        self.runtime.spawn(async move {
+            let result = match proof {
+                Proof::Password { hash, password, salt, iterations } => {
+                    // It fails only when the node ends.
+                    let Ok(salted) = spawn_blocking(move || hash.salt_password(&password, &salt, iterations)).await
+                    else {
+                        return;
+                    };
+                    Verified::SaltedPassword(salted)
+                }
+                Proof::Token(token) => {
+                    let jwks = crypto.security.jwks.as_ref().expect("the core takes tokens only if there are keys");
+                    Verified::Token(jwks.verify(token.expose(), &crypto.logger).await)
+                }
+            };
+            tell(&events, Input::Verified { request, result });
+        });
+    }
+
+    pub(crate) fn report(&self, kind: &'static str, address: &dyn std::fmt::Display, error: &io::Error) {
+        self.failed_handshakes.fetch_add(1, Relaxed);
+        let (mut reports, now) = (self.reports.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (report_at, count) = reports.entry(kind).or_insert((now, 0));
+        *count += 1;
+        if *report_at <= now {
+            warn!(self.logger, #AUDIT_TAG, "a TLS handshake failed"; "outcome" => "handshake_failed", "with" => kind,
+                "address" => %address, "rule" => %error, "count" => *count);
+            (*report_at, *count) = (now + REPORT_PAUSE, 0);
+        }
+    }
+
+    pub(crate) fn measure(&self, families: &mut Vec<Family>) {
+        let counter =
+            |name, help, count: &AtomicU64| Family::single(Kind::Counter, name, help, count.load(Relaxed) as f64);
+        families.extend([
+            counter(
+                "kauri_failed_handshakes_total",
+                "TLS handshakes with clients and peers that failed.",
+                &self.failed_handshakes,
+            ),
+            counter(
+                "kauri_plaintext_links_total",
+                "Links with peers that were opened without TLS.",
+                &self.plaintext_links,
+            ),
+        ]);
+        families.extend(self.security.certificates_expire().map(|at| {
+            let left = at.duration_since(SystemTime::now()).unwrap_or_default().as_secs_f64();
+            Family::single(
+                Kind::Gauge,
+                "kauri_certificate_expires_seconds",
+                "Time until the first certificate for clients expires.",
+                left,
+            )
+        }));
+    }
+}
+
+impl Handshakes {
+    pub(crate) fn new(crypto: Arc<Crypto>, kind: &'static str, places: usize) -> Self {
+        Self { crypto, kind, places, pending: VecDeque::new() }
+    }
+
+    /// Runs a handshake, and hands its result to `then` unless it fails.
+    pub(crate) async fn start<T, F>(
+        &mut self,
+        address: IpAddr,
+        handshake: impl FnOnce(Arc<NodeSecurity>) -> F,
+        then: impl FnOnce(T) + Send + 'static,
+    ) where
+        F: Future<Output = io::Result<Option<T>>> + Send + 'static,
+    {
+        let (crypto, kind) = (Arc::clone(&self.crypto), self.kind);
+        let handshake = handshake(Arc::clone(&crypto.security));
+        let task = self.crypto.runtime.spawn(async move {
+            match timeout(LOGIN_TIMEOUT, handshake).await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
+            {
+                Ok(Some(done)) => then(done),
+                Ok(None) => {}
+                Err(error) => crypto.report(kind, &address, &error),
+            }
+        });
+        self.pending.push_back((network(address), task));
+        if self.pending.len() > self.places {
+            self.pending.retain(|(_, task)| !task.is_finished());
+        }
+        if self.pending.len() > self.places {
+            let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+            self.pending.iter().for_each(|(network, _)| *counts.entry(*network).or_default() += 1);
+            let most = counts.values().max();
+            let oldest = self.pending.iter().position(|(network, _)| counts.get(network) == most);
+            let (network, task) = oldest.and_then(|oldest| self.pending.remove(oldest)).expect("some network has most");
+            self.crypto.report(kind, &network, &io::Error::other("too many handshakes are under way"));
+            task.abort();
+            // Its socket is closed then.
+            drop(task.await);
+        }
+    }
+}
+
+/// One host has 2^64 addresses of IPv6.
+fn network(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+    }
+}

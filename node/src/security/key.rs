@@ -1,0 +1,192 @@
+//! The cluster key, and the certificates and the password that are derived from it.
+//!
+//! Each line of the file is one key. The first signs, and all are trusted: that is how a key is rotated.
+//! Invariant: a key always yields the same certificate authority (CA), so nodes share nothing but the file.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use kauri_core::security::{ADMIN, admin_password};
+use kauri_protocol::sasl::Secret;
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ED25519,
+};
+use rustix::rand::{GetRandomFlags, getrandom};
+use tokio_rustls::rustls::{
+    RootCertStore,
+    pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer},
+};
+
+/// A client that names this server gets the cluster's own certificate, and must present one that the cluster key has signed.
+pub const ADMIN_SERVER_NAME: &str = "admin.kauri.internal";
+
+/// What precedes the seed in the PKCS#8 form of an Ed25519 key (RFC 8410).
+const ED25519_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+const SECRET_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error("{} cannot be read: {error}", path.display())]
+    Unreadable { path: PathBuf, error: io::Error },
+    #[error("{0} holds a secret, and every user of this machine has access to it: run chmod 600 {0}")]
+    Exposed(String),
+    #[error("{0} is empty")]
+    Empty(String),
+    #[error("{0} is not a cluster key: each line must be one that `kauri key new` has printed")]
+    NotAKey(String),
+}
+
+/// See the module head. There is at least one key.
+#[derive(Clone, Debug)]
+pub struct ClusterKey(Vec<Secret>);
+
+impl ClusterKey {
+    /// The line of a new key.
+    pub fn new_line() -> Secret {
+        Secret::new(BASE64_STANDARD.encode(random_bytes()) + "\n")
+    }
+
+    /// Empty lines and those that begin with `#` are skipped.
+    pub fn read(path: &Path) -> Result<Self, SecretError> {
+        Self::parse(&read_secret(path)?).ok_or_else(|| SecretError::NotAKey(path.display().to_string()))
+    }
+
+    pub(super) fn parse(text: &Secret) -> Option<Self> {
+        let lines = str::from_utf8(text.expose()).ok()?.lines().map(str::trim);
+        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let keys = lines.map(|line| BASE64_STANDARD.decode(line).ok().filter(|key| key.len() == 32).map(Secret::new));
+        keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty()).map(Self)
+    }
+
+    pub fn keys(&self) -> &[Secret] {
+        &self.0
+    }
+
+    pub fn admin_password(&self) -> Secret {
+        admin_password(&self.0[0])
+    }
+
+    /// The CA of every line, for the trust stores of clients.
+    pub fn ca_pem(&self) -> String {
+        self.0.iter().map(|key| authority(key).pem()).collect()
+    }
+
+    /// A new certificate with which a client logs in as the administrator, and its private key.
+    pub fn admin_certificate_pem(&self) -> (String, Secret) {
+        let (certificate, key) =
+            self.sign(ADMIN, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]).expect("it has no names");
+        (certificate.pem(), Secret::new(key.serialize_pem()))
+    }
+
+    pub(super) fn roots(&self) -> RootCertStore {
+        let mut roots = RootCertStore::empty();
+        self.0.iter().for_each(|key| roots.add(authority(key).der().clone()).expect("it was just made"));
+        roots
+    }
+
+    /// A new certificate for these host names and addresses, and its private key. It fails if a name is not ASCII.
+    pub(super) fn issue(
+        &self,
+        subject: &str,
+        names: Vec<String>,
+        purposes: Vec<ExtendedKeyUsagePurpose>,
+    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), rcgen::Error> {
+        let (certificate, key) = self.sign(subject, names, purposes)?;
+        Ok((vec![certificate.into()], PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
+    }
+
+    fn sign(
+        &self,
+        subject: &str,
+        names: Vec<String>,
+        purposes: Vec<ExtendedKeyUsagePurpose>,
+    ) -> Result<(Certificate, KeyPair), rcgen::Error> {
+        let mut parameters = parameters(subject, names)?;
+        parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        parameters.extended_key_usages = purposes;
+        parameters.use_authority_key_identifier_extension = true;
+        let key = key_pair(&Secret::new(random_bytes()));
+        Ok((parameters.signed_by(&key, &authority(&self.0[0]))?, key))
+    }
+}
+
+/// Valid from 1975 to 4096, so that a node with a wrong clock is not cut off.
+fn parameters(subject: &str, names: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
+    let mut parameters = CertificateParams::new(names)?;
+    (parameters.not_before, parameters.not_after) =
+        (rcgen::date_time_ymd(1975, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
+    parameters.distinguished_name = DistinguishedName::new();
+    parameters.distinguished_name.push(DnType::CommonName, subject);
+    Ok(parameters)
+}
+
+fn authority(key: &Secret) -> CertifiedIssuer<'static, KeyPair> {
+    let name: String = key.derive("ca name", &[]).expose()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut parameters = parameters(&format!("Kauri cluster CA {name}"), Vec::new()).expect("it has no names");
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    CertifiedIssuer::self_signed(parameters, key_pair(&key.derive("ca", &[]))).expect("its parameters are fixed")
+}
+
+fn key_pair(seed: &Secret) -> KeyPair {
+    let der = Secret::new([&ED25519_PREFIX, seed.expose()].concat());
+    KeyPair::from_pkcs8_der_and_sign_algo(&der.expose().into(), &PKCS_ED25519).expect("any 32 bytes are a seed")
+}
+
+/// The content of a file without its final newline. Its group may read it, as with the secrets that Kubernetes mounts.
+pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
+    let unreadable = |error| SecretError::Unreadable { path: path.to_owned(), error };
+    let file = File::open(path).map_err(unreadable)?;
+    if file.metadata().map_err(unreadable)?.permissions().mode() & 0o006 != 0 {
+        return Err(SecretError::Exposed(path.display().to_string()));
+    }
+    let mut bytes = Vec::new();
+    file.take(SECRET_BYTES_MAX).read_to_end(&mut bytes).map_err(unreadable)?;
+    for end in *b"\n\r" {
+        bytes.pop_if(|last| *last == end);
+    }
+    if bytes.is_empty() { Err(SecretError::Empty(path.display().to_string())) } else { Ok(Secret::new(bytes)) }
+}
+
+/// From the operating system.
+pub fn random_bytes() -> [u8; 32] {
+    let mut bytes = [0; 32];
+    let count = getrandom(&mut bytes, GetRandomFlags::empty()).expect("the kernel has getrandom");
+    assert_eq!(count, bytes.len(), "getrandom delivers up to 256 bytes at once");
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_key_yields_the_same_authority_every_time_and_another_key_another() {
+        let [first, second] = [(); 2].map(|()| ClusterKey::new_line());
+        let pem = |lines: &[&[u8]]| ClusterKey::parse(&Secret::new(lines.concat())).unwrap().ca_pem();
+        assert_ne!(pem(&[first.expose()]), pem(&[second.expose()]));
+        assert_eq!(
+            pem(&[first.expose(), b"# new\n\n", second.expose()]),
+            pem(&[first.expose()]) + &pem(&[second.expose()])
+        );
+    }
+
+    #[test]
+    fn a_file_that_others_can_read_or_that_holds_a_password_is_no_key() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "correct horse battery staple\n").unwrap();
+        assert!(matches!(ClusterKey::read(file.path()), Err(SecretError::NotAKey(_))));
+        fs::write(file.path(), ClusterKey::new_line().expose()).unwrap();
+        assert!(ClusterKey::read(file.path()).is_ok());
+        fs::set_permissions(file.path(), PermissionsExt::from_mode(0o644)).unwrap();
+        assert!(matches!(ClusterKey::read(file.path()), Err(SecretError::Exposed(_))));
+    }
+}

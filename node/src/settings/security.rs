@@ -1,0 +1,150 @@
+//! The settings for security. They name files, and hold no secret.
+//!
+//! Invariant: a key that would have no effect is an error. Whoever sets it believes that it protects something.
+
+use std::{path::PathBuf, time::Duration};
+
+use kauri_core::{
+    config::{Endpoint, NodeConfig},
+    security::{Mode, OAuthConfig, SecurityConfig},
+};
+
+use super::{
+    key::Key,
+    server::{SettingsError, Values},
+};
+use crate::security::{CertificateFiles, ClientCertificate, ClusterKey, Jwks, JwksSource, MappingRules, NodeSecurity};
+
+const PATH: &str = "a path";
+const SWITCH: &str = "true or false";
+
+/// Each key, and one that it has no effect without.
+const NEEDS: [(Key, Key); 17] = [
+    (Key::Security, Key::ClusterKey),
+    (Key::Certificate, Key::ClusterKey),
+    (Key::Certificate, Key::CertificateKey),
+    (Key::CertificateKey, Key::Certificate),
+    (Key::CertificateNames, Key::ClusterKey),
+    (Key::ClientCa, Key::ClusterKey),
+    (Key::PrincipalMappingRules, Key::ClientCa),
+    (Key::SuperUsers, Key::ClusterKey),
+    (Key::AllowWithoutAcl, Key::ClusterKey),
+    (Key::ReauthenticateAfter, Key::ClusterKey),
+    (Key::OAuthJwks, Key::ClusterKey),
+    (Key::OAuthJwks, Key::OAuthIssuer),
+    (Key::OAuthJwks, Key::OAuthAudience),
+    (Key::OAuthIssuer, Key::OAuthJwks),
+    (Key::OAuthAudience, Key::OAuthJwks),
+    (Key::AuditLog, Key::ClusterKey),
+    (Key::AuditAll, Key::AuditLog),
+];
+
+/// Of a node with a cluster key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SecuritySettings {
+    pub cluster_key: PathBuf,
+    /// Without its keys.
+    pub config: SecurityConfig,
+    pub certificates: CertificateFiles,
+    /// They can be parsed.
+    pub mapping_rules: Option<String>,
+    pub jwks: Option<JwksSource>,
+    pub audit_log: Option<PathBuf>,
+}
+
+impl SecuritySettings {
+    /// The defaults, for a node that tells clients this address.
+    pub fn new(cluster_key: PathBuf, advertised: &Endpoint) -> Self {
+        let names = [&advertised.host, "localhost", "127.0.0.1", "::1"].map(str::to_owned).into();
+        Self {
+            cluster_key,
+            config: SecurityConfig::new(Mode::On, Vec::new()),
+            certificates: CertificateFiles { names, ..CertificateFiles::default() },
+            mapping_rules: None,
+            jwks: None,
+            audit_log: None,
+        }
+    }
+
+    pub(super) fn from_values(values: &Values, advertised: &Endpoint) -> Result<Option<Self>, SettingsError> {
+        let needs = |key: Key, other: Key| SettingsError::Needs {
+            origin: values.origin(key),
+            key: key.name(),
+            needs: other.name(),
+        };
+        if let Some((key, other)) = NEEDS.into_iter().find(|(key, other)| values.has(*key) && !values.has(*other)) {
+            return Err(needs(key, other));
+        }
+        let client_certificate = values.with(Key::ClientCertificate, "off, accept or require", |text| match text {
+            "off" => Some(None),
+            "accept" => Some(Some(ClientCertificate::Accept)),
+            "require" => Some(Some(ClientCertificate::Require)),
+            _ => None,
+        })?;
+        if client_certificate.flatten().is_some() && !values.has(Key::ClientCa) {
+            return Err(needs(Key::ClientCertificate, Key::ClientCa));
+        }
+        let Some(cluster_key) = values.optional(Key::ClusterKey, PATH)? else { return Ok(None) };
+        let Self { mut config, mut certificates, .. } = Self::new(PathBuf::new(), advertised);
+
+        let mode =
+            |text: &str| [("on", Mode::On), ("migrate", Mode::Migrate)].into_iter().find(|(name, _)| *name == text);
+        config.mode = values.with(Key::Security, "on or migrate", mode)?.map_or(config.mode, |(_, mode)| mode);
+        let lifetime = |text: &str| {
+            let lifetime = Duration::from_millis(text.parse::<u32>().ok()?.into());
+            (lifetime >= SecurityConfig::SESSION_LIFETIME_MIN).then_some(lifetime)
+        };
+        let lifetime = values.with(Key::ReauthenticateAfter, "a number from 60000 to 4294967295", lifetime)?;
+        config.session_lifetime = lifetime.unwrap_or(config.session_lifetime);
+        let users =
+            |text: &str| text.split(';').map(|user| Some(user.trim().strip_prefix("User:")?.to_owned())).collect();
+        config.super_users =
+            values.with(Key::SuperUsers, "User:NAME, several with ; between them", users)?.unwrap_or_default();
+        values.replace(&mut config.allow_without_acl, Key::AllowWithoutAcl, SWITCH)?;
+        values.replace(&mut config.audits_all, Key::AuditAll, SWITCH)?;
+        let oauth = values.optional(Key::OAuthIssuer, "a text")?.zip(values.optional(Key::OAuthAudience, "a text")?);
+        config.oauth = oauth.map(|(issuer, audience)| OAuthConfig { issuer, audience });
+
+        let list = |text: &str| {
+            text.split(',').map(|it| Some(it.trim().to_owned()).filter(|it| !it.is_empty())).collect::<Option<Vec<_>>>()
+        };
+        let chains = values.with(Key::Certificate, "paths with commas between them", list)?.unwrap_or_default();
+        let as_many = |text: &str| list(text).filter(|keys| keys.len() == chains.len());
+        let keys = values.with(Key::CertificateKey, "one path for each certificate", as_many)?.unwrap_or_default();
+        certificates.pairs = chains.into_iter().zip(keys).map(|(chain, key)| (chain.into(), key.into())).collect();
+        certificates
+            .names
+            .extend(values.with(Key::CertificateNames, "hosts with commas between them", list)?.unwrap_or_default());
+        certificates.client_ca =
+            values.optional(Key::ClientCa, PATH)?.zip(client_certificate.unwrap_or(Some(ClientCertificate::Accept)));
+
+        let rules = |text: &str| text.parse::<MappingRules>().ok().map(|_| text.to_owned());
+        Ok(Some(Self {
+            cluster_key,
+            config,
+            certificates,
+            mapping_rules: values.with(
+                Key::PrincipalMappingRules,
+                "DEFAULT or RULE:pattern/replacement/, several with commas",
+                rules,
+            )?,
+            jwks: values.with(Key::OAuthJwks, "an https address or a path", |text| text.parse().ok())?,
+            audit_log: values.optional(Key::AuditLog, PATH)?,
+        }))
+    }
+
+    /// Reads the files. `node` gets the core's part, and the driver's is returned.
+    pub fn load(&self, node: &mut NodeConfig) -> Result<NodeSecurity, SettingsError> {
+        let unusable =
+            |key: Key, reason: &dyn ToString| SettingsError::Unusable { key: key.name(), reason: reason.to_string() };
+        let key = ClusterKey::read(&self.cluster_key).map_err(|error| unusable(Key::ClusterKey, &error))?;
+        let jwks = self.jwks.clone().map(Jwks::new).transpose().map_err(|error| unusable(Key::OAuthJwks, &error))?;
+        let rules = self
+            .mapping_rules
+            .as_ref()
+            .map_or_else(MappingRules::default, |text| text.parse().expect("they were parsed"));
+        node.security = Some(SecurityConfig { keys: key.keys().to_vec(), ..self.config.clone() });
+        let security = NodeSecurity::new(node.node, self.config.mode, key, self.certificates.clone(), rules, jwks);
+        security.map_err(|error| unusable(Key::Certificate, &error))
+    }
+}
