@@ -19,6 +19,7 @@ use kauri_client::{
     security::{AccessError, ClientCertificate, Hash, Login, Secret, Tls, TokenSource},
 };
 use kauri_core::config::Endpoint;
+use kauri_protocol::error::ErrorCode;
 
 use super::failure::Failure;
 use crate::{
@@ -199,8 +200,33 @@ fn dialable(listen: Endpoint) -> Endpoint {
     }
 }
 
-/// The flags that help, as the end of the failure's sentence; empty unless the cluster did not let the command in.
+/// Whether the cluster's access rules have refused the command.
+fn is_denied(failure: &Failure) -> bool {
+    let (Failure::Cluster(AdminError::Refused { error, .. })
+    | Failure::Topic { error: AdminError::Refused { error, .. }, .. }
+    | Failure::Group { error: AdminError::Refused { error, .. }, .. }
+    | Failure::Transaction { error: AdminError::Refused { error, .. }, .. }
+    | Failure::Administration { error: AdminError::Refused { error, .. }, .. }
+    | Failure::NoEnd { error: OffsetError::Refused(error), .. }
+    | Failure::NotRead(PartitionError { error: ConsumeError::Refused(error), .. })
+    | Failure::NotWritten { error: ProduceFailure { reason: FailureReason::Refused { error, .. }, .. }, .. }) = failure
+    else {
+        return false;
+    };
+    matches!(
+        error,
+        ErrorCode::TopicAuthorizationFailed
+            | ErrorCode::GroupAuthorizationFailed
+            | ErrorCode::ClusterAuthorizationFailed
+            | ErrorCode::TransactionalIdAuthorizationFailed
+    )
+}
+
+/// What helps, to be appended to the failure; empty unless the cluster has refused the command's login or its request.
 pub(super) fn hint(failure: &Failure) -> &'static str {
+    if is_denied(failure) {
+        return "\nAn administrator sees the user's rules with `kauri acl list USER`, and adds some with `kauri acl allow`.";
+    }
     let (Failure::Cluster(AdminError::Unsendable(SendError::Access(error)))
     | Failure::Topic { error: AdminError::Unsendable(SendError::Access(error)), .. }
     | Failure::Group { error: AdminError::Unsendable(SendError::Access(error)), .. }
