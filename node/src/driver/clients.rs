@@ -220,7 +220,14 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
         }
     }
     match end {
-        End::Answered => linger(&mut socket).await,
+        End::Answered => {
+            if !is_known.load(SeqCst) {
+                // kafka-python drops a response that arrives together with the end of the stream, and with it the reason why
+                // its login failed. So the client may close first.
+                drop(timeout(LINGER, socket.tcp().peek(&mut [0])).await);
+            }
+            linger(&mut socket).await;
+        }
         // What the system holds for a client that does not read is dropped as well.
         End::Aborted => drop(socket.tcp().set_zero_linger()),
         End::Closed
