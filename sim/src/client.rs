@@ -56,9 +56,13 @@ pub trait Client {
     fn stuck(&self, history: &History) -> Vec<Partition>;
     /// What the client waits for, for whoever asks why a run did not heal.
     fn waits_for(&self, history: &History) -> String;
+    /// Whether it logs in with SASL if security is on. Other clients have the certificate of a super user.
+    fn logs_in(&self) -> bool {
+        false
+    }
 }
 
-/// Where all clients connect from.
+/// Where clients connect from, unless they log in.
 pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// The host name of a node, as clients and peers dial it.

@@ -196,6 +196,7 @@ pub struct History {
     /// Records that their clients sent once more although they may have been stored.
     repeatable: BTreeSet<Value>,
     refusals: Vec<String>,
+    breaches: Vec<String>,
     acknowledged_ends: BTreeMap<Partition, Offset>,
     /// What must have survived a disaster, with the offset at which it was.
     kept: BTreeSet<(Partition, Offset, Value)>,
@@ -516,6 +517,16 @@ impl History {
     pub fn refuse(&mut self, what: String) {
         self.tell(|| Event::Refused { what: what.clone() });
         self.refusals.push(what);
+    }
+
+    /// A response contradicts the users, ACLs or quotas that were in force.
+    pub(crate) fn breach(&mut self, what: String) {
+        self.tell(|| Event::Refused { what: what.clone() });
+        self.breaches.push(what);
+    }
+
+    pub fn breaches(&self) -> &[String] {
+        &self.breaches
     }
 
     pub fn refusals(&self) -> &[String] {

@@ -29,6 +29,7 @@ pub mod plan;
 pub mod real;
 pub mod run;
 pub mod schedule;
+mod security;
 mod sent;
 pub mod shrink;
 pub mod summary;

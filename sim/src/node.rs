@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kauri_core::{
     config::{Endpoint, NodeConfig, PeerConfig},
-    ids::{ConnectionId, LinkId, NodeId, OperationId},
+    ids::{ConnectionId, LinkId, NodeId, OperationId, RequestId},
     io::Input,
+    security::Verified,
     time::Monotonic,
 };
 
@@ -21,6 +22,7 @@ use crate::{
     disk::{Disk, PowerMode, queue::Queue},
     network::Socket,
     plan::{Configuration, CrashKind, Moment, NodePlan, Plan, TurnCost},
+    security,
     time::{Instant, Span},
 };
 
@@ -75,6 +77,7 @@ pub(crate) struct Node<C> {
     pub(crate) stopping: Option<Span>,
     dice: Dice,
     crashes: Dice,
+    verifications: Dice,
     pub(crate) process: Option<Process<C>>,
     /// Processes started so far.
     pub(crate) starts: u32,
@@ -95,6 +98,8 @@ pub(crate) struct Process<C> {
     pub(crate) owners: BTreeMap<Socket, Owner>,
     pub(crate) links: BTreeMap<LinkId, Socket>,
     pub(crate) connections: BTreeMap<ConnectionId, Socket>,
+    /// Results of verifications that have not ended yet.
+    pub(crate) verified: BTreeMap<RequestId, Verified>,
     pub(crate) told_errors: ToldErrors,
     /// The operation whose failure ends it.
     pub(crate) fatal: Option<OperationId>,
@@ -131,6 +136,7 @@ impl<C> Node<C> {
             stopping: None,
             dice: Dice::new(plan.seed, "turns", index, 0),
             crashes: Dice::new(plan.seed, "crashes", index, 0),
+            verifications: Dice::new(plan.seed, "verifications", index, 0),
             process: None,
             starts: 0,
             view: NodeView::default(),
@@ -163,6 +169,7 @@ impl<C> Node<C> {
             owners: BTreeMap::new(),
             links: BTreeMap::new(),
             connections: BTreeMap::new(),
+            verified: BTreeMap::new(),
             told_errors: ToldErrors::default(),
             fatal: None,
             next_accepted_link: FIRST_ACCEPTED_LINK,
@@ -187,6 +194,11 @@ impl<C> Node<C> {
     pub(crate) fn turn_inputs(&mut self, waiting: usize) -> usize {
         let most = if self.dice.below(8) == 0 { 1 + self.dice.below(16) } else { self.turns.inputs_max };
         waiting.min(usize::try_from(most).unwrap_or(usize::MAX))
+    }
+
+    /// How long the next verification of a password takes.
+    pub(crate) fn verification_time(&mut self) -> Span {
+        self.verifications.heavy_tail(Span::milliseconds(1), Span::seconds(1)) * self.slow_factor
     }
 
     /// What a turn with that many inputs costs.
@@ -262,9 +274,11 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         segment_bytes,
         preferred_leader_after,
         producers_expire,
+        security,
     } = plan.configuration;
     let mut configuration = NodeConfig::new(node_id(index), peers, advertised, 0);
     configuration.auto_create_topics = false;
+    configuration.security = security.then(security::configuration);
     configuration.wal_file_bytes = wal_file_bytes;
     configuration.wal_budget_bytes = wal_budget_bytes;
     configuration.checkpoint_interval = std::time::Duration::from_nanos(checkpoint_interval.0);

@@ -11,6 +11,7 @@ mod places;
 
 pub mod inside;
 
+pub mod access_enforced;
 pub mod acknowledged_lost;
 pub mod commits_kept;
 pub mod compacted_files;
@@ -41,11 +42,12 @@ use crate::{failure::Failure, history::History};
 type Check = fn(&History, &Log) -> Result<(), Failure>;
 
 /// The checks of a history, in the order in which their findings explain most.
-const CHECKS: [Check; 13] = [
+const CHECKS: [Check; 14] = [
     inconsistent_offsets::check,
     duplicate::check,
     order::check,
     real_time_order::check,
+    access_enforced::check,
     never_refused::check,
     never_sent::check,
     failed_yet_written::check,

@@ -86,7 +86,7 @@ impl Network {
             self.push_end(socket.other(), schedule);
         } else {
             connection.ends[1] = End::Open;
-            self.arrivals.push(Arrival::Accepted { site: to, socket: socket.other(), port });
+            self.arrivals.push(Arrival::Accepted { site: to, from, socket: socket.other(), port });
             self.push(socket.other(), Content::Open, schedule);
         }
     }

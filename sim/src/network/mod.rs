@@ -73,6 +73,7 @@ pub enum Arrival {
     },
     Accepted {
         site: Site,
+        from: Site,
         socket: Socket,
         port: Port,
     },

@@ -91,6 +91,9 @@ impl Plan {
         if disasters > 0 && !(know_nothing && members.is_empty() && committers.is_empty() && transactors.is_empty()) {
             return Err(PlanError::Disaster);
         }
+        if self.workload.auditor.is_some() && (disasters > 0 || !self.configuration.security) {
+            return Err(PlanError::Auditor);
+        }
         for timed in &self.faults {
             let TimedFault { at, fault } = timed;
             // Without time to heal only what happens in the chaos is judged.

@@ -4,9 +4,10 @@
 //! draws from a stream of its own, so that a change to one kind leaves the plans of all others as they were.
 
 use super::{
-    ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget, DiskFault,
-    Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan, ProbePlan,
-    ProducerPlan, Swarm, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
+    AuditorPlan, ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget,
+    DiskFault, Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan,
+    ProbePlan, ProducerPlan, Swarm, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan,
+    Workload,
 };
 use kauri_core::{
     limits::OFFSETS_RETENTION,
@@ -73,6 +74,11 @@ impl Plan {
         draw_ages(seed, &mut plan.workload.trimmers);
         plan.workload.slow_down(draw_slowness(seed));
         plan.rare = draw_rare(seed);
+        // Users and ACLs may be lost with the metadata.
+        if !has_disaster && !plan.budget.over {
+            plan.workload.auditor = draw_auditor(seed);
+            plan.configuration.security = plan.workload.auditor.is_some();
+        }
         plan
     }
 
@@ -172,6 +178,7 @@ fn draw_configuration(seed: u64) -> Configuration {
         checkpoint_tail_bytes: *dice.pick(&[16 << 10, 64 << 10, 256 << 10, 2 << 20]),
         preferred_leader_after: Span::seconds(*dice.pick(&[2, 2, 15])),
         producers_expire: None,
+        security: false,
     }
 }
 
@@ -286,6 +293,7 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
         pipelined,
         transactors,
         hostiles,
+        auditor: None,
     }
 }
 
@@ -395,6 +403,12 @@ fn draw_hostiles(seed: u64) -> Vec<HostilePlan> {
     let mut dice = Dice::new(seed, "plan hostile clients", 0, 0);
     let pauses = [Span::milliseconds(50), Span::milliseconds(500), Span::seconds(5)];
     (0..dice.below(2)).map(|_| HostilePlan { pause: *dice.pick(&pauses) }).collect()
+}
+
+/// A quarter of all seeds have security on, and an auditor. It comes behind the hostile clients.
+fn draw_auditor(seed: u64) -> Option<AuditorPlan> {
+    let mut dice = Dice::new(seed, "plan security", 0, 0);
+    (dice.below(7) < 2).then(|| AuditorPlan { pause: Span::milliseconds(*dice.pick(&[300, 1_000])) })
 }
 
 fn draw_client(dice: &mut Dice) -> ClientKind {
@@ -644,6 +658,12 @@ mod tests {
     fn producers_are_forgotten_in_some_seeds() {
         let forgetful = (0..200).map(Plan::draw).filter(|plan| plan.configuration.producers_expire.is_some()).count();
         assert!((20..80).contains(&forgetful), "{forgetful}");
+    }
+
+    #[test]
+    fn a_quarter_of_the_seeds_have_security_on() {
+        let secure = (0..400).map(Plan::draw).filter(|plan| plan.configuration.security).count();
+        assert!((75..125).contains(&secure), "{secure}");
     }
 
     #[test]

@@ -138,6 +138,7 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
         segment_bytes,
         preferred_leader_after,
         producers_expire,
+        security: _,
     } = *configuration;
     let part = Part(&"configuration");
     // What is too little for files to be written at all depends on each other.
@@ -204,6 +205,7 @@ fn check_workload(workload: &Workload) -> Result<(), OutOfRange> {
         pipelined,
         transactors,
         hostiles,
+        auditor,
     } = workload;
     for TopicPlan { name, partitions, first, replicas } in topics {
         let name = format_args!("topic {name}");
@@ -260,6 +262,9 @@ fn check_workload(workload: &Workload) -> Result<(), OutOfRange> {
     for (number, HostilePlan { pause }) in hostiles.iter().enumerate() {
         Part(&format_args!("hostile {number}")).keep("pause", *pause, PAUSES)?;
     }
+    if let Some(auditor) = auditor {
+        Part(&"auditor").keep("pause", auditor.pause, PAUSES)?;
+    }
     Ok(())
 }
 
@@ -273,6 +278,7 @@ fn sent_bytes(chaos: Span, workload: &Workload) -> u64 {
     let asked = workload.probes.iter().map(|p| p.pause).chain(workload.keepers.iter().map(|k| k.pause));
     let asked = asked.chain(workload.members.iter().map(|m| m.pause)).chain(workload.hostiles.iter().map(|h| h.pause));
     let asked = asked.chain(workload.transactors.iter().map(|t| t.pause));
+    let asked = asked.chain(workload.auditor.iter().map(|a| a.pause));
     let asked = asked.chain(workload.committers.iter().map(|c| c.pause)).map(|pause| (pause, REQUEST_BYTES));
     let all = produced.chain(trimmed).chain(updated).chain(pipelined).chain(asked);
     all.map(|(pause, bytes)| chaos.0 / pause.0 * bytes).sum()

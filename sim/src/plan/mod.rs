@@ -87,6 +87,8 @@ pub struct Configuration {
     pub preferred_leader_after: Span,
     /// Partitions forget idempotent producers that are idle for so long. `None`: nobody is within a run.
     pub producers_expire: Option<Span>,
+    /// Nodes have a cluster key: clients need a certificate or a login, and ACLs are enforced.
+    pub security: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,6 +124,8 @@ pub struct Workload {
     pub transactors: Vec<TransactorPlan>,
     /// Clients that break the protocol.
     pub hostiles: Vec<HostilePlan>,
+    /// The client that changes users, ACLs and quotas, and checks that nodes enforce them.
+    pub auditor: Option<AuditorPlan>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -239,6 +243,12 @@ pub struct PipelinedPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostilePlan {
     /// Between two attacks on average.
+    pub pause: Span,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditorPlan {
+    /// Between two changes, and between two requests of one connection, on average.
     pub pause: Span,
 }
 
@@ -410,10 +420,12 @@ impl Plan {
             pipelined,
             transactors,
             hostiles,
+            auditor,
         } = &self.workload;
         let with_records = producers.len() + consumers.len() + probes.len();
         let with_topics = keepers.len() + trimmers.len() + updaters.len() + transactors.len();
-        1 + with_records + with_topics + members.len() + committers.len() + pipelined.len() + hostiles.len()
+        let intruders = hostiles.len() + usize::from(auditor.is_some());
+        1 + with_records + with_topics + members.len() + committers.len() + pipelined.len() + intruders
     }
 
     /// Whether it is as large as what seeds draw: smaller ones were written or cut down by somebody, and prove what they are

@@ -93,8 +93,13 @@ impl Plan {
         place -= workload.pipelined.len();
         if place < workload.transactors.len() {
             workload.transactors.remove(place);
+            return Some(plan);
+        }
+        place -= workload.transactors.len();
+        if place < workload.hostiles.len() {
+            workload.hostiles.remove(place);
         } else {
-            workload.hostiles.remove(place - workload.transactors.len());
+            workload.auditor = None;
         }
         Some(plan)
     }

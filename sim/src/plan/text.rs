@@ -8,9 +8,9 @@ use kauri_core::{
 };
 
 use super::{
-    ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget, DiskFault,
-    Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan, ProbePlan,
-    ProducerPlan, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
+    AuditorPlan, ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget,
+    DiskFault, Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan,
+    ProbePlan, ProducerPlan, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
     check::WAL_FILE_BYTES_MIN,
     disk_fault,
     fields::{Fields, LineError},
@@ -68,6 +68,8 @@ pub enum PlanError {
          or it out"
     )]
     Disaster,
+    #[error("an auditor needs security=true in the configuration, and a plan without a disaster")]
+    Auditor,
 }
 
 impl fmt::Display for Plan {
@@ -83,6 +85,7 @@ impl fmt::Display for Plan {
             segment_bytes,
             preferred_leader_after,
             producers_expire,
+            security,
         } = self.configuration;
         write!(
             f,
@@ -92,6 +95,9 @@ impl fmt::Display for Plan {
         )?;
         if let Some(after) = producers_expire {
             write!(f, " producers_expire={after}")?;
+        }
+        if security {
+            write!(f, " security=true")?;
         }
         writeln!(f)?;
         let PathQuality { delay, loss, fragment, bytes_per_microsecond } = &self.network.quality;
@@ -152,6 +158,9 @@ impl fmt::Display for Plan {
         }
         for HostilePlan { pause } in &self.workload.hostiles {
             writeln!(f, "hostile pause={pause}")?;
+        }
+        if let Some(AuditorPlan { pause }) = &self.workload.auditor {
+            writeln!(f, "auditor pause={pause}")?;
         }
         let DiskBudget { disks, over } = self.budget;
         writeln!(f, "budget disks={disks} over={over}")?;
@@ -407,6 +416,7 @@ struct Parts {
     pipelined: Vec<PipelinedPlan>,
     transactors: Vec<TransactorPlan>,
     hostiles: Vec<HostilePlan>,
+    auditor: Option<AuditorPlan>,
     budget: Option<DiskBudget>,
     rare: Option<RareSites>,
     faults: Vec<TimedFault>,
@@ -440,6 +450,7 @@ impl Parts {
                     segment_bytes: f.take("segment_bytes")?,
                     preferred_leader_after: f.take_or("preferred_leader_after", Span::seconds(2))?,
                     producers_expire: f.take_if_there("producers_expire")?,
+                    security: f.take_or("security", false)?,
                 };
                 once(&mut self.configuration, "configuration", configuration)?;
             }
@@ -515,6 +526,7 @@ impl Parts {
                 .transactors
                 .push(TransactorPlan { client: f.take_with("client", ClientKind::parse)?, pause: f.take("pause")? }),
             "hostile" => self.hostiles.push(HostilePlan { pause: f.take("pause")? }),
+            "auditor" => once(&mut self.auditor, "auditor", AuditorPlan { pause: f.take("pause")? })?,
             other => return Err(LineError::Kind(other.to_owned())),
         }
         f.end()
@@ -594,6 +606,7 @@ impl FromStr for Plan {
                 pipelined: parts.pipelined,
                 transactors: parts.transactors,
                 hostiles: parts.hostiles,
+                auditor: parts.auditor,
             },
             budget: parts.budget.unwrap_or_default(),
             rare: parts.rare.unwrap_or_default(),

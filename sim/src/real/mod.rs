@@ -117,6 +117,10 @@ pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealE
             (cluster.names, Nemesis::new(&plan, clock, Arc::clone(&network), None))
         }
     };
+    // These clients speak plaintext, so nobody can log in.
+    if plan.workload.auditor.take().is_some() {
+        left_out.push("auditor");
+    }
     trust_clocks(&mut plan);
     let clients = workload::clients_with_names(&plan, &suffix);
     let mut clients =

@@ -1,6 +1,6 @@
 //! The clients of a plan: one that creates the topics, idempotent producers, consumers, probes, keepers of topics, trimmers
 //! of logs, keepers of values, members of a group, producers that conclude what client libraries do, transactional
-//! producers, and clients that break the protocol.
+//! producers, clients that break the protocol, and an auditor of security.
 //!
 //! Some are Kauri's SDK, the very state machines that applications run; some speak the protocol directly. All write down
 //! what they did and saw. Invariant: no client looks into a node.
@@ -105,6 +105,9 @@ fn numbered_from(plan: &Plan, first: usize, suffix: &str) -> Vec<Box<dyn Client>
     }
     for (number, hostile) in (first..).zip(&plan.workload.hostiles) {
         clients.push(Box::new(plain::hostile::Hostile::new(plan, number, hostile)));
+    }
+    if let Some(auditor) = &plan.workload.auditor {
+        clients.push(Box::new(plain::auditor::Auditor::new(plan, auditor)));
     }
     clients
 }

@@ -10,7 +10,7 @@ mod process;
 use std::collections::BTreeSet;
 
 use kauri_core::{
-    ids::{GroupId, Offset, ReplicaId},
+    ids::{GroupId, Offset, ReplicaId, RequestId},
     io::{Effects, Input},
     marks,
 };
@@ -19,7 +19,7 @@ use slog::Logger;
 use crate::{
     bites::Bites,
     check::inside::Inside,
-    client::{self, Client, ClientEffects, ClientInput},
+    client::{Client, ClientEffects, ClientInput},
     client_site::ClientSite,
     copies::Copies,
     core::{Core, Depth},
@@ -32,6 +32,7 @@ use crate::{
     node::{Node, Owner},
     plan::{Fault, Plan, TimedFault},
     schedule::{Alarm, Schedule},
+    security,
     time::{Instant, Span},
     trace::{self, Kind, Trace},
     watch::Watch,
@@ -52,6 +53,12 @@ pub(crate) enum Event {
         node: usize,
         start: u32,
         slot: Slot,
+    },
+    /// The verification of a password ends.
+    Verified {
+        node: usize,
+        start: u32,
+        request: RequestId,
     },
     /// A node starts again.
     Boot {
@@ -246,6 +253,7 @@ impl<C: Core> World<C> {
                     self.disk_done(node, slot);
                 }
             }
+            Event::Verified { node, start, request } => self.verified(node, start, request),
             Event::Boot { node } => self.boot(node),
             Event::Client { client } => {
                 self.poll_client(client);
@@ -301,15 +309,18 @@ impl<C: Core> World<C> {
     }
 
     fn deliver_to_node(&mut self, index: usize, arrival: Arrival) {
+        let first_client = self.nodes.len();
         let Some(process) = &mut self.nodes[index].process else { return };
         let owner = |socket: &Socket| process.owners.get(socket).copied();
         let input = match arrival {
             Arrival::Accepted { socket, port: Port::Peers, .. } => {
                 Some(Input::LinkAccepted { link: process.accept_link(socket) })
             }
-            Arrival::Accepted { socket, port: Port::Clients, .. } => {
+            Arrival::Accepted { socket, from, port: Port::Clients, .. } => {
                 let connection = process.accept_client(socket);
-                Some(Input::ClientConnected { connection, address: client::ADDRESS, transport: Default::default() })
+                let logs_in = self.clients[from.0 - first_client].client.logs_in();
+                let (address, transport) = security::identity(self.plan.configuration.security, logs_in);
+                Some(Input::ClientConnected { connection, address, transport })
             }
             Arrival::Connected { socket, .. } => match owner(&socket) {
                 Some(Owner::Link(link)) => Some(Input::LinkUp { link }),

@@ -3,7 +3,11 @@
 //! Invariant: a core is driven as the real driver drives it: inputs in the order in which they came, one poll if anything
 //! follows from them, then every effect. Does not own what a disk does with an operation: [`super::operations`] does.
 
-use kauri_core::io::{Effects, Exit, Input, Notice, Urgency};
+use kauri_core::{
+    ids::RequestId,
+    io::{Effects, Exit, Input, Notice, Urgency},
+    security::Verification,
+};
 
 use super::{Event, World};
 use crate::{
@@ -14,6 +18,7 @@ use crate::{
     network::{Port, Site},
     panic,
     plan::CrashKind,
+    security,
     time::{Instant, Span},
     trace::{self, Kind},
 };
@@ -85,6 +90,13 @@ impl<C: Core> World<C> {
         let Some(process) = &mut self.nodes[node].process else { return };
         process.inbox.push_back(input);
         self.schedule_turn(node, self.schedule.now() + WAKE_UP);
+    }
+
+    pub(super) fn verified(&mut self, index: usize, start: u32, request: RequestId) {
+        let node = &mut self.nodes[index];
+        let Some(process) = node.process.as_mut().filter(|_| node.starts == start) else { return };
+        let result = process.verified.remove(&request).expect("a verification ends once");
+        self.input(index, Input::Verified { request, result });
     }
 
     pub(super) fn turn(&mut self, index: usize) -> Result<(), Failure> {
@@ -197,6 +209,13 @@ impl<C: Core> World<C> {
                 // It crashed right then, and said nothing any more.
                 return Ok(());
             }
+        }
+        // Simulated sockets have no limits that a login lifts.
+        effects.client_logins.clear();
+        for Verification { request, proof } in effects.verifications.drain(..) {
+            let node = &mut self.nodes[index];
+            node.process.as_mut().expect("runs").verified.insert(request, security::verify(&proof));
+            self.schedule.after(node.verification_time(), Event::Verified { node: index, start: node.starts, request });
         }
         for dial in effects.peer_dials.drain(..) {
             let host = dial.address.rsplit_once(':').map_or(dial.address.as_str(), |(host, _)| host);

@@ -16,7 +16,7 @@ fn scenario(name: &str) -> (Outcome, Events) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios").join(name);
     let text = std::fs::read_to_string(file).expect("it can be read");
     let plan: Plan = text.parse().unwrap_or_else(|error| panic!("{name}: {error}"));
-    let (outcome, events) = cluster::record(&plan, &[Kind::Replica]);
+    let (outcome, events) = cluster::record(&plan, &[Kind::Replica, Kind::Client]);
     assert!(outcome.failure.is_none() && outcome.healed, "{name}: {:?}", outcome.failure);
     (outcome, events)
 }
@@ -53,4 +53,12 @@ fn what_a_disk_did_not_keep_comes_from_another_node() {
 fn nodes_that_lose_their_power_while_they_vote_elect_one_leader() {
     let (outcome, _) = scenario("power-loss-in-an-election.plan");
     assert_eq!(outcome.bites.of(Bite::AimedCrash), 3);
+}
+
+#[test]
+fn users_log_in_while_the_metadata_group_has_no_leader() {
+    let (_, events) = scenario("logins-without-a-controller.plan");
+    let alone = Instant::default() + Span::seconds(30)..Instant::default() + Span::seconds(60);
+    let is_login = |event: &Event| matches!(event, Event::Said { text } if text.starts_with("auditor: user-"));
+    assert!(events.iter().any(|(at, event)| alone.contains(at) && is_login(event)));
 }

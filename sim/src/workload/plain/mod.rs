@@ -3,6 +3,7 @@
 
 pub(super) mod admin;
 mod ages;
+pub(super) mod auditor;
 pub(super) mod committer;
 pub(super) mod consumer;
 pub(super) mod errands;

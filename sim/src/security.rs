@@ -1,0 +1,68 @@
+//! What a driver does for security, without TLS: the nodes' configuration, the identity of clients, and PBKDF2.
+//!
+//! Invariant: every result depends on its arguments alone, so the cache changes no run.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
+
+use kauri_core::security::{Mode, Proof, SecurityConfig, Transport, Verified};
+use kauri_protocol::sasl::{Secret, scram::Hash};
+
+use crate::{client, time::Span};
+
+/// Shorter than an operator may choose, so that many connections outlive their session.
+pub(crate) const SESSION_LIFETIME: Span = Span::seconds(15);
+/// Where clients that log in connect from.
+const LOGIN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 2, 3));
+/// The super user that the certificates of all other clients name.
+const WORKLOAD_USER: &str = "workload";
+
+/// Hash, password, salt and iterations.
+type Salting = (Hash, Vec<u8>, Vec<u8>, u32);
+
+thread_local! {
+    /// All runs use the same few passwords and salts.
+    static SALTED: RefCell<BTreeMap<Salting, Secret>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+pub(crate) fn cluster_key() -> Secret {
+    Secret::new([7; 32])
+}
+
+pub(crate) fn configuration() -> SecurityConfig {
+    SecurityConfig {
+        session_lifetime: Duration::from_nanos(SESSION_LIFETIME.0),
+        super_users: vec![WORKLOAD_USER.to_owned()],
+        ..SecurityConfig::new(Mode::On, vec![cluster_key()])
+    }
+}
+
+/// What a node is told about a new connection of a client.
+pub(crate) fn identity(is_secure: bool, logs_in: bool) -> (IpAddr, Transport) {
+    match (is_secure, logs_in) {
+        (false, _) => (client::ADDRESS, Transport::Plaintext),
+        (true, false) => (client::ADDRESS, Transport::Tls { user: Some(WORKLOAD_USER.to_owned()) }),
+        (true, true) => (LOGIN_ADDRESS, Transport::Tls { user: None }),
+    }
+}
+
+pub(crate) fn verify(proof: &Proof) -> Verified {
+    match proof {
+        Proof::Password { hash, password, salt, iterations } => {
+            Verified::SaltedPassword(salt_password(*hash, password, salt, *iterations))
+        }
+        Proof::Token(_) => unreachable!("simulated nodes do not offer OAUTHBEARER"),
+    }
+}
+
+/// [`Hash::salt_password`], computed once for each thread.
+pub(crate) fn salt_password(hash: Hash, password: &Secret, salt: &[u8], iterations: u32) -> Secret {
+    let key = (hash, password.expose().to_vec(), salt.to_vec(), iterations);
+    SALTED.with_borrow_mut(|known| {
+        known.entry(key).or_insert_with(|| hash.salt_password(password, salt, iterations)).clone()
+    })
+}

@@ -1,0 +1,279 @@
+//! One connection of the auditor: its login, its session, and the judgement of its responses.
+//!
+//! Invariant: it has one request under way at most, and never dials again: a session ends with its socket.
+
+use bytes::Bytes;
+use kauri_core::security::{ADMIN, admin_password};
+use kauri_protocol::{
+    ErrorCode, Reader, RequestMessage, Str,
+    messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse},
+    sasl::{self, Mechanism, Secret, scram},
+};
+
+use super::{
+    super::{
+        kafka::version,
+        wire::{self, Wire},
+    },
+    changes::{self, QUOTA_BYTES},
+    model::{Asked, Change, Fact, Model, Truth},
+    probes::{Decision, PRODUCED, Probe},
+};
+use crate::{
+    client::ClientSocket,
+    dice::Dice,
+    security::{self, SESSION_LIFETIME},
+    time::{Instant, Span},
+};
+
+/// Longer than a node waits for the others, and than a quota holds one probe.
+const PATIENCE: Span = Span::seconds(8);
+/// A client may use so much of its quota at once.
+const BURST: Span = Span::seconds(10);
+
+/// What a connection logs in with.
+#[derive(Clone, Debug)]
+pub(super) struct Login {
+    pub(super) user: String,
+    pub(super) mechanism: Mechanism,
+    /// For the administrator, 0 is the right one.
+    pub(super) password: u64,
+}
+
+/// The request that is under way.
+#[derive(Debug)]
+pub(super) enum Step {
+    Handshake,
+    First(scram::Client),
+    /// With what a server that knows the password responds.
+    Proof(Secret),
+    Probe(Probe),
+    Change(Change),
+}
+
+/// What a response means to the auditor.
+pub(super) enum Outcome {
+    Continues,
+    LoggedIn,
+    LoginRefused,
+    Served,
+    Changed(ErrorCode, Option<Str>),
+}
+
+pub(super) struct Connection {
+    pub(super) node: usize,
+    pub(super) login: Login,
+    pub(super) wire: Wire<()>,
+    /// When it sends its next probe. The administrator's connection sends none.
+    pub(super) probe_at: Option<Instant>,
+    pub(super) step: Option<Step>,
+    sent_at: Instant,
+    /// The session began before this.
+    logged_in_at: Option<Instant>,
+    /// Since when Produce requests are counted against a quota, and their bytes.
+    produced: Option<(Instant, u64)>,
+    /// By how much the node's monotonic clock is fast.
+    rate_ppm: i64,
+    dice: Dice,
+}
+
+/// Sends one request, in a version that it draws.
+pub(super) struct Sender<'a>(&'a mut Connection);
+
+impl Sender<'_> {
+    pub(super) fn send<M: RequestMessage>(self, request: &M) {
+        self.send_within(request, 0, i16::MAX);
+    }
+
+    pub(super) fn send_within<M: RequestMessage>(self, request: &M, oldest: i16, newest: i16) {
+        let Connection { wire, sent_at, node, dice, .. } = self.0;
+        wire.request(*sent_at, *node, request, version(dice, M::API).clamp(oldest, newest), ());
+    }
+}
+
+impl Login {
+    fn secret(&self) -> Secret {
+        if self.user == ADMIN && self.password == 0 {
+            admin_password(&security::cluster_key())
+        } else {
+            changes::password(self.password)
+        }
+    }
+
+    fn is_right(&self, model: &Model, asked: Asked) -> Truth {
+        if self.user == ADMIN {
+            return if self.password == 0 { Truth::Yes } else { Truth::No };
+        }
+        model.any(asked, |fact| {
+            matches!(fact, Fact::Password { user, hash, password } if *user == self.user
+                && *password == self.password
+                && [Mechanism::Plain, Mechanism::Scram(*hash)].contains(&self.mechanism))
+        })
+    }
+}
+
+impl Connection {
+    pub(super) fn open(
+        now: Instant,
+        socket: ClientSocket,
+        node: usize,
+        rate_ppm: i64,
+        login: Login,
+        dice: Dice,
+    ) -> Self {
+        let mut connection = Self {
+            node,
+            login,
+            wire: Wire::new("auditor", PATIENCE).with_sockets_from(socket),
+            probe_at: None,
+            step: None,
+            sent_at: now,
+            logged_in_at: None,
+            produced: None,
+            rate_ppm,
+            dice,
+        };
+        connection.log_in(now);
+        connection
+    }
+
+    /// For the first time, or again (KIP-368).
+    pub(super) fn log_in(&mut self, now: Instant) {
+        let mechanism = Str::from_static(self.login.mechanism.name());
+        self.begin(now, Step::Handshake).send(&SaslHandshakeRequest { mechanism });
+    }
+
+    pub(super) fn probe(&mut self, now: Instant, probe: Probe) {
+        probe.send(self.begin(now, Step::Probe(probe)));
+    }
+
+    pub(super) fn change(&mut self, now: Instant, change: &Change) {
+        change.send(self.begin(now, Step::Change(change.clone())));
+    }
+
+    /// Whether its last requests were Produce requests that a quota counts.
+    pub(super) fn is_metered(&self) -> bool {
+        self.produced.is_some()
+    }
+
+    /// Takes the response to the request that is under way. An error says how it contradicts the model.
+    pub(super) fn judge(
+        &mut self,
+        now: Instant,
+        model: &Model,
+        body: &mut Reader,
+        version: i16,
+    ) -> Result<Outcome, String> {
+        let step = self.step.take().expect("a response has a request");
+        let asked = Asked { node: self.node, at: self.sent_at };
+        self.judge_session(model, asked, &step)?;
+        match step {
+            Step::Handshake => {
+                let code = wire::read::<SaslHandshakeResponse>(body, version)?.error_code;
+                if code != ErrorCode::None {
+                    return Err(format!("SaslHandshake got {code}"));
+                }
+                if let Mechanism::Scram(hash) = self.login.mechanism {
+                    let (client, message) = scram::Client::start(hash, &self.login.user, &now.0.to_string());
+                    self.authenticate(now, Step::First(client), message.into());
+                } else {
+                    let message = sasl::plain_message(&self.login.user, &self.login.secret());
+                    self.authenticate(now, Step::Proof(Secret::new("")), message.into());
+                }
+                Ok(Outcome::Continues)
+            }
+            Step::First(client) => {
+                let Mechanism::Scram(hash) = self.login.mechanism else { unreachable!("PLAIN has one message") };
+                let response = wire::read::<SaslAuthenticateResponse>(body, version)?;
+                let salted =
+                    |salt: &[u8], iterations| security::salt_password(hash, &self.login.secret(), salt, iterations);
+                // Unknown users get a challenge too.
+                let proof = client.prove(&response.auth_bytes, salted);
+                let (message, expected) =
+                    proof.ok_or_else(|| format!("SCRAM got no challenge, but {}", response.error_code))?;
+                self.authenticate(now, Step::Proof(expected), message.into());
+                // The salt was chosen for the first message, so the login is judged from then on.
+                self.sent_at = asked.at;
+                Ok(Outcome::Continues)
+            }
+            Step::Proof(expected) => {
+                let response = wire::read::<SaslAuthenticateResponse>(body, version)?;
+                let (code, is_accepted) = (response.error_code, response.error_code == ErrorCode::None);
+                let is_right = self.login.is_right(model, asked);
+                if !is_right.permits(is_accepted) || !(is_accepted || code == ErrorCode::SaslAuthenticationFailed) {
+                    return Err(format!("the login got {code}; is the password right: {is_right:?}"));
+                }
+                if !is_accepted {
+                    return Ok(Outcome::LoginRefused);
+                }
+                if response.auth_bytes != expected.expose() {
+                    return Err("the node did not prove that it knows the password".to_owned());
+                }
+                self.logged_in_at = Some(now);
+                Ok(Outcome::LoggedIn)
+            }
+            Step::Probe(probe) => {
+                for Decision { operation, resource, name, is_allowed } in probe.read(body, version)? {
+                    if !model.allows(asked, &self.login.user, operation, resource, &name).permits(is_allowed) {
+                        let (did, should) = if is_allowed { ("allows", "deny") } else { ("denies", "allow") };
+                        let name = name.as_str();
+                        return Err(format!(
+                            "{probe:?} {did} {operation:?} on {resource:?} {name}, which the ACLs {should}"
+                        ));
+                    }
+                }
+                if matches!(probe, Probe::Produce(_)) {
+                    self.judge_quota(now, model)?;
+                }
+                Ok(Outcome::Served)
+            }
+            Step::Change(change) => change.read(body, version).map(|(code, message)| Outcome::Changed(code, message)),
+        }
+    }
+
+    /// Whether the node was allowed to respond at all.
+    fn judge_session(&self, model: &Model, asked: Asked, step: &Step) -> Result<(), String> {
+        let Some(logged_in_at) = self.logged_in_at else { return Ok(()) };
+        let exists = model.any(asked, |fact| matches!(fact, Fact::Password { user, .. } if *user == self.login.user));
+        if self.login.user != ADMIN && exists == Truth::No {
+            return Err(format!("{step:?} is served after the user was removed"));
+        }
+        let age = self.on_node_clock(asked.at.since(logged_in_at));
+        if matches!(step, Step::Probe(_) | Step::Change(_)) && age > SESSION_LIFETIME {
+            return Err(format!("{step:?} is served {age} after the login, and sessions last {SESSION_LIFETIME}"));
+        }
+        Ok(())
+    }
+
+    /// A Produce request starts only if the quota covers all before it.
+    fn judge_quota(&mut self, now: Instant, model: &Model) -> Result<(), String> {
+        let (since, bytes) = self.produced.take().unwrap_or((self.sent_at, 0));
+        let asked = Asked { node: self.node, at: since };
+        let has_quota = model.any(asked, |fact| matches!(fact, Fact::Quota { user } if *user == self.login.user));
+        if has_quota != Truth::Yes || !model.has_steady_quotas(asked) {
+            return Ok(());
+        }
+        let time = self.on_node_clock(now.since(since));
+        if Span::seconds(bytes).0 / u64::from(QUOTA_BYTES) > (time + BURST).0 {
+            return Err(format!(
+                "Produce is served after {bytes} bytes in {time}, with a quota of {QUOTA_BYTES} per second"
+            ));
+        }
+        self.produced = Some((since, bytes + PRODUCED.len() as u64));
+        Ok(())
+    }
+
+    fn on_node_clock(&self, span: Span) -> Span {
+        Span(span.0.saturating_add_signed((span.0 / 1_000_000).cast_signed() * self.rate_ppm))
+    }
+
+    fn authenticate(&mut self, now: Instant, step: Step, auth_bytes: Bytes) {
+        self.begin(now, step).send(&SaslAuthenticateRequest { auth_bytes });
+    }
+
+    fn begin(&mut self, now: Instant, step: Step) -> Sender<'_> {
+        assert!(self.step.replace(step).is_none(), "one request at a time");
+        self.sent_at = now;
+        Sender(self)
+    }
+}

@@ -1,0 +1,276 @@
+//! The auditor: an administrator who changes users, ACLs and quotas, and users who log in and try what they may do.
+//!
+//! Invariant: one change is under way at a time, and every response is judged by the [`model`]. A connection that ends
+//! proves nothing, because faults end connections too; after the chaos a change and a user's request must succeed.
+
+mod changes;
+mod connection;
+mod model;
+mod probes;
+
+use std::collections::BTreeMap;
+
+use kauri_core::security::ADMIN;
+use kauri_protocol::{
+    ErrorCode,
+    sasl::{Mechanism, scram::Hash},
+};
+
+use self::{
+    connection::{Connection, Login, Outcome, Step},
+    model::{Change, Fact, Model},
+    probes::{Probe, TOPICS},
+};
+use super::wire::Heard;
+use crate::{
+    client::{Client, ClientEffects, ClientInput, ClientSocket},
+    dice::Dice,
+    history::{History, Partition},
+    node::node_id,
+    plan::{AuditorPlan, Plan},
+    time::{Instant, Span},
+};
+
+/// Connections that send probes.
+const USERS_MAX: usize = 6;
+const MECHANISMS: [Mechanism; 3] = [Mechanism::Scram(Hash::Sha256), Mechanism::Scram(Hash::Sha512), Mechanism::Plain];
+/// Between two steps at most, on average, once the chaos is over.
+const HEAL_PAUSE: Span = Span::milliseconds(500);
+
+pub(in crate::workload) struct Auditor {
+    seed: u64,
+    /// Of the monotonic clock of each node.
+    rates_ppm: Vec<i64>,
+    dice: Dice,
+    pause: Span,
+    model: Model,
+    connections: BTreeMap<ClientSocket, Connection>,
+    next_socket: u64,
+    closes: Vec<ClientSocket>,
+    /// The connection for the next change.
+    administrator: Option<ClientSocket>,
+    /// The change that is not known to be committed.
+    change: Option<Change>,
+    change_at: Instant,
+    login_at: Instant,
+    healing: bool,
+    changed_since_heal: bool,
+    served_since_heal: bool,
+}
+
+impl Auditor {
+    pub(in crate::workload) fn new(plan: &Plan, auditor: &AuditorPlan) -> Self {
+        Self {
+            seed: plan.seed,
+            rates_ppm: plan.nodes.iter().map(|node| node.monotonic_rate_ppm).collect(),
+            dice: Dice::new(plan.seed, "auditor", 0, 0),
+            pause: auditor.pause,
+            model: Model::new(plan.nodes.len()),
+            connections: BTreeMap::new(),
+            next_socket: 0,
+            closes: Vec::new(),
+            administrator: None,
+            change: None,
+            change_at: Instant::default(),
+            login_at: Instant::default(),
+            healing: false,
+            changed_since_heal: false,
+            served_since_heal: false,
+        }
+    }
+
+    fn open(&mut self, now: Instant, login: Login) -> ClientSocket {
+        let (socket, node) = (ClientSocket(self.next_socket), self.dice.index(self.rates_ppm.len()));
+        self.next_socket += 1;
+        let dice = Dice::new(self.seed, "auditor connection", 0, socket.0 as usize);
+        self.connections.insert(socket, Connection::open(now, socket, node, self.rates_ppm[node], login, dice));
+        socket
+    }
+
+    fn close(&mut self, now: Instant, socket: ClientSocket) {
+        let Some(connection) = self.connections.remove(&socket) else { return };
+        self.closes.push(socket);
+        if matches!(connection.step, Some(Step::Change(_))) {
+            self.model.doubt();
+        }
+        if self.administrator == Some(socket) {
+            self.administrator = None;
+            self.change_at = now + self.dice.exponential(self.pause);
+        }
+    }
+
+    /// Most logins are right, unless the user was removed.
+    fn draw_login(&mut self) -> Login {
+        let (users, mechanism) = (changes::users(&self.model), *self.dice.pick(&MECHANISMS));
+        let password = self.dice.below(changes::PASSWORDS);
+        let user = match self.dice.below(16) {
+            0 => changes::user(users),
+            other if other == 1 || users == 0 => ADMIN.to_owned(),
+            _ => changes::recent_user(&self.model, &mut self.dice),
+        };
+        let newest =
+            self.model.facts().rev().find(|fact| matches!(fact, Fact::Password { user: of, .. } if *of == user));
+        match newest {
+            Some(&Fact::Password { hash, password, .. }) if self.dice.below(4) > 0 => {
+                let mechanism = if mechanism == Mechanism::Plain { mechanism } else { Mechanism::Scram(hash) };
+                Login { user, mechanism, password }
+            }
+            _ => Login { user, mechanism, password },
+        }
+    }
+
+    fn take(&mut self, now: Instant, socket: ClientSocket, outcome: Outcome, history: &mut History) {
+        let connection = self.connections.get_mut(&socket).expect("it has just had a response");
+        match outcome {
+            Outcome::Continues => {}
+            Outcome::LoginRefused => self.close(now, socket),
+            Outcome::LoggedIn if self.administrator == Some(socket) => {
+                let change = self.change.get_or_insert_with(|| {
+                    let change = changes::draw(&self.model, &mut self.dice);
+                    self.model.begin(&change);
+                    change
+                });
+                history.note(|| format!("auditor: asks node {} for {change:?}", connection.node));
+                connection.change(now, change);
+            }
+            Outcome::LoggedIn => {
+                history
+                    .note(|| format!("auditor: {} has logged in at node {}", connection.login.user, connection.node));
+                connection.probe_at = Some(now);
+            }
+            Outcome::Served => {
+                self.served_since_heal |= self.healing && connection.login.user != ADMIN;
+                connection.probe_at = Some(now + self.dice.exponential(self.pause));
+                if connection.is_metered() && self.dice.coin() {
+                    connection.probe(now, Probe::Produce(TOPICS[0]));
+                }
+            }
+            Outcome::Changed(code, message) => {
+                history.note(|| format!("auditor: the change got {code} {message:?}"));
+                self.changed(now, code, message.as_deref(), history);
+                self.close(now, socket);
+            }
+        }
+    }
+
+    fn changed(&mut self, now: Instant, code: ErrorCode, message: Option<&str>, history: &mut History) {
+        let change = self.change.take().expect("it was sent");
+        match code {
+            ErrorCode::None => {}
+            // An earlier request has removed the user.
+            ErrorCode::ResourceNotFound if change.adds.is_none() => return,
+            _ => {
+                if matches!(code, ErrorCode::ClusterAuthorizationFailed | ErrorCode::InvalidRequest) {
+                    history.breach(format!("auditor: {change:?} is refused with {code}"));
+                }
+                self.model.doubt();
+                self.change = Some(change);
+                return;
+            }
+        }
+        // The message ends with the ids of the nodes that could not be reached.
+        let unreachable: Vec<&str> = message.into_iter().flat_map(|text| text.split([' ', ','])).collect();
+        for node in 0..self.rates_ppm.len() {
+            if !unreachable.contains(&node_id(node).to_string().as_str()) {
+                self.model.acknowledge(node, now);
+            }
+        }
+        self.changed_since_heal |= self.healing && message.is_none();
+        // A node that is behind shows it only for a moment.
+        for connection in self.connections.values_mut().filter(|it| it.step.is_none() && it.probe_at.is_some()) {
+            connection.probe(now, Probe::Metadata);
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.connections.len() < USERS_MAX + usize::from(self.administrator.is_some())
+    }
+
+    fn is_done(&self) -> bool {
+        self.changed_since_heal && self.served_since_heal
+    }
+}
+
+impl Client for Auditor {
+    fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
+        let socket = match input {
+            ClientInput::Connected { socket } | ClientInput::Frame { socket, .. } => socket,
+            ClientInput::Down { socket } => return self.close(now, socket),
+            ClientInput::Heal => {
+                (self.healing, self.pause) = (true, self.pause.min(HEAL_PAUSE));
+                (self.change_at, self.login_at) = (now, now);
+                return;
+            }
+        };
+        let Some(connection) = self.connections.get_mut(&socket) else { return };
+        let mut heard = Vec::new();
+        let judged = connection.wire.handle(input, &mut heard).and_then(|()| match heard.pop() {
+            Some(Heard::Answer { version, mut body, .. }) => connection.judge(now, &self.model, &mut body, version),
+            Some(Heard::Lost { .. }) | None => Ok(Outcome::Continues),
+        });
+        match judged {
+            Ok(outcome) => self.take(now, socket, outcome, history),
+            Err(error) => {
+                let (Login { user, mechanism, .. }, node) = (&connection.login, connection.node);
+                let (mechanism, at) = (mechanism.name(), now.since(Instant::default()));
+                history.breach(format!("auditor: {user} with {mechanism} at node {node}, after {at}: {error}"));
+                self.close(now, socket);
+            }
+        }
+    }
+
+    fn poll(&mut self, now: Instant, effects: &mut ClientEffects, _history: &mut History) {
+        let mut ended = Vec::new();
+        for (socket, connection) in &mut self.connections {
+            if connection.wire.next_deadline().is_some_and(|at| at <= now) {
+                ended.push(*socket);
+            } else if connection.step.is_none() && connection.probe_at.is_some_and(|at| at <= now) {
+                match self.dice.below(40) {
+                    0 => ended.push(*socket),
+                    1 => connection.log_in(now),
+                    _ => connection.probe(now, Probe::draw(&mut self.dice)),
+                }
+            }
+        }
+        for socket in ended {
+            self.close(now, socket);
+        }
+        if !self.is_done() && self.administrator.is_none() && self.change_at <= now {
+            let login = Login { user: ADMIN.to_owned(), mechanism: *self.dice.pick(&MECHANISMS), password: 0 };
+            self.administrator = Some(self.open(now, login));
+        }
+        if !self.is_done() && self.has_room() && self.login_at <= now {
+            self.login_at = now + self.dice.exponential(self.pause);
+            let login = self.draw_login();
+            self.open(now, login);
+        }
+        self.connections.values_mut().for_each(|connection| connection.wire.poll(effects));
+        effects.closes.append(&mut self.closes);
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        let own = [self.administrator.is_none().then_some(self.change_at), self.has_room().then_some(self.login_at)];
+        let connections = self.connections.values().filter_map(|it| it.wire.next_deadline().or(it.probe_at));
+        own.into_iter().flatten().filter(|_| !self.is_done()).chain(connections).min()
+    }
+
+    fn has_healed(&self, _history: &History) -> bool {
+        self.is_done()
+    }
+
+    fn stuck(&self, _history: &History) -> Vec<Partition> {
+        Vec::new()
+    }
+
+    fn waits_for(&self, _history: &History) -> String {
+        if self.changed_since_heal {
+            "auditor: no user was served".to_owned()
+        } else {
+            format!("auditor: no change reached all nodes; under way: {:?}", self.change)
+        }
+    }
+
+    fn logs_in(&self) -> bool {
+        true
+    }
+}
