@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kauri_protocol::{
+    acl::{Operation, Resource},
     api::API_TABLE,
     header::request_frame,
     messages::{
@@ -12,7 +13,8 @@ use kauri_protocol::{
         FindCoordinatorRequest, HeartbeatRequest, IncrementalAlterConfigsRequest, InitProducerIdRequest,
         JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
         ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
-        OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SyncGroupRequest,
+        OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
+        SyncGroupRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         create_acls::AclCreation,
         delete_acls::DeleteAclsFilter,
@@ -32,7 +34,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{client::*, world::World};
+use super::{access, client::*, logins, world::World};
 use crate::{ids::NodeId, io::Input, rng::Stream};
 
 /// A request in every version that has all its fields.
@@ -85,8 +87,14 @@ fn frames_of_groups(frames: &mut Vec<Bytes>) {
     all(&DeleteGroupsRequest { groups_names: vec![group_id] }, frames);
 }
 
-/// What administration tools ask about and this broker has none of.
+/// Logins, and what administration tools ask about them.
 fn frames_of_tools(frames: &mut Vec<Bytes>) {
+    all(&SaslHandshakeRequest { mechanism: Str::from("PLAIN") }, frames);
+    all(&SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0a\0b") }, frames);
+    all(&logins::password_request("a", "other"), frames);
+    all(&access::quota_request("a", "producer_byte_rate", Some(1e9)), frames);
+    all(&CreateAclsRequest { creations: vec![access::allow("a", Operation::Read, Resource::Topic, TOPIC)] }, frames);
+    all(&access::all_acls(), frames);
     all(&DescribeAclsRequest::default(), frames);
     all(&CreateAclsRequest { creations: vec![AclCreation::default(); 3] }, frames);
     all(&DeleteAclsRequest { filters: vec![DeleteAclsFilter::default(); 3] }, frames);
@@ -98,7 +106,7 @@ fn frames_of_tools(frames: &mut Vec<Bytes>) {
     }
 }
 
-fn frames() -> Vec<Bytes> {
+pub(super) fn frames() -> Vec<Bytes> {
     let mut frames = Vec::new();
     let version = |text: &str| Str::from(text);
     all(&ApiVersionsRequest { client_software_name: version("a"), client_software_version: version("1") }, &mut frames);
@@ -198,7 +206,15 @@ fn every_api_in_every_version_ends_in_an_answer_or_a_closed_connection() {
 
 #[test]
 fn changed_cut_and_random_frames_harm_nobody() {
-    let mut world = World::formed(1);
+    survives_random_frames(World::formed(1));
+}
+
+#[test]
+fn nor_do_those_of_an_administrator_with_security_on() {
+    survives_random_frames(World::secured(1, logins::secure));
+}
+
+fn survives_random_frames(mut world: World) {
     let node = world.create_topic(1);
     let frames = frames();
     let mut random = Stream::new(11, NodeId(0), "hostile", 0);

@@ -1,5 +1,6 @@
 //! Stories about whole nodes, told exactly; the simulator explores the rest at random.
 
+mod access;
 mod administration;
 mod batches;
 mod checkpoints;
