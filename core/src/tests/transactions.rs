@@ -383,3 +383,14 @@ fn a_batch_for_an_unknown_topic_id_is_refused() {
     }
     assert_eq!((story.end(5, true), story.committed()), (ErrorCode::None, stable(&["b"])));
 }
+
+#[test]
+fn a_write_that_names_the_producer_of_another_transactional_id_fails_alone() {
+    let mut story = Story::new();
+    let (forger, producer) = (story.world.connect(NodeId(1)), story.producer);
+    let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(producer, 9) };
+    story.world.send(forger, &forged, 5);
+    assert_eq!(story.send_offset(5, 1), ErrorCode::None);
+    let refused = story.world.wait::<TxnOffsetCommitRequest>(forger);
+    assert_eq!(refused.topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
+}

@@ -15,7 +15,7 @@ use crate::{
     coordinator::transaction::{Reply, TransactionalId},
     ids::{GroupId, NodeId, Term, Waiter},
     limits::RAFT_LANE_PAYLOAD_BYTES_MAX,
-    participant::{OpenTransaction, ProducerIdentity},
+    participant::OpenTransaction,
     time::Monotonic,
 };
 
@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// What waits for a call.
 #[derive(Clone, Debug)]
 pub(super) enum Purpose {
-    Join { participant: GroupId, producer: ProducerIdentity },
+    Join(super::joining::Key),
     Marker { coordinator: GroupId, term: Term, id: TransactionalId, number: u64, participant: GroupId },
     Resolve { participant: GroupId, transaction: OpenTransaction<()>, caller: Option<Waiter>, until: Monotonic },
 }

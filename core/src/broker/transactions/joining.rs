@@ -33,7 +33,10 @@ pub(in crate::broker) enum Write {
     Offsets { group: GroupName, commit: CommitOffsets, waiter: Waiter },
 }
 
-type Key = (GroupId, ProducerIdentity);
+/// A participant and a producer.
+type Writer = (GroupId, ProducerIdentity);
+/// Any client can name any producer. A write must not wait for a call about another transactional id, and fail with it.
+pub(super) type Key = (Writer, TransactionalId);
 
 #[derive(Debug, Default)]
 pub(super) struct Joins {
@@ -44,7 +47,6 @@ pub(super) struct Joins {
 
 #[derive(Debug)]
 struct Join {
-    id: TransactionalId,
     /// Without its number.
     tag: TransactionTag,
     term: Term,
@@ -74,9 +76,9 @@ impl Joins {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    fn take(&mut self, key: Key) -> Option<Join> {
-        let join = self.waiting.remove(&key)?;
-        self.deadlines.remove(&(join.deadline, key));
+    fn take(&mut self, key: &Key) -> Option<Join> {
+        let join = self.waiting.remove(key)?;
+        self.deadlines.remove(&(join.deadline, key.clone()));
         self.bytes -= join.writes.iter().map(Write::bytes).sum::<usize>();
         Some(join)
     }
@@ -89,11 +91,11 @@ impl Broker {
         &mut self,
         now: Now,
         (id, version): (&str, u8),
-        key: Key,
+        writer: Writer,
         (group, commit): (GroupName, CommitOffsets),
         waiter: Waiter,
     ) {
-        self.write_in_transaction(now, (id, version), key, Write::Offsets { group, commit, waiter });
+        self.write_in_transaction(now, (id, version), writer, Write::Offsets { group, commit, waiter });
     }
 
     /// A leader begins to serve. It asks the coordinator before it adds to a transaction that is open already.
@@ -108,13 +110,16 @@ impl Broker {
         &mut self,
         now: Now,
         (id, version): (&str, u8),
-        key: Key,
+        writer: Writer,
         write: Write,
     ) {
-        let (group, producer) = key;
+        if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
+            return self.fail_write(write, ErrorCode::InvalidProducerIdMapping);
+        }
+        let ((group, producer), key) = (writer, (writer, TransactionalId::from(id)));
         let Some(term) = self.led_term(group) else { return self.fail_write(write, ErrorCode::NotLeaderOrFollower) };
         if self.transactions.joins.waiting.get(&key).is_some_and(|join| join.term != term) {
-            self.fail_join(key, ErrorCode::NotLeaderOrFollower);
+            self.fail_join(&key, ErrorCode::NotLeaderOrFollower);
         }
         // The state of a leader that does not serve yet may lack a marker.
         let state = self.participant(group).filter(|_| self.replicas[&group].is_serving());
@@ -123,7 +128,7 @@ impl Broker {
         let after = state.map_or(u64::MAX, |state| state.last_marker(producer.id).map_or(0, |marker| marker.number));
         let joins = &mut self.transactions.joins;
         if let Some(open) = open.filter(|_| !joins.waiting.contains_key(&key)) {
-            return self.propose_write(key, TransactionTag { version, ..open.tag }, write);
+            return self.propose_write(writer, TransactionTag { version, ..open.tag }, write);
         }
         if joins.bytes >= TRANSACTION_WAITING_BYTES_MAX {
             return self.fail_write(write, ErrorCode::NotEnoughReplicas);
@@ -132,42 +137,32 @@ impl Broker {
             joins.bytes += write.bytes();
             return join.writes.push(write);
         }
-        if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
-            return self.fail_write(write, ErrorCode::InvalidProducerIdMapping);
-        }
         let Some(coordinator) = partition_for::<TransactionsState>(&self.image, id) else {
             return self.fail_write(write, ErrorCode::NotEnoughReplicas);
         };
-        let id = TransactionalId::from(id);
         let action = Action::Join { producer, participants: vec![group], adds: version >= 2 };
-        let request = Request::Command { command: TransactionCommand { id: id.clone(), action }, after };
-        let purpose = Purpose::Join { participant: group, producer };
+        let request = Request::Command { command: TransactionCommand { id: key.1.clone(), action }, after };
+        let purpose = Purpose::Join(key.clone());
         let call = self.transactions.calls.start(now.monotonic, coordinator, request, purpose);
         let (tag, deadline) = (TransactionTag { number: 0, coordinator, version }, now.monotonic + TRANSACTION_WAIT);
         let joins = &mut self.transactions.joins;
         joins.bytes += write.bytes();
-        joins.deadlines.insert((deadline, key));
-        joins.waiting.insert(key, Join { id, tag, term, call, deadline, writes: vec![write] });
+        joins.deadlines.insert((deadline, key.clone()));
+        joins.waiting.insert(key, Join { tag, term, call, deadline, writes: vec![write] });
     }
 
-    pub(super) fn join_ended(
-        &mut self,
-        now: Now,
-        group: GroupId,
-        producer: ProducerIdentity,
-        result: Result<Reply, ErrorCode>,
-    ) {
-        let key = (group, producer);
+    pub(super) fn join_ended(&mut self, now: Now, key: Key, result: Result<Reply, ErrorCode>) {
+        let writer @ (group, producer) = key.0;
         let Some(term) = self.transactions.joins.waiting.get(&key).map(|join| join.term) else { return };
         let number = match result {
-            _ if self.led_term(group) != Some(term) => return self.fail_join(key, ErrorCode::NotLeaderOrFollower),
+            _ if self.led_term(group) != Some(term) => return self.fail_join(&key, ErrorCode::NotLeaderOrFollower),
             Ok(Reply::Joined(number)) => Some(number),
             Err(ErrorCode::InvalidTxnState) => None,
-            Err(ErrorCode::ProducerFenced) => return self.fail_join(key, ErrorCode::InvalidProducerEpoch),
+            Err(ErrorCode::ProducerFenced) => return self.fail_join(&key, ErrorCode::InvalidProducerEpoch),
             Err(error @ (ErrorCode::InvalidProducerIdMapping | ErrorCode::PolicyViolation)) => {
-                return self.fail_join(key, error);
+                return self.fail_join(&key, error);
             }
-            Ok(_) | Err(_) => return self.fail_join(key, ErrorCode::NotEnoughReplicas),
+            Ok(_) | Err(_) => return self.fail_join(&key, ErrorCode::NotEnoughReplicas),
         };
         match self.participant(group).and_then(|state| state.open_of(producer.id)) {
             // `kauri recover` went back to before its marker.
@@ -177,24 +172,26 @@ impl Broker {
                 self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer.id);
             }
         }
-        let Join { id, tag, writes, .. } = self.transactions.joins.take(key).expect("it was just looked at");
+        let Join { tag, writes, .. } = self.transactions.joins.take(&key).expect("it was just looked at");
         for (place, write) in writes.into_iter().enumerate() {
             match number {
-                Some(number) => self.propose_write(key, TransactionTag { number, ..tag }, write),
+                Some(number) => self.propose_write(writer, TransactionTag { number, ..tag }, write),
                 None if place == 0 => self.fail_write(write, ErrorCode::InvalidTxnState),
                 // It arrived after the call, perhaps in the next transaction.
-                None => self.write_in_transaction(now, (&id, tag.version), key, write),
+                None => self.write_in_transaction(now, (&key.1, tag.version), writer, write),
             }
         }
     }
 
     pub(super) fn expire_joins(&mut self, now: Now) {
-        while let Some(&(_, key)) = self.transactions.joins.deadlines.first().filter(|(at, _)| *at <= now.monotonic) {
-            self.fail_join(key, ErrorCode::NotEnoughReplicas);
+        while let Some((_, key)) =
+            self.transactions.joins.deadlines.first().filter(|(at, _)| *at <= now.monotonic).cloned()
+        {
+            self.fail_join(&key, ErrorCode::NotEnoughReplicas);
         }
     }
 
-    fn propose_write(&mut self, (group, producer): Key, tag: TransactionTag, write: Write) {
+    fn propose_write(&mut self, (group, producer): Writer, tag: TransactionTag, write: Write) {
         match write {
             Write::Batch(proposal) => self.queue_proposal(group, Proposal { transaction: Some(tag), ..proposal }),
             Write::Offsets { group: name, commit, waiter } if self.coordinators.leads(group) => {
@@ -205,7 +202,7 @@ impl Broker {
         }
     }
 
-    fn fail_join(&mut self, key: Key, error: ErrorCode) {
+    fn fail_join(&mut self, key: &Key, error: ErrorCode) {
         let join = self.transactions.joins.take(key).expect("the caller looked it up");
         self.transactions.calls.cancel(join.call);
         join.writes.into_iter().for_each(|write| self.fail_write(write, error));

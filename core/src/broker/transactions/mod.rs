@@ -147,7 +147,7 @@ impl Broker {
                 Purpose::Resolve { until, .. } if *until <= now.monotonic => {
                     Some(Err(ErrorCode::CoordinatorNotAvailable))
                 }
-                Purpose::Join { .. } | Purpose::Marker { .. } | Purpose::Resolve { .. } => None,
+                Purpose::Join(_) | Purpose::Marker { .. } | Purpose::Resolve { .. } => None,
             };
             match result {
                 Some(result) => {
@@ -165,7 +165,7 @@ impl Broker {
 
     fn call_ended(&mut self, now: Now, purpose: Purpose, result: Result<Reply, ErrorCode>) {
         match purpose {
-            Purpose::Join { participant, producer } => self.join_ended(now, participant, producer, result),
+            Purpose::Join(key) => self.join_ended(now, key, result),
             Purpose::Marker { coordinator, term, id, number, participant } => {
                 self.marker_call_ended((coordinator, id), (term, number), participant);
             }
