@@ -22,6 +22,9 @@ use crate::{
     time::Now,
 };
 
+/// Before a login. Kafka takes one, and a second one from a client that has to fall back to an older version.
+const VERSION_REQUESTS_MAX: u64 = 3;
+
 /// The rights of one request.
 #[derive(Clone, Copy)]
 pub(super) struct Access<'a> {
@@ -46,12 +49,8 @@ impl Access<'_> {
         let (reason, is_enforced) = match &client.login.session {
             _ if !client.is_tls && config.mode == Mode::On => ("the connection is plaintext", true),
             _ if matches!(api, ApiKey::SaslHandshake | ApiKey::SaslAuthenticate) => return true,
-            Some(session)
-                if session.until.is_some_and(|until| until <= now.monotonic) && !planted!(SessionNeverEnds) =>
-            {
-                ("the session is over", true)
-            }
-            _ if api == ApiKey::ApiVersions => return true,
+            Some(session) if session.is_over(now) => ("the session is over", true),
+            _ if api == ApiKey::ApiVersions && self.context.id.sequence < VERSION_REQUESTS_MAX => return true,
             _ if !client.is_tls => ("the connection is plaintext", false),
             None => ("the client has not logged in", config.mode == Mode::On),
             Some(_) => return true,

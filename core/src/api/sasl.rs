@@ -71,7 +71,8 @@ pub(super) fn authenticate(
 ) -> Progress {
     let Some(exchange) = &context.client.login.exchange else {
         let response = refusal(ErrorCode::IllegalSaslState, "SaslHandshake must come first");
-        return if context.client.login.session.is_none() && broker.config.requires_login() {
+        let session = context.client.login.session.as_ref();
+        return if session.map_or(broker.config.requires_login(), |session| session.is_over(now)) {
             Progress::Login(respond(context, &response), Err(CloseReason::NotLoggedIn))
         } else {
             done(context, &response)

@@ -9,7 +9,7 @@ use kauri_protocol::{error::ErrorCode, messages::Message, wire::Str};
 
 use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, waits_for};
 use crate::{
-    broker::{Broker, controller_client::ControllerError, security::audit::Outcome},
+    broker::{Broker, controller_client::ControllerError},
     ids::{NodeId, Waiter},
     metadata::{MetadataCommand, MetadataOutcome, commands::AlterSecurity, security::Change},
     time::Now,
@@ -134,5 +134,5 @@ fn audit(broker: &Broker, context: &RequestContext, change: &Change) {
             ("SetQuota", format!("User:{} Client:{}", entity.user, entity.client), format!("{}={value}", key.name()))
         }
     };
-    broker.security.audit.record(context, Outcome::Command, operation, &resource, &rule);
+    broker.security.audit.record_change(context, operation, &resource, &rule);
 }

@@ -13,7 +13,7 @@ use kauri_protocol::sasl::{
 use super::Client;
 use crate::{
     ids::ImageVersion,
-    limits::SECURITY_NAME_BYTES_MAX,
+    limits::{LOGIN_BYTES_MAX, SECURITY_NAME_BYTES_MAX},
     metadata::security::SecurityState,
     security::{ADMIN, ANONYMOUS, Claims, Proof, SecurityConfig, Verified, admin_password},
     time::{Monotonic, Now},
@@ -47,7 +47,7 @@ pub struct Session {
 #[derive(Clone, Debug)]
 pub(crate) enum Exchange {
     Chosen(Mechanism),
-    Challenged(Box<Challenge>),
+    Challenged(Arc<Challenge>),
     TokenRefused(Failure),
 }
 
@@ -93,6 +93,10 @@ struct Stored {
 }
 
 impl Session {
+    pub(crate) fn is_over(&self, now: Now) -> bool {
+        self.until.is_some_and(|until| until <= now.monotonic) && !planted!(SessionNeverEnds)
+    }
+
     pub(super) fn of_certificate(user: &str) -> Self {
         Self { user: user.into(), mechanism: None, until: None, credential: None }
     }
@@ -132,13 +136,15 @@ impl Authenticator {
     pub(crate) fn step(&mut self, now: Now, state: &SecurityState, exchange: &Exchange, message: &[u8]) -> Step {
         let malformed = || failed("", "the message is malformed");
         match exchange {
+            // The driver lets longer frames pass after the first login.
+            _ if message.len() > LOGIN_BYTES_MAX => malformed(),
             Exchange::Chosen(Mechanism::Scram(hash)) => {
                 let Some(first) = ClientFirst::parse(message) else { return malformed() };
                 let Stored { salt, iterations, .. } = self.stored(state, &first.user, *hash);
                 self.nonces += 1;
                 let nonce = scram::printable(self.process_key.derive("nonce", &self.nonces.to_be_bytes()).expose());
                 let (response, challenge) = first.challenge(*hash, &salt, iterations, &nonce);
-                Step::Continue(response, Exchange::Challenged(Box::new(challenge)))
+                Step::Continue(response, Exchange::Challenged(Arc::new(challenge)))
             }
             Exchange::Challenged(challenge) => {
                 let Challenge { user, hash, .. } = &**challenge;

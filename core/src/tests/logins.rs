@@ -20,7 +20,7 @@ use super::world::World;
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, GroupId, NodeId},
-    limits::{CLIENTS_MAX, LOGIN_TIMEOUT},
+    limits::{CLIENTS_MAX, LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
     security::{ADMIN, Claims, Mode, OAuthConfig, Proof, SecurityConfig, Transport, Verified, admin_password},
     time::Wall,
 };
@@ -199,6 +199,11 @@ fn before_a_login_only_versions_are_served_and_only_for_ten_seconds() {
     assert_eq!(world.authenticate(early, "no handshake").error_code, ErrorCode::IllegalSaslState);
     assert!(world.clients[&early].closed);
 
+    let greedy = world.stranger(NODE);
+    (0..1000).for_each(|_| world.send(greedy, &ApiVersionsRequest::default(), 0));
+    world.settle();
+    assert!(world.clients[&greedy].closed && world.clients[&greedy].received.len() < 2000);
+
     // A request behind a login that fails does not overtake it.
     let hasty = world.stranger(NODE);
     world.handshake(hasty, "PLAIN");
@@ -282,11 +287,11 @@ fn a_session_ends_at_its_first_late_request_unless_the_same_user_logs_in_again()
     let mut world = World::secured(1, secure);
     world.add_user("bob", "secret");
     world.add_user("eve", "secret");
-    let connections = [(); 4].map(|()| world.stranger(NODE));
+    let connections = [(); 6].map(|()| world.stranger(NODE));
     for connection in connections {
         assert_eq!(world.log_in(connection, SCRAM, "bob", "secret").session_lifetime_ms, 60_000);
     }
-    let [late, renewed, other_user, other_mechanism] = connections;
+    let [late, renewed, other_user, other_mechanism, lingering, long] = connections;
     assert_eq!(world.authenticate(late, "again").error_code, ErrorCode::IllegalSaslState);
     world.run_for(SESSION - Duration::from_secs(1));
     assert!(world.is_served(late));
@@ -294,6 +299,11 @@ fn a_session_ends_at_its_first_late_request_unless_the_same_user_logs_in_again()
     assert!(!world.clients[&late].closed && !world.is_served(late));
     assert_eq!(world.log_in(renewed, SCRAM, "bob", "secret").error_code, ErrorCode::None);
     assert!(world.is_served(renewed));
+    world.authenticate(lingering, "no handshake");
+    assert!(world.clients[&lingering].closed);
+    world.handshake(long, SCRAM.name());
+    let (_, first) = scram::Client::start(Hash::Sha256, "bob", &"n".repeat(LOGIN_BYTES_MAX));
+    assert_eq!(world.authenticate(long, first).error_code, ErrorCode::SaslAuthenticationFailed);
     for (connection, mechanism, user) in [(other_user, SCRAM, "eve"), (other_mechanism, Mechanism::Plain, "bob")] {
         assert_eq!(world.log_in(connection, mechanism, user, "secret").error_code, ErrorCode::SaslAuthenticationFailed);
         assert!(!world.is_served(connection));

@@ -1,7 +1,8 @@
 //! The audit log: logins, refusals and administrative commands, as log records with the tag [`AUDIT_TAG`].
 //!
 //! Invariant: whoever is refused causes a bounded number of records. Equal ones are counted and written once per second, and so
-//! are all beyond [`DISTINCT_MAX`] of one user. Every administrative command gets its own. No record holds a secret.
+//! are all beyond the allowance of one user, or of one address without a login. Every change of users, ACLs and quotas gets its
+//! own. No record holds a secret.
 
 use core::net::IpAddr;
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
@@ -11,7 +12,7 @@ use slog::{Logger, debug, info, warn};
 
 use crate::{
     metrics::{Family, Kind},
-    security::AUDIT_TAG,
+    security::{ANONYMOUS, AUDIT_TAG},
     session::RequestContext,
     time::Monotonic,
 };
@@ -19,8 +20,14 @@ use crate::{
 const WINDOW: Duration = Duration::from_secs(1);
 /// Records of one user and outcome in one window.
 const DISTINCT_MAX: usize = 100;
+/// The same for administrative commands: one request may name many topics.
+const COMMANDS_MAX: usize = 1000;
+/// The same for one address without a login.
+const STRANGERS_MAX: usize = 10;
+/// Beyond so many allowances in one window, further addresses share one.
+const ALLOWANCES_MAX: usize = 256;
 /// Of a text that a client chose.
-const TEXT_CHARACTERS_MAX: usize = 1024;
+const TEXT_CHARACTERS_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Outcome {
@@ -51,10 +58,13 @@ pub(crate) struct Audit {
     state: RefCell<State>,
 }
 
+/// A user, and an address if it has not logged in.
+type Allowance = (String, Option<IpAddr>, Outcome);
+
 #[derive(Default)]
 struct State {
-    /// By user and outcome: how often each line was repeated in this window, and how many had no room.
-    window: BTreeMap<(String, Outcome), (BTreeMap<Line, u64>, u64)>,
+    /// How often each line was repeated in this window, and how many had no room.
+    window: BTreeMap<Allowance, (BTreeMap<Line, u64>, u64)>,
     window_ends: Monotonic,
     totals: [u64; Outcome::ALL.len()],
 }
@@ -72,6 +82,17 @@ impl Outcome {
             Self::Allowed => "allowed",
             Self::Command => "command",
         }
+    }
+}
+
+impl Line {
+    fn new(context: &RequestContext, operation: &'static str, resource: &str, rule: &str) -> Self {
+        // An escaped control character takes six bytes.
+        let cut = |text: &str| {
+            text.chars().take(TEXT_CHARACTERS_MAX).map(|it| if it.is_control() { '?' } else { it }).collect()
+        };
+        let (address, client, api) = (context.client.address, cut(&context.client.id), context.api);
+        Self { address, client, api, operation, resource: cut(resource), rule: rule.to_owned() }
     }
 }
 
@@ -102,22 +123,23 @@ impl Audit {
         resource: &str,
         rule: &str,
     ) {
-        let cut = |text: &str| text.chars().take(TEXT_CHARACTERS_MAX).collect();
-        let line = || {
-            let (address, client, api) = (context.client.address, cut(&context.client.id), context.api);
-            Line { address, client, api, operation, resource: cut(resource), rule: rule.to_owned() }
-        };
         let mut state = self.state.borrow_mut();
         state.totals[outcome as usize] += 1;
-        if outcome == Outcome::Command {
-            return self.write(user, outcome, &line(), 1);
+        let mut allowance = (user.to_owned(), (user == ANONYMOUS).then_some(context.client.address), outcome);
+        if state.window.len() >= ALLOWANCES_MAX && !state.window.contains_key(&allowance) {
+            allowance.1 = None;
         }
-        let (lines, omitted) = state.window.entry((user.to_owned(), outcome)).or_default();
-        if lines.len() >= DISTINCT_MAX {
+        let lines_max = match (outcome, allowance.1) {
+            (Outcome::Command, _) => COMMANDS_MAX,
+            (Outcome::LoginFailed | Outcome::Refused, Some(_)) => STRANGERS_MAX,
+            _ => DISTINCT_MAX,
+        };
+        let (lines, omitted) = state.window.entry(allowance).or_default();
+        if lines.len() >= lines_max {
             *omitted += 1;
             return;
         }
-        let line = line();
+        let line = Line::new(context, operation, resource, rule);
         match lines.get_mut(&line) {
             Some(repeated) => *repeated += 1,
             None => {
@@ -127,6 +149,12 @@ impl Audit {
         }
     }
 
+    /// A change of users, ACLs or quotas. It is never left out.
+    pub(crate) fn record_change(&self, context: &RequestContext, operation: &'static str, resource: &str, rule: &str) {
+        self.state.borrow_mut().totals[Outcome::Command as usize] += 1;
+        self.write(context.client.user(), Outcome::Command, &Line::new(context, operation, resource, rule), 1);
+    }
+
     /// Writes the counts of a window that is over. A node has a turn at every tick.
     pub(super) fn poll(&mut self, now: Monotonic) {
         let state = self.state.get_mut();
@@ -134,13 +162,14 @@ impl Audit {
             return;
         }
         state.window_ends = now + WINDOW;
-        for ((user, outcome), (lines, omitted)) in std::mem::take(&mut state.window) {
+        for ((user, address, outcome), (lines, omitted)) in std::mem::take(&mut state.window) {
             for (line, count) in lines.into_iter().filter(|(_, count)| *count > 0) {
                 self.write(&user, outcome, &line, count);
             }
             if omitted > 0 {
                 warn!(self.logger, #AUDIT_TAG, "audit records were counted and not written";
-                    "outcome" => outcome.name(), "principal" => format!("User:{user}"), "count" => omitted);
+                    "outcome" => outcome.name(), "principal" => format!("User:{user}"),
+                    "address" => address.map(|address| address.to_string()).unwrap_or_default(), "count" => omitted);
             }
         }
     }
