@@ -9,6 +9,11 @@ use std::time::Duration;
 pub const PRODUCE_FRAME_BYTES_MAX: usize = 100 << 20;
 /// Largest request frame of any other API.
 pub const SMALL_FRAME_BYTES_MAX: usize = 1 << 20;
+/// Memory for the arrays of one decoded request. A Produce has room for every partition of a cluster.
+pub const REQUEST_ARRAYS_BYTES_MAX: usize = 17 << 20;
+/// The longest string of a request times its array elements: handlers look a name up for each partition. The longest topic name
+/// passes with any number of partitions.
+pub const REQUEST_COMPARISON_BYTES_MAX: usize = 128 << 20;
 /// Largest frame of a peer. Holds one maximal append message.
 pub const PEER_FRAME_BYTES_MAX: usize = 128 << 20;
 /// Largest first frame of a link: a hello and nothing else. Whoever opened the link may still be anybody.

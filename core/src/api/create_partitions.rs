@@ -80,7 +80,7 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
     let give_up = context.deadline(request.timeout_ms);
     let mut pending =
         Adding { response: CreatePartitionsResponse::default(), open: BTreeSet::new(), leaders: NewLeaders::default() };
-    let mut placer = Placer::new(broker.image());
+    let mut placer = None;
     let mut names = BTreeSet::new();
     let twice: BTreeSet<Str> = request
         .topics
@@ -98,7 +98,8 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the request names the topic twice"))
         } else {
             let before = partitions;
-            plan(broker, &mut placer, topic, &mut partitions).and_then(|command| {
+            let placer = placer.get_or_insert_with(|| Placer::new(broker.image()));
+            plan(broker, placer, topic, &mut partitions).and_then(|command| {
                 broker.check_partitions(&command)?;
                 if request.validate_only {
                     return Ok(());

@@ -94,7 +94,8 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
     let give_up = context.deadline(request.timeout_ms);
     let mut pending =
         Creating { response: CreateTopicsResponse::default(), open: BTreeSet::new(), leaders: NewLeaders::default() };
-    let mut placer = Placer::new(broker.image());
+    // It reads every partition, so a request that is refused makes none.
+    let mut placer = None;
     let mut partitions = 0;
     let mut names = BTreeSet::new();
     let twice: BTreeSet<Str> = request
@@ -131,7 +132,8 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                         result.topic_config_error_code = ErrorCode::TopicAuthorizationFailed;
                     }
                 }
-                let command = broker.plan_topic(&mut placer, &topic.name, &demand, configs)?;
+                let placer = placer.get_or_insert_with(|| Placer::new(broker.image()));
+                let command = broker.plan_topic(placer, &topic.name, &demand, configs)?;
                 let checked = broker.check_topic(&command);
                 if request.validate_only {
                     return checked;

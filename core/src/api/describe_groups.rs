@@ -81,7 +81,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
             described.group_state = Str::from_static(DEAD);
             if context.version >= 6 {
                 described.error_code = ErrorCode::GroupIdNotFound;
-                described.error_message = Some(Str::from(format!("there is no group \"{name}\"")));
+                described.error_message = Some(Str::from_static("there is no such group"));
             }
         }
     }

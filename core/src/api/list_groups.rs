@@ -1,5 +1,7 @@
 //! ListGroups: the groups that this node coordinates. Tools ask every node.
 
+use std::collections::BTreeMap;
+
 use kauri_protocol::{
     messages::{ListGroupsRequest, ListGroupsResponse, list_groups::ListedGroup},
     wire::Str,
@@ -15,9 +17,12 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     let passes = |filter: &[Str], value: &str| {
         filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
     };
+    // Once for each state, because a filter may be long.
+    let (wants_classic, mut states) = (passes(&request.types_filter, CLASSIC), BTreeMap::new());
     let all = broker.led_coordinators::<GroupsState>().flat_map(|groups| groups.iter());
     let wanted = all.filter(|(_, group)| {
-        passes(&request.states_filter, group.phase().name()) && passes(&request.types_filter, CLASSIC)
+        wants_classic
+            && *states.entry(group.phase().name()).or_insert_with_key(|state| passes(&request.states_filter, state))
     });
     let access = access(broker, context);
     let sees_all = access.may_on_cluster(Operation::Describe);

@@ -61,9 +61,13 @@ waits_for! {
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut request: MetadataRequest) -> Progress {
     if let Some(topics) = &mut request.topics {
+        // The Java client sends an empty name beside an id.
+        for topic in topics.iter_mut().filter(|topic| topic.topic_id != Uuid::ZERO) {
+            topic.name.take_if(|name| name.is_empty());
+        }
         // Once each: a name costs a few bytes, and the answer to it may be long.
         let mut seen = BTreeSet::new();
-        topics.retain(|topic| seen.insert((topic.name.clone(), TopicId(topic.topic_id))));
+        topics.retain(|topic| seen.insert(topic.name.clone().ok_or(TopicId(topic.topic_id))));
     }
     let mut open = BTreeSet::new();
     if creates_topics(broker, context, &request) {

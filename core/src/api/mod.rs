@@ -64,7 +64,7 @@ use kauri_protocol::{
     api::ApiKey,
     header::ResponseHeader,
     messages::{Message, leader::NodeEndpoint},
-    wire::Writer,
+    wire::{EncodeError, Writer},
 };
 
 use self::{
@@ -78,6 +78,7 @@ pub(crate) use self::{
 use crate::{
     broker::Broker,
     ids::NodeId,
+    limits::REQUEST_COMPARISON_BYTES_MAX,
     session::{CloseReason, Reply, Request, RequestContext},
     time::Now,
 };
@@ -115,7 +116,8 @@ fn tell_endpoint(broker: &Broker, endpoints: &mut Vec<NodeEndpoint>, leader: Nod
 
 /// Bytes behind the end of a request are ignored, as Kafka does: librdkafka sends three when it asks for all topics.
 fn decode<M: Message>(request: &mut Request) -> Result<M, CloseReason> {
-    M::decode(&mut request.body, request.context.version).map_err(|_| CloseReason::Malformed)
+    let body = M::decode(&mut request.body, request.context.version).map_err(|_| CloseReason::Malformed)?;
+    (request.body.comparison_bytes() <= REQUEST_COMPARISON_BYTES_MAX).then_some(body).ok_or(CloseReason::TooLarge)
 }
 
 /// The frame that answers `context`.
@@ -134,9 +136,12 @@ fn respond_with_records<M: Message>(context: &RequestContext, body: &M, beside_b
 fn respond_in_version<M: Message>(context: &RequestContext, body: &M, version: i16) -> Reply {
     let mut writer = Writer::for_frame();
     ResponseHeader { correlation_id: context.correlation }.encode(&mut writer, context.api, version);
-    body.encode(&mut writer, version).expect("a handler fills only what the version has");
-    let slices = writer.into_frame().expect("answers are bounded far below 2 GiB");
-    Reply::Frame { slices, beside_bytes: 0 }
+    match body.encode(&mut writer, version).and_then(|()| writer.into_frame()) {
+        Ok(slices) => Reply::Frame { slices, beside_bytes: 0 },
+        // A message may quote a name that the client chose.
+        Err(EncodeError::TooLong { .. }) => Reply::Close(CloseReason::TooLarge),
+        Err(error) => panic!("a handler fills only what the version has: {error}"),
+    }
 }
 
 fn done<M: Message>(context: &RequestContext, body: &M) -> Progress {

@@ -156,8 +156,11 @@ impl Asked {
             all.retain(|topic| access(broker, context).may(Operation::Describe, Resource::Topic, &topic.name));
             all
         });
-        let describe = |asked: OffsetFetchRequestTopic| {
+        // Once each: an index costs four bytes, and its metadata may be long.
+        let mut seen = BTreeSet::new();
+        let describe = |mut asked: OffsetFetchRequestTopic| {
             let name = asked.name.clone();
+            asked.partition_indexes.retain(|index| seen.insert((*index, name.clone())));
             let authorized = access(broker, context).topic(Operation::Describe, &name);
             describe(asked, |index| {
                 authorized?;

@@ -14,7 +14,7 @@ use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Uns
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, RequestId},
-    limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX},
+    limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX, REQUEST_ARRAYS_BYTES_MAX},
     security::Transport,
     time::Monotonic,
 };
@@ -41,6 +41,8 @@ pub enum CloseReason {
     UnsupportedRequest { key: i16, version: i16, from: IpAddr },
     #[error("the request cannot be decoded")]
     Malformed,
+    #[error("the request or its response is too large")]
+    TooLarge,
     /// acks=0 has no answer that could carry an error.
     #[error("a produce request without acknowledgement failed")]
     SilentFailure,
@@ -296,7 +298,7 @@ impl Connection {
 /// Reads the header of a request: everything that is needed to route it.
 fn parse(now: Monotonic, id: RequestId, client: &mut Arc<Client>, frame: Bytes) -> Result<Request, CloseReason> {
     let (api, frame_bytes) = (frame.first_chunk().copied(), frame.len());
-    let mut reader = Reader::new(frame);
+    let mut reader = Reader::with_budget_max(frame, REQUEST_ARRAYS_BYTES_MAX);
     let header = RequestHeader::decode(&mut reader).map_err(|error| match (error, api) {
         (DecodeError::UnknownApiKey { .. } | DecodeError::UnsupportedVersion { .. }, Some([k0, k1, v0, v1])) => {
             let (key, version) = (i16::from_be_bytes([k0, k1]), i16::from_be_bytes([v0, v1]));

@@ -284,7 +284,8 @@ impl Sessions {
             self.held_bytes -= before - connection.held_bytes();
             if connection.is_taken() {
                 self.stalls.remove(id);
-            } else {
+            } else if self.await_answer_room.is_empty() {
+                // While no request of others can start, a client cannot keep its responses by taking a byte now and then.
                 self.stalls.took(id, now.monotonic);
             }
             self.ready.insert(id);

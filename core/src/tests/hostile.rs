@@ -4,6 +4,7 @@ use bytes::Bytes;
 use kauri_protocol::{
     acl::{Operation, Resource},
     api::API_TABLE,
+    error::ErrorCode,
     header::request_frame,
     messages::{
         AlterConfigsRequest, ApiVersionsRequest, CreateAclsRequest, DeleteAclsRequest, DeleteGroupsRequest,
@@ -26,6 +27,7 @@ use kauri_protocol::{
         incremental_alter_configs::{ChangedConfig, ChangedResource},
         join_group::JoinGroupRequestProtocol,
         leave_group::MemberIdentity,
+        metadata::MetadataRequestTopic,
         offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
         offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
         offset_fetch::{OffsetFetchRequestGroup, OffsetFetchRequestTopic},
@@ -35,7 +37,7 @@ use kauri_protocol::{
 };
 
 use super::{access, client::*, logins, world::World};
-use crate::{ids::NodeId, io::Input, rng::Stream};
+use crate::{ids::NodeId, io::Input, limits::CLIENT_STALL_CROWDED_MAX, rng::Stream};
 
 /// A request in every version that has all its fields.
 fn all<R: RequestMessage>(request: &R, frames: &mut Vec<Bytes>) {
@@ -242,8 +244,70 @@ fn survives_random_frames(mut world: World) {
     }
     world.run_for(A_WHILE);
     let connection = world.connect(node);
-    assert_eq!(world.fetch(connection, 0).error_code, kauri_protocol::error::ErrorCode::None);
+    assert_eq!(world.fetch(connection, 0).error_code, ErrorCode::None);
     world.assert_nothing_waits();
+}
+
+#[test]
+fn a_response_is_not_many_times_as_long_as_its_request() {
+    let mut world = World::formed_with(1, |config| config.coordinator_partitions = 1);
+    let node = world.create_topic(1);
+    let connection = world.connect(node);
+    world.call(connection, &FindCoordinatorRequest { key: "g".into(), ..Default::default() }, 3);
+
+    let topic = |id| MetadataRequestTopic { name: Some(TOPIC.into()), topic_id: kauri_protocol::Uuid([id; 16]) };
+    let request = MetadataRequest { topics: Some((0..100).map(topic).collect()), ..Default::default() };
+    assert!(
+        world.call(connection, &request, 12).topics.iter().filter(|topic| !topic.partitions.is_empty()).count() <= 1
+    );
+    // The Java client names a topic by its id in this way.
+    let by_id =
+        MetadataRequestTopic { name: Some("".into()), topic_id: world.metadata(node, &[TOPIC]).topics[0].topic_id };
+    let request = MetadataRequest { topics: Some(vec![by_id; 100]), ..Default::default() };
+    assert_eq!(world.call(connection, &request, 12).topics, world.metadata(node, &[TOPIC]).topics);
+    let topics = Some(vec![OffsetFetchRequestTopic { name: TOPIC.into(), partition_indexes: vec![0; 100] }; 2]);
+    let response =
+        world.call(connection, &OffsetFetchRequest { group_id: "g".into(), topics, ..Default::default() }, 7);
+    assert_eq!(response.error_code, ErrorCode::None);
+    assert_eq!(response.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>(), 1);
+
+    // The message quoted the name, and was too long to encode.
+    let longest = Str::from("g".repeat(i16::MAX as usize));
+    let response =
+        world.call(connection, &DescribeGroupsRequest { groups: vec![longest.clone()], ..Default::default() }, 6);
+    assert!(response.groups[0].error_code.is_error());
+
+    let (many, long) = (world.connect(node), world.connect(node));
+    let mut request = produce_parts(-1, vec![(0, Bytes::new()); 1_000_000]);
+    world.send(many, &request, 3);
+    request.topic_data[0].partition_data.truncate(10_000);
+    request.topic_data[0].name = longest;
+    world.send(long, &request, 3);
+    world.settle();
+    assert!([many, long].iter().all(|connection| world.clients[connection].closed && !world.has_answer(*connection)));
+}
+
+#[test]
+fn a_client_that_reads_a_byte_now_and_then_keeps_nobody_waiting() {
+    let mut world = World::formed(1);
+    let slow = world.connect(NodeId(1));
+    world.clients.get_mut(&slow).unwrap().stuck = true;
+    // Each response repeats the names.
+    let mut request = produce_request(-1, Bytes::new());
+    request.topic_data[0].name = Str::from("t".repeat(i16::MAX as usize));
+    request.topic_data[0].partition_data.clear();
+    request.topic_data = vec![request.topic_data[0].clone(); 3000];
+    world.send(slow, &request, 3);
+    world.settle();
+    let other = world.connect(NodeId(1));
+    world.send(other, &MetadataRequest::default(), 12);
+    world.settle();
+    assert!(!world.has_answer(other), "the responses take all memory");
+    for _ in 0..CLIENT_STALL_CROWDED_MAX.as_secs() + 1 {
+        world.input(NodeId(1), Input::ClientWritten { connection: slow, bytes: 1 });
+        world.run_for(std::time::Duration::from_secs(1));
+    }
+    assert!(world.has_answer(other) && world.clients[&slow].closed);
 }
 
 fn frames_of_transactions(frames: &mut Vec<Bytes>) {

@@ -18,6 +18,8 @@ pub struct Reader {
     end: usize,
     budget: usize,
     budget_bytes: usize,
+    elements: usize,
+    longest_string: usize,
 }
 
 impl Reader {
@@ -28,9 +30,21 @@ impl Reader {
 
     #[must_use]
     pub fn new(frame: Bytes) -> Self {
-        let budget_bytes = frame.len().saturating_mul(Self::BUDGET_PER_BYTE).saturating_add(Self::BUDGET_BASE_BYTES);
-        let end = frame.len();
-        Self { frame, position: 0, end, budget: budget_bytes, budget_bytes }
+        Self::with_budget_max(frame, usize::MAX)
+    }
+
+    /// Arrays take at most `bytes_max` of memory, however long the frame is.
+    #[must_use]
+    pub fn with_budget_max(frame: Bytes, bytes_max: usize) -> Self {
+        let paid = frame.len().saturating_mul(Self::BUDGET_PER_BYTE).saturating_add(Self::BUDGET_BASE_BYTES);
+        let (end, budget_bytes) = (frame.len(), paid.min(bytes_max));
+        Self { frame, position: 0, end, budget: budget_bytes, budget_bytes, elements: 0, longest_string: 0 }
+    }
+
+    /// The bytes that it takes to compare the longest string that was read once for each element of each array.
+    #[must_use]
+    pub fn comparison_bytes(&self) -> usize {
+        self.elements.saturating_mul(self.longest_string)
     }
 
     #[must_use]
@@ -150,6 +164,7 @@ impl Reader {
 
     /// The next `count` bytes as a string that is a slice of the frame.
     pub fn str(&mut self, count: usize) -> Result<Str, DecodeError> {
+        self.longest_string = self.longest_string.max(count);
         Str::from_utf8(self.bytes(count)?).map_err(|_| DecodeError::InvalidUtf8)
     }
 
@@ -185,6 +200,7 @@ impl Reader {
         if count.checked_mul(size_min.max(1)).is_none_or(|bytes| bytes > remaining) {
             return Err(DecodeError::CountExceedsBytes { count, remaining });
         }
+        self.elements = self.elements.saturating_add(count);
         self.draw(count.saturating_mul(memory))
     }
 
