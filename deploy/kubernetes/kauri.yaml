@@ -1,4 +1,7 @@
-# Three nodes in the namespace that it is applied to: kubectl apply -f deploy/kubernetes/kauri.yaml
+# Three nodes in the namespace that it is applied to:
+#   kauri key new cluster.key && kubectl create secret generic kauri --from-file=cluster.key
+#   kubectl apply -f deploy/kubernetes/kauri.yaml
+#   kubectl exec kauri-0 -- kauri user add bob
 # Clients in the cluster connect to kauri-0.kauri:9092,kauri-1.kauri:9092,kauri-2.kauri:9092.
 apiVersion: v1
 kind: Service
@@ -30,7 +33,7 @@ kind: NetworkPolicy
 metadata:
   name: kauri-peers
 spec:
-  # Peers are not asked who they are: only nodes reach their port.
+  # Only nodes reach the port of the peers.
   podSelector:
     matchLabels: {app: kauri}
   policyTypes: [Ingress]
@@ -85,6 +88,7 @@ spec:
             - {name: KAURI_NODES, value: "0=kauri-0.kauri:9192,1=kauri-1.kauri:9192,2=kauri-2.kauri:9192"}
             - {name: KAURI_ADVERTISED, value: "$(POD_NAME).kauri:9092"}
             - {name: KAURI_DATA_DIR, value: /var/lib/kauri/node}
+            - {name: KAURI_CLUSTER_KEY, value: /etc/kauri/cluster.key}
             - {name: KAURI_LISTEN, value: "0.0.0.0:9092"}
             - {name: KAURI_PEER_LISTEN, value: "0.0.0.0:9192"}
             - {name: KAURI_METRICS_LISTEN, value: "0.0.0.0:9644"}
@@ -114,6 +118,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kauri}
+            - {name: key, mountPath: /etc/kauri, readOnly: true}
+      volumes:
+        - name: key
+          # 0440: a node refuses a key that all users can read.
+          secret: {secretName: kauri, defaultMode: 288}
   volumeClaimTemplates:
     - metadata:
         name: data
