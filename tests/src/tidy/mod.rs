@@ -77,6 +77,20 @@ fn nothing_pure_waits_by_sleeping_and_no_test_is_switched_off() {
 }
 
 #[test]
+fn no_secret_is_logged() {
+    let logs_secret = |statement: &&str| {
+        ["debug!(", "info!(", "warn!(", "error!(", "panic!("].iter().any(|call| statement.contains(call))
+            && statement.contains(concat!(".expose", "()"))
+    };
+    let mut found = Vec::new();
+    for file in rust_files().iter().filter(|file| !file.is_test()) {
+        let statements = file.text.split(";\n").flat_map(|text| text.split("{\n"));
+        found.extend(statements.filter(logs_secret).map(|text| format!("{}: {}", file.path.display(), text.trim())));
+    }
+    assert_none("secrets are logged", &found);
+}
+
+#[test]
 fn only_replication_depends_on_the_raft_crate() {
     let depends = |file: &File| file.path.ends_with("Cargo.toml") && file.text.contains("\nraft.workspace");
     let users: Vec<String> =
