@@ -159,7 +159,7 @@ fn deleting_records_makes_room_on_full_disks() {
 }
 
 impl World {
-    fn set_full(&mut self, nodes: &[NodeId], is_full: bool) {
+    pub(super) fn set_full(&mut self, nodes: &[NodeId], is_full: bool) {
         for id in nodes {
             let disk = &mut self.nodes.get_mut(id).unwrap().disk;
             disk.has_no_room_for_segments = is_full;

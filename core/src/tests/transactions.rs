@@ -394,3 +394,38 @@ fn a_write_that_names_the_producer_of_another_transactional_id_fails_alone() {
     let refused = story.world.wait::<TxnOffsetCommitRequest>(forger);
     assert_eq!(refused.topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
 }
+
+#[test]
+fn an_offset_does_not_expire_while_a_transaction_has_another_one_pending() {
+    let mut story = Story::with(|config| {
+        small(config);
+        (config.offsets_retention, config.offsets_retention_check) = (Duration::from_secs(60), Duration::from_secs(5));
+    });
+    assert_eq!((story.send_offset(5, 1), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    story.world.run_for(Duration::from_secs(55));
+    assert_eq!(story.send_offset(5, 2), ErrorCode::None);
+    story.world.run_for(Duration::from_secs(22));
+    assert_eq!(story.end(5, false), ErrorCode::None);
+    story.world.run_for(Duration::from_millis(100));
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 1), "the input is read again from here");
+    story.world.run_for(Duration::from_secs(10));
+    assert_eq!(story.stable_offset(), (ErrorCode::None, -1), "it was old enough");
+}
+
+#[test]
+fn a_marker_passes_a_full_disk() {
+    let mut story = Story::with(|config| {
+        small(config);
+        (config.segment_bytes, config.checkpoint_interval) = (700_000, Duration::from_secs(1));
+    });
+    assert_eq!(story.write(12, 0, "a"), ErrorCode::None);
+    story.world.set_full(&[NodeId(1)], true);
+    let connection = story.world.connect(NodeId(1));
+    let mut fill = || story.world.produce(connection, batch_of_bytes(900_000, 1)).error_code;
+    assert_eq!((0..300).map(|_| fill()).find(|code| code.is_error()), Some(ErrorCode::KafkaStorageError));
+    assert_eq!(story.fetch(0).last_stable_offset, 0);
+    story.world.run_for(Duration::from_secs(31));
+    let told = story.fetch(0);
+    assert_eq!(told.last_stable_offset, told.high_watermark, "the transaction has timed out");
+    assert_eq!(story.world.produce(connection, batch(&["b"])).error_code, ErrorCode::KafkaStorageError);
+}
