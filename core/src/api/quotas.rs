@@ -1,7 +1,7 @@
 //! DescribeClientQuotas and AlterClientQuotas (KIP-546), and which requests wait for a quota.
 //!
-//! Invariant: no Produce or Fetch starts while its client is in debt, on whichever connection. No other request of that
-//! client waits, unless it is behind one of these on the same connection.
+//! Invariant: no Produce or Fetch starts while its client is over that quota, on whichever connection. Requests that create or
+//! delete partitions are refused over the mutation quota, or wait in old versions. Other requests wait only behind one of these.
 
 use kauri_protocol::{
     api::ApiKey,

@@ -1,6 +1,6 @@
-//! What a node can be watched by, gathered: see [`crate::metrics`].
+//! Collects the metrics of a node: see [`crate::metrics`]. A counter lives in the part that counts it.
 //!
-//! Partitions are told of by their leaders only, and groups by their coordinators, so that sums over all nodes count
+//! Only the leader reports a partition, and only the coordinator reports a consumer group, so that sums over all nodes count
 //! nothing twice.
 
 use std::borrow::Cow;

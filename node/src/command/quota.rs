@@ -1,6 +1,6 @@
 //! `kauri quota`: limits for users and client ids.
 //!
-//! Invariant: a command changes only the limits that it names; `remove` without any names all.
+//! Invariant: a command changes only the limits that it names; `remove` without flags removes all.
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::admin::{QuotaName, QuotaTarget};

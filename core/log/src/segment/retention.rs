@@ -1,5 +1,5 @@
-//! What of a log is old enough to go, by Kafka's rules: whole segments from the front, by time and by size. Of what is
-//! compacted, chunk by chunk: it is written anew each time, so that the youngest record says nothing about the others.
+//! Which part of a log retention deletes, by Kafka's rules: whole segments from the front, by time and by size. Compacted data
+//! expires chunk by chunk, because each pass rewrites its file, and the newest record says nothing about the age of the others.
 
 use kauri_base::ids::Offset;
 

@@ -1,6 +1,6 @@
 //! When a replica that has lost its leader campaigns.
 //!
-//! Time since the leader was missed is cut into slots of [`limits::CAMPAIGN_INTERVAL`]. The replicas that are up from
+//! The time since the leader was declared down is cut into slots of [`limits::CAMPAIGN_INTERVAL`]. The replicas that are up from
 //! our view take the slots in turn, in a fixed order, so that usually one campaigns at a time: the first at once, and
 //! everybody again until a leader is known. Nodes miss a leader at slightly different times and may see different
 //! replicas up; jitter keeps two of them from colliding for ever.
@@ -9,7 +9,7 @@
 //! anew before it could end loses the votes it had, and makes all others take longer. So each attempt has twice the
 //! time of the one before.
 //!
-//! Invariant: a schedule only says when. Whether a campaign wins, and that two of them do no harm, is Raft's affair.
+//! Invariant: a schedule only says when. Raft decides whether a campaign wins, and keeps two of them safe.
 //! The owner drops the schedule once a leader is known.
 
 use std::time::Duration;

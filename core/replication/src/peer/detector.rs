@@ -5,7 +5,7 @@
 //! there, and its echo came back. A pair is up only while such proofs are fresh.
 //!
 //! Invariants: a node acts on its own observation only (nothing one peer says about another enters here), and Raft's
-//! safety never depends on a verdict. A wrong verdict costs an election, nothing else.
+//! safety never depends on whether a peer counts as up. A wrong decision costs only an election.
 //!
 //! Does not send anything, knows no link and no group.
 

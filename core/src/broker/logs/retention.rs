@@ -1,8 +1,8 @@
-//! Which records partitions no longer need to keep.
+//! When retention runs: the leader of a partition checks it periodically. The rule is in [`crate::log::segment`].
 //!
-//! Owns when that is looked at: by the leader of a partition, now and then. Invariant: nothing goes but by a command, which
-//! names an offset, so that all replicas forget the same; and nothing goes because one clock says that it is old. Each
-//! replica records where its log begins before files go, so that room is made also where there is none for a checkpoint.
+//! Invariant: only a replicated command deletes records. It names an offset, so all replicas delete the same, and a majority of
+//! the clocks must agree that the records are old. Each replica records its new log start before it removes files, so retention
+//! frees space even on a disk that is too full for a checkpoint.
 
 use std::{collections::VecDeque, time::Duration};
 
