@@ -176,7 +176,7 @@ impl PipelinedProducer {
             restarts: *dice.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
             leaders_move: plan.rare.contains(Rare::LeadershipMoves),
             // Sequence numbers came with version 3, and the ids of topics with version 10 of Metadata.
-            produce_version: version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME).max(3),
+            produce_version: version(&mut dice, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME),
             metadata_version: version(&mut dice, MetadataRequest::API).max(10),
             identity_version: version(&mut dice, InitProducerIdRequest::API),
             fetch_version: version(&mut dice, FetchRequest::API).min(BY_NAME_MAX),
