@@ -77,7 +77,7 @@ pub(super) fn submit<R: Results>(
     changes: Vec<Change>,
     mut response: R,
 ) -> Progress {
-    if response.results().all(|(code, _)| code.is_error()) {
+    if !response.results().any(|(code, _)| is_open(*code)) {
         return done(context, &response);
     }
     if changes.is_empty() {
@@ -112,10 +112,15 @@ fn spread<R: Results>(broker: &mut Broker, now: Now, context: &RequestContext, r
     })
 }
 
+/// Whether a part depends on the other nodes. A credential that is gone here may still be there.
+fn is_open(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::None | ErrorCode::ResourceNotFound)
+}
+
 fn finish<R: Results>(context: &RequestContext, mut response: R, error: ErrorCode, message: &str) -> Progress {
     let text = Str::from(message);
-    for (code, message) in response.results().filter(|(code, _)| !code.is_error()) {
-        (*code, *message) = (error, Some(text.clone()));
+    for (code, message) in response.results().filter(|(code, _)| is_open(**code)) {
+        (*code, *message) = (if error.is_error() { error } else { *code }, Some(text.clone()));
     }
     done(context, &response)
 }

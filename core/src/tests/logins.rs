@@ -330,6 +330,18 @@ fn the_connections_of_a_removed_user_are_closed_on_all_nodes_when_the_command_re
 }
 
 #[test]
+fn a_repeated_removal_waits_for_a_node_that_lags() {
+    let mut world = World::secured(3, secure);
+    world.add_user("bob", "secret");
+    let lagging = if world.run_until_led(GroupId::METADATA) == NodeId(3) { NodeId(2) } else { NodeId(3) };
+    world.nodes.get_mut(&lagging).unwrap().disk_held = true;
+    assert_eq!([(); 2].map(|()| world.remove_user("bob")), [ErrorCode::RequestTimedOut; 2]);
+    world.nodes.get_mut(&lagging).unwrap().disk_held = false;
+    assert_eq!(world.remove_user("bob"), ErrorCode::ResourceNotFound);
+    assert!(!world.can_log_in(lagging, SCRAM, "bob", "secret"));
+}
+
+#[test]
 fn users_log_in_while_the_metadata_group_has_no_leader() {
     let mut world = World::secured(3, secure);
     world.add_user("bob", "secret");

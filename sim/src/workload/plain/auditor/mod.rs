@@ -158,7 +158,7 @@ impl Auditor {
         match code {
             ErrorCode::None => {}
             // An earlier request has removed the user.
-            ErrorCode::ResourceNotFound if change.adds.is_none() => return,
+            ErrorCode::ResourceNotFound if change.adds.is_none() => {}
             _ => {
                 if matches!(code, ErrorCode::ClusterAuthorizationFailed | ErrorCode::InvalidRequest) {
                     history.breach(format!("auditor: {change:?} is refused with {code}"));
