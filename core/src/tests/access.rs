@@ -244,6 +244,7 @@ fn a_quota_holds_the_records_of_its_user_on_every_connection_and_nothing_else() 
     assert!((5000..5100).contains(&throttle), "ten seconds of the rate are free: {throttle}");
     assert_eq!(world.call(other, &request, 9).throttle_time_ms, 0);
     assert!(world.is_served(first) && world.fetch(first, 0).error_code == ErrorCode::None);
+    world.set_quota("mallory", "producer_byte_rate", Some(1.0));
     assert!(world.now.since(start) < Duration::from_secs(1));
     world.call(second, &request, 9);
     assert!((5000..5200).contains(&world.now.since(start).as_millis()));

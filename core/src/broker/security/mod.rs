@@ -53,9 +53,6 @@ impl Security {
             return;
         }
         self.has_changed = true;
-        if before.quotas() != after.quotas() {
-            self.throttles = Throttles::default();
-        }
         self.authenticator.iter_mut().for_each(|authenticator| authenticator.forget_passwords(after));
     }
 

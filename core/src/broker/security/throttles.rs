@@ -1,7 +1,7 @@
 //! Token buckets for the quotas of this node's clients.
 //!
 //! A bucket holds [`BURST`] of its rate. A request may overdraw it, and the next one waits until the debt is paid.
-//! Invariant: there are at most [`BUCKETS_MAX`] buckets of client ids, and a bucket is dropped only when it is full.
+//! Invariant: there are at most [`BUCKETS_MAX`] buckets of client ids, and a bucket is dropped only when it is full or its rate changes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,8 +24,8 @@ type Bucket = (QuotaKey, Option<u64>, Option<u64>);
 
 #[derive(Debug, Default)]
 pub(super) struct Throttles {
-    /// When each bucket is full again.
-    full_at: BTreeMap<Bucket, Monotonic>,
+    /// When each bucket is full again at this rate. With another rate it starts full.
+    full_at: BTreeMap<Bucket, (Monotonic, Quota)>,
     sweep_at: Monotonic,
 }
 
@@ -37,8 +37,9 @@ impl Broker {
 
     /// When the client's debt is paid, if it has one.
     pub(crate) fn in_debt_until(&self, now: Monotonic, client: &Client, key: QuotaKey) -> Option<Monotonic> {
-        let full_at = *self.security.throttles.full_at.get(&self.bucket(client, key)?.0)?;
-        (full_at > now + BURST).then(|| full_at - BURST)
+        let (bucket, quota) = self.bucket(client, key)?;
+        let (full_at, rate) = *self.security.throttles.full_at.get(&bucket)?;
+        (rate == quota && full_at > now + BURST).then(|| full_at - BURST)
     }
 
     /// Takes bytes or partitions from the client's bucket. Returns `throttle_time_ms` for the response (KIP-219).
@@ -47,11 +48,12 @@ impl Broker {
         let Throttles { full_at, sweep_at } = &mut self.security.throttles;
         if *sweep_at <= now {
             *sweep_at = now + BURST;
-            full_at.retain(|_, at| *at > now);
+            full_at.retain(|_, (at, _)| *at > now);
         }
         let cost = Duration::from_secs_f64((amount as f64 / quota.per_second()).min(COST_MAX.as_secs_f64()));
-        let at = full_at.entry(bucket).or_default();
-        *at = now.max(*at) + cost;
+        let before = full_at.get(&bucket).filter(|(_, rate)| *rate == quota).map_or(now, |(at, _)| now.max(*at));
+        let at = before + cost;
+        full_at.insert(bucket, (at, quota));
         i32::try_from(at.since(now + BURST).as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
     }
 
