@@ -28,6 +28,7 @@ pub(crate) enum Exchange {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a login makes a few, and none is stored")]
 pub(crate) enum Step {
     Send(Exchange, Request),
     /// Logged in; the next login is due after this time, if ever.

@@ -205,7 +205,7 @@ impl Server {
         match config.security.as_ref().map(|security| security.mode) {
             None if insecure => warn!(logger, "security is off: whoever reaches a port may do everything"),
             Some(Mode::Migrate) => {
-                warn!(logger, "security is rehearsed: whoever reaches a port may still do everything")
+                warn!(logger, "security is rehearsed: whoever reaches a port may still do everything");
             }
             None | Some(Mode::On) => {}
         }

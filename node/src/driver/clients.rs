@@ -17,7 +17,7 @@ use std::{
             Ordering::{Relaxed, SeqCst},
         },
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -202,7 +202,7 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
     let write = socket::write_all(&mut writer, &mut outgoing, IDLE, |bytes| {
         tell(events, Input::ClientWritten { connection, bytes });
     });
-    let valid_for = until.map(|until| until.duration_since(SystemTime::now()).unwrap_or_default());
+    let valid_for = until.map(super::clock::time_until);
     let end = tokio::select! {
         read = read_frames(&mut reader, connection, events, &window, &is_known) => read.err().unwrap_or(End::Closed),
         () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => End::Expired,

@@ -29,3 +29,9 @@ impl Clock {
         Monotonic(u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
 }
+
+/// By the wall clock, as the expiry of a certificate is given. Zero if it has passed.
+#[expect(clippy::disallowed_methods, reason = "certificates are judged by this machine's clock")]
+pub(super) fn time_until(at: SystemTime) -> std::time::Duration {
+    at.duration_since(SystemTime::now()).unwrap_or_default()
+}

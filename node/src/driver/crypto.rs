@@ -11,7 +11,7 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use kauri_core::{
@@ -110,7 +110,7 @@ impl Crypto {
             ),
         ]);
         families.extend(self.security.certificates_expire().map(|at| {
-            let left = at.duration_since(SystemTime::now()).unwrap_or_default().as_secs_f64();
+            let left = super::clock::time_until(at).as_secs_f64();
             Family::single(
                 Kind::Gauge,
                 "kauri_certificate_expires_seconds",

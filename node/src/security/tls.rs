@@ -183,7 +183,7 @@ impl NodeSecurity {
                         info!(logger, "the certificates were loaded");
                     }
                     Err(reason) => {
-                        error!(logger, "the new certificates are broken, and the old ones stay"; "reason" => %reason)
+                        error!(logger, "the new certificates are broken, and the old ones stay"; "reason" => %reason);
                     }
                 }
             }

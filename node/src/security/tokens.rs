@@ -95,7 +95,7 @@ impl Jwks {
             match timeout(FETCH_TIMEOUT, self.fetch()).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(keys) => (state.keys, state.stale_at) = (keys, now + REFRESH_AFTER),
                 Err(reason) => {
-                    warn!(logger, "the keys of oauth_jwks cannot be read, and the old ones stay"; "reason" => %reason)
+                    warn!(logger, "the keys of oauth_jwks cannot be read, and the old ones stay"; "reason" => %reason);
                 }
             }
             state.may_fetch_at = Instant::now() + if state.keys.is_empty() { FETCH_TIMEOUT } else { FETCH_PAUSE };
