@@ -286,7 +286,7 @@ Try it with kcat:
 with Python (pip install kafka-python):
   python3 -c 'from kafka import KafkaProducer as P; p = P(bootstrap_servers="{one}", security_protocol="SASL_SSL", ssl_cafile="{ca}", sasl_mechanism="SCRAM-SHA-256", sasl_plain_username="{ADMIN}", sasl_plain_password="{password}"); p.send("greetings", b"hello").get(10)'
 
-with Java 15 or later (client.properties):
+with Java (client.properties):
   bootstrap.servers={one}
   security.protocol=SASL_SSL
   ssl.truststore.type=PEM

@@ -2,6 +2,7 @@
 //!
 //! Each line of the file is one key. The first signs, and all are trusted: that is how a key is rotated.
 //! Invariant: a key always yields the same certificate authority (CA), so nodes share nothing but the file.
+//! All certificates use ECDSA with P-256, because Java before 15 has no Ed25519.
 
 use std::{
     fs::File,
@@ -13,9 +14,10 @@ use std::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kauri_core::security::{ADMIN, admin_password};
 use kauri_protocol::sasl::Secret;
+use p256::ecdsa::{Signature, SigningKey, signature::Signer};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ED25519,
+    ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
 };
 use rustix::rand::{GetRandomFlags, getrandom};
 use tokio_rustls::rustls::{
@@ -26,8 +28,6 @@ use tokio_rustls::rustls::{
 /// A client that names this server gets the cluster's own certificate, and must present one that the cluster key has signed.
 pub const ADMIN_SERVER_NAME: &str = "admin.kauri.internal";
 
-/// What precedes the seed in the PKCS#8 form of an Ed25519 key (RFC 8410).
-const ED25519_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 const SECRET_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -111,7 +111,7 @@ impl ClusterKey {
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = purposes;
         parameters.use_authority_key_identifier_extension = true;
-        let key = key_pair(&Secret::new(random_bytes()));
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         Ok((parameters.signed_by(&key, &authority(&self.0[0]))?, key))
     }
 }
@@ -126,17 +126,45 @@ fn parameters(subject: &str, names: Vec<String>) -> Result<CertificateParams, rc
     Ok(parameters)
 }
 
-fn authority(key: &Secret) -> CertifiedIssuer<'static, KeyPair> {
+fn authority(key: &Secret) -> CertifiedIssuer<'static, AuthorityKey> {
     let name: String = key.derive("ca name", &[]).expose()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
     let mut parameters = parameters(&format!("Kauri cluster CA {name}"), Vec::new()).expect("it has no names");
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    CertifiedIssuer::self_signed(parameters, key_pair(&key.derive("ca", &[]))).expect("its parameters are fixed")
+    CertifiedIssuer::self_signed(parameters, AuthorityKey::derive(key)).expect("its parameters are fixed")
 }
 
-fn key_pair(seed: &Secret) -> KeyPair {
-    let der = Secret::new([&ED25519_PREFIX, seed.expose()].concat());
-    KeyPair::from_pkcs8_der_and_sign_algo(&der.expose().into(), &PKCS_ED25519).expect("any 32 bytes are a seed")
+/// Its signatures are deterministic (RFC 6979), so the CA's certificate has the same bytes every time.
+struct AuthorityKey {
+    private: SigningKey,
+    public: Vec<u8>,
+}
+
+impl AuthorityKey {
+    fn derive(key: &Secret) -> Self {
+        // One value in 2^32 is not below the order of the curve. Then the next is taken.
+        let private =
+            (0..=u8::MAX).find_map(|attempt| SigningKey::from_slice(key.derive("ca", &[attempt]).expose()).ok());
+        let private = private.expect("one of 256 random values is a private key");
+        Self { public: private.verifying_key().to_sec1_point(false).as_bytes().to_vec(), private }
+    }
+}
+
+impl PublicKeyData for AuthorityKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.public
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl rcgen::SigningKey for AuthorityKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        let signature: Signature = self.private.sign(message);
+        Ok(signature.to_der().as_bytes().to_vec())
+    }
 }
 
 /// The content of a file without its final newline. Its group may read it, as with the secrets that Kubernetes mounts.
