@@ -107,7 +107,7 @@ fn submit(broker: &mut Broker, now: Now, context: &RequestContext, (id, action):
     wait((id, action), |broker, now, context, (id, action), TransactionEvent(outcome)| match outcome {
         Ok(Reply::Producer(producer)) => {
             if let Ok(partition) = transactions::coordinated(broker, &id) {
-                broker.bind_producer(partition, producer, context.id.connection);
+                broker.bind_producer(partition, &id, producer, context.id.connection);
             }
             finish(context, Ok(producer))
         }

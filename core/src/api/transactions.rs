@@ -50,7 +50,7 @@ pub(super) fn submit(
     if let Action::Join { producer, .. } | Action::End { producer, spare: None, .. } = action {
         let is_commit = matches!(action, Action::End { is_commit: true, .. });
         let attempt = (context.id.connection, (context.api as u64) << 1 | u64::from(is_commit));
-        if is_current(broker, partition, id, producer) && !broker.admits_request(partition, producer, attempt) {
+        if is_current(broker, partition, id, producer) && !broker.admits_request(partition, id, producer, attempt) {
             return Err(ErrorCode::ConcurrentTransactions);
         }
     }

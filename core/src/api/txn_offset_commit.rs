@@ -64,7 +64,8 @@ fn commit(
     let partition = offset_commit::coordinated_with_room(broker, &group, &topics)?;
     // In every version: a late copy within the same transaction would move offsets back.
     let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
-    if !broker.admits_request(partition, producer, (context.id.connection, fingerprint(&topics))) {
+    let attempt = (context.id.connection, fingerprint(&topics));
+    if !broker.admits_request(partition, &request.transactional_id, producer, attempt) {
         return Err(ErrorCode::CoordinatorLoadInProgress);
     }
     let (member, instance) = (groups::member(&request.member_id), groups::instance(request.group_instance_id.as_ref()));

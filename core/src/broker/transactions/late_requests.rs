@@ -11,13 +11,17 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{
     broker::{Broker, Machine},
+    codec,
     ids::{ConnectionId, GroupId, ProducerEpoch, ProducerId, Term},
     limits::{PRODUCER_BATCHES, PRODUCERS_MAX},
     participant::ProducerIdentity,
 };
 
 #[derive(Debug, Default)]
-pub(super) struct ProducerConnections(BTreeMap<(GroupId, ProducerId), Known>);
+pub(super) struct ProducerConnections(BTreeMap<(GroupId, ProducerId, IdHash), Known>);
+
+/// Of the transactional id. Any client can name any producer, but only an id that it may write to.
+type IdHash = u64;
 
 #[derive(Debug)]
 struct Known {
@@ -37,11 +41,11 @@ impl ProducerConnections {
         &mut self,
         group: GroupId,
         term: Term,
-        producer: ProducerIdentity,
+        (id, producer): (&str, ProducerIdentity),
         is_new: bool,
         attempt: Attempt,
     ) -> bool {
-        let (key, connection) = ((group, producer.id), attempt.0);
+        let (key, connection) = ((group, producer.id, codec::hash(id.as_bytes())), attempt.0);
         if self.0.len() >= PRODUCERS_MAX && !self.0.contains_key(&key) {
             self.0.pop_first();
         }
@@ -76,7 +80,13 @@ impl ProducerConnections {
 
 impl Broker {
     /// Whether a request to a group that this node leads may run. If not, the handler responds with a retriable error.
-    pub(crate) fn admits_request(&mut self, group: GroupId, producer: ProducerIdentity, attempt: Attempt) -> bool {
+    pub(crate) fn admits_request(
+        &mut self,
+        group: GroupId,
+        id: &str,
+        producer: ProducerIdentity,
+        attempt: Attempt,
+    ) -> bool {
         let replica = &self.replicas[&group];
         let has_seen = match (&replica.machine, self.participant(group)) {
             (Machine::Partition(partition), _) if partition.state.knows(producer) => true,
@@ -89,13 +99,19 @@ impl Broker {
             (_, None) => true,
         };
         let is_new = !has_seen && replica.is_serving();
-        self.transactions.connections.admits(group, replica.group.term(), producer, is_new, attempt)
+        self.transactions.connections.admits(group, replica.group.term(), (id, producer), is_new, attempt)
     }
 
     /// A transaction coordinator hands out a new epoch on this connection.
-    pub(crate) fn bind_producer(&mut self, group: GroupId, producer: ProducerIdentity, connection: ConnectionId) {
+    pub(crate) fn bind_producer(
+        &mut self,
+        group: GroupId,
+        id: &str,
+        producer: ProducerIdentity,
+        connection: ConnectionId,
+    ) {
         if let Some(term) = self.led_term(group) {
-            self.transactions.connections.admits(group, term, producer, true, (connection, 0));
+            self.transactions.connections.admits(group, term, (id, producer), true, (connection, 0));
         }
     }
 }
@@ -109,7 +125,7 @@ mod tests {
         let mut connections = ProducerConnections::default();
         requests.map(|(term, epoch, connection, request)| {
             let producer = ProducerIdentity::new(1, epoch);
-            connections.admits(GroupId(1), Term(term), producer, epoch > 0, (ConnectionId(connection), request))
+            connections.admits(GroupId(1), Term(term), ("t", producer), epoch > 0, (ConnectionId(connection), request))
         })
     }
 
