@@ -11,17 +11,21 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{
     broker::{Broker, Machine},
-    codec,
+    coordinator::transaction::TransactionalId,
     ids::{ConnectionId, GroupId, ProducerEpoch, ProducerId, Term},
-    limits::{PRODUCER_BATCHES, PRODUCERS_MAX},
+    limits::{PRODUCER_BATCHES, PRODUCERS_MAX, TRANSACTIONAL_ID_BYTES_MAX},
     participant::ProducerIdentity,
 };
 
+/// When `recent` is full it replaces `older`. So invented producers push out only those that are silent meanwhile.
 #[derive(Debug, Default)]
-pub(super) struct ProducerConnections(BTreeMap<(GroupId, ProducerId, IdHash), Known>);
+pub(super) struct ProducerConnections {
+    recent: BTreeMap<Key, Known>,
+    older: BTreeMap<Key, Known>,
+}
 
-/// Of the transactional id. Any client can name any producer, but only an id that it may write to.
-type IdHash = u64;
+/// Any client can name any producer, but only a transactional id that it may write to.
+type Key = (GroupId, ProducerId, TransactionalId);
 
 #[derive(Debug)]
 struct Known {
@@ -45,9 +49,13 @@ impl ProducerConnections {
         is_new: bool,
         attempt: Attempt,
     ) -> bool {
-        let (key, connection) = ((group, producer.id, codec::hash(id.as_bytes())), attempt.0);
-        if self.0.len() >= PRODUCERS_MAX && !self.0.contains_key(&key) {
-            self.0.pop_first();
+        if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
+            // No coordinator knows such an id.
+            return true;
+        }
+        let (key, connection) = ((group, producer.id, id.into()), attempt.0);
+        if self.recent.len() >= PRODUCERS_MAX / 2 {
+            self.older = std::mem::take(&mut self.recent);
         }
         let new = || Known {
             term,
@@ -55,7 +63,7 @@ impl ProducerConnections {
             connection: is_new.then_some(connection),
             refused: VecDeque::new(),
         };
-        let known = self.0.entry(key).or_insert_with(new);
+        let known = self.recent.entry(key).or_insert_with_key(|key| self.older.remove(key).unwrap_or_else(new));
         if known.term != term || known.epoch < producer.epoch {
             *known = new();
         }
@@ -134,6 +142,19 @@ mod tests {
         let requests =
             [(1, 1, 7, 0), (1, 1, 8, 1), (1, 1, 8, 2), (1, 1, 8, 1), (1, 1, 8, 2), (1, 1, 7, 1), (1, 1, 7, 2)];
         assert_eq!(admitted(requests), [true, false, false, true, true, false, false]);
+    }
+
+    #[test]
+    fn invented_producers_do_not_push_out_one_that_repeats_its_request() {
+        let mut connections = ProducerConnections::default();
+        let mut admits = |group, id, producer: usize| {
+            let producer = ProducerIdentity::new(producer.try_into().unwrap(), 0);
+            connections.admits(GroupId(group), Term(1), (id, producer), false, (ConnectionId(group), 0))
+        };
+        assert!((0..PRODUCERS_MAX - 1).all(|producer| !admits(2, "forger", producer)));
+        assert!(!admits(1, "t", 0));
+        assert!((0..1000).all(|producer| !admits(3, "forger", producer)));
+        assert!(admits(1, "t", 0));
     }
 
     #[test]
