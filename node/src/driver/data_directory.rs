@@ -6,6 +6,7 @@
 use std::{
     fs::{self, File, TryLockError},
     io,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -90,7 +91,8 @@ pub(crate) fn create_durably(path: &Path) -> io::Result<()> {
         }
     }
     for directory in missing.into_iter().rev() {
-        match fs::create_dir(directory) {
+        // It holds records and credentials.
+        match fs::DirBuilder::new().mode(0o700).create(directory) {
             Ok(()) => {}
             // Another thread was faster. It syncs the parent as well, but perhaps only after we have returned.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -115,6 +117,11 @@ mod tests {
         let path = root.path().join("a/b/c");
         drop(DataDirectory::open(&path).unwrap());
         assert!(path.is_dir());
+        assert_eq!(
+            std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o077,
+            0,
+            "others cannot enter it"
+        );
         DataDirectory::open(&path).unwrap();
     }
 
