@@ -225,11 +225,19 @@ impl<C: Core> World<C> {
             members.retain(|member| !is_given_up(member));
             nodes.push(members);
         }
+        // A group with learners may have only two voters, and would lose its majority with the directory.
+        if let Some(member) =
+            nodes.iter().flatten().find(|member| !member.learners.is_empty() && member.group != GroupId::METADATA)
+        {
+            return Err(format!("group {} has learners", member.group));
+        }
+        let mut wanted = self.partition_replicas();
+        for (group, _) in self.aftermath.given_up.values().flatten() {
+            wanted.entry(*group).and_modify(|replicas| *replicas -= 1);
+        }
         match missing.into_iter().find(|(_, missing)| *missing > 0) {
             Some((group, missing)) => Err(format!("group {group} lacks {missing} replicas")),
-            None => {
-                refilled::check(&nodes, &self.lost, &self.partition_replicas()).map_err(|failure| failure.explanation)
-            }
+            None => refilled::check(&nodes, &self.lost, &wanted).map_err(|failure| failure.explanation),
         }
     }
 }
