@@ -27,7 +27,8 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
             return Err(Failure::new("list_offsets_linearizable", explanation).at(at));
         }
         let sent = sent.get(&probe.partition).map_or(0, |times| times.partition_point(|invoked| *invoked <= at));
-        if usize::try_from(answer.0).map_or(true, |answer| answer > sent) {
+        let repeated = log.repeated_below(probe.partition, answer);
+        if usize::try_from(answer.0).map_or(true, |answer| answer > sent + repeated) {
             let explanation =
                 format!("the latest offset of {} was {answer} when {sent} records had been sent", probe.partition);
             return Err(Failure::new("list_offsets_linearizable", explanation).at(at));

@@ -69,6 +69,11 @@ impl Log {
         Self { partitions, repeated: BTreeSet::new() }
     }
 
+    /// How many records below `end` are second copies, which a producer repeated after the partition had forgotten it.
+    pub fn repeated_below(&self, partition: Partition, end: Offset) -> usize {
+        self.repeated.iter().filter(|(of, offset)| *of == partition && *offset < end).count()
+    }
+
     pub fn at(&self, partition: Partition, offset: Offset) -> Option<Value> {
         self.partitions.get(&partition)?.get(&offset).copied()
     }
