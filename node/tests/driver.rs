@@ -349,7 +349,7 @@ fn links_carry_frames_both_ways_and_each_end_is_reported() {
                 Input::ClientFrame { .. } => {
                     let (link, node) = (LinkId(DIALLED), NodeId(2));
                     let address = dial.expect("only the dialling node is asked").to_string();
-                    effects.peer_dials.push(PeerDial { link, node, address });
+                    effects.peer_dials.push(PeerDial { link, node: Some(node), address });
                 }
                 Input::LinkUp { link } => {
                     tell(link, "up");
@@ -450,6 +450,7 @@ fn a_clean_end_waits_for_the_core_and_leaves_nothing_behind() {
     let file = FileName::Wal(FileSequence(1));
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientFrame { connection, frame } => echo(connection, frame, effects),
+        Input::DiskSpace(_) => {}
         Input::Shutdown => {
             let write = DiskAction::Write { file, offset: 0, slices: vec![Bytes::from_static(b"the end")] };
             effects.wal.push(DiskOperation { id: OperationId(1), action: write });

@@ -31,12 +31,41 @@ pub struct PeerConfig {
     pub voter: bool,
 }
 
+/// What the controller does about an uneven cluster. In every mode it empties the nodes that leave.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BalanceMode {
+    /// It plans moves and starts them.
+    #[default]
+    Auto,
+    /// It plans moves, and starts none.
+    Suggest,
+    Off,
+}
+
+/// Why a text is not a [`BalanceMode`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be auto, suggest or off")]
+pub struct BalanceModeError;
+
 /// The configuration of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
     pub node: NodeId,
-    /// Every configured node, this one included.
+    /// The nodes that form the cluster, this one included. Later the metadata names the nodes, and an address here only
+    /// overrides the registered one.
     pub peers: Vec<PeerConfig>,
+    /// Peer addresses (`host:port`) of nodes of a cluster that exists. A node that has any never forms a cluster, and needs
+    /// only itself in `peers`.
+    pub join: Vec<String>,
+    /// The nodes of the cluster that do not leave. It is the number of `peers` until the metadata is known.
+    pub cluster_nodes: usize,
+    /// The controller's value counts.
+    pub balance: BalanceMode,
+    /// The controller replaces the replicas of a node that is down for this long. After a third of it, it cancels its own
+    /// moves to the node and gives its vote in the metadata group to another node.
+    pub replace_down_after: Duration,
+    /// Bytes per second that this node fetches for all moves together (Kafka's follower.replication.throttled.rate).
+    pub move_bytes_per_second: Option<u64>,
     /// Where clients are told to connect to.
     pub advertised: Endpoint,
     /// Kafka's broker.rack.
@@ -51,8 +80,8 @@ pub struct NodeConfig {
     pub auto_create_topics: bool,
     /// Kafka's num.partitions.
     pub default_partitions: i32,
-    /// Kafka's default.replication.factor. At least 1 and at most the number of configured nodes.
-    pub default_replication_factor: i16,
+    /// Kafka's default.replication.factor; see [`NodeConfig::replication_factor`].
+    pub default_replication_factor: Option<i16>,
     /// Kafka's offsets.topic.num.partitions and transaction.state.log.num.partitions, when those topics are created.
     pub coordinator_partitions: i32,
     /// Kafka's group.initial.rebalance.delay.ms.
@@ -164,12 +193,16 @@ impl NodeConfig {
     /// Positions within a segment are 32 bits wide and signed in Kafka's tools.
     pub const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
 
-    /// The defaults for a node among `peers`: replication factor 3, or fewer where there are fewer nodes.
+    /// The defaults for a node among `peers`.
     pub fn new(node: NodeId, peers: Vec<PeerConfig>, advertised: Endpoint, seed: u64) -> Self {
-        let default_replication_factor = i16::try_from(peers.len().clamp(1, 3)).expect("at most 3");
         Self {
             node,
+            cluster_nodes: peers.len(),
             peers,
+            join: Vec::new(),
+            balance: BalanceMode::Auto,
+            replace_down_after: limits::REPLACE_DOWN_AFTER,
+            move_bytes_per_second: None,
             advertised,
             rack: None,
             directory: String::new(),
@@ -177,7 +210,7 @@ impl NodeConfig {
             connections_per_address: Self::CONNECTIONS_PER_ADDRESS,
             auto_create_topics: true,
             default_partitions: 1,
-            default_replication_factor,
+            default_replication_factor: None,
             coordinator_partitions: 50,
             group_initial_delay: Duration::from_secs(3),
             group_members_max: i32::MAX.unsigned_abs(),
@@ -205,6 +238,11 @@ impl NodeConfig {
         }
     }
 
+    /// Of a topic whose creator names none: the configured one, or else 3, or fewer while the cluster has fewer nodes.
+    pub fn replication_factor(&self) -> i16 {
+        self.default_replication_factor.unwrap_or(i16::try_from(self.cluster_nodes.clamp(1, 3)).expect("at most 3"))
+    }
+
     /// Whether security is on, and not only rehearsed.
     pub fn requires_login(&self) -> bool {
         self.security.as_ref().is_some_and(|security| security.mode == Mode::On)
@@ -220,9 +258,12 @@ impl NodeConfig {
         if !(1..=limits::TOPIC_PARTITIONS_MAX).contains(&self.default_partitions) {
             return Err(ConfigError::Partitions(self.default_partitions));
         }
-        let replicas_max = limits::REPLICAS_MAX.min(self.peers.len());
-        if !usize::try_from(self.default_replication_factor).is_ok_and(|factor| (1..=replicas_max).contains(&factor)) {
-            return Err(ConfigError::ReplicationFactor { factor: self.default_replication_factor, max: replicas_max });
+        // A node that joins does not know at its start how many there are.
+        let max =
+            if self.join.is_empty() { limits::REPLICAS_MAX.min(self.cluster_nodes) } else { limits::REPLICAS_MAX };
+        let factor = self.replication_factor();
+        if !usize::try_from(factor).is_ok_and(|factor| (1..=max).contains(&factor)) {
+            return Err(ConfigError::ReplicationFactor { factor, max });
         }
         if self.group_members_max == 0 {
             return Err(ConfigError::GroupMembers);
@@ -257,7 +298,7 @@ impl NodeConfig {
             return Err(ConfigError::SelfMissing(self.node));
         }
         match self.peers.iter().filter(|peer| peer.voter).count() {
-            0 => return Err(ConfigError::NoVoter),
+            0 if self.join.is_empty() => return Err(ConfigError::NoVoter),
             voters if voters > limits::METADATA_VOTERS_MAX => return Err(ConfigError::TooManyVoters(voters)),
             _ => {}
         }
@@ -274,6 +315,24 @@ impl NodeConfig {
             return Err(ConfigError::SegmentBytes(self.segment_bytes));
         }
         Ok(())
+    }
+}
+
+impl BalanceMode {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Suggest => "suggest",
+            Self::Off => "off",
+        }
+    }
+}
+
+impl FromStr for BalanceMode {
+    type Err = BalanceModeError;
+
+    fn from_str(text: &str) -> Result<Self, BalanceModeError> {
+        [Self::Auto, Self::Suggest, Self::Off].into_iter().find(|mode| mode.name() == text).ok_or(BalanceModeError)
     }
 }
 
@@ -325,10 +384,10 @@ mod tests {
     #[test]
     fn the_defaults_are_accepted() {
         assert_eq!(three().check(), Ok(()));
-        assert_eq!(three().default_replication_factor, 3);
+        assert_eq!(three().replication_factor(), 3);
         let alone = NodeConfig::new(NodeId(0), vec![peer(0)], "localhost:9092".parse().unwrap(), 7);
         assert_eq!(alone.check(), Ok(()));
-        assert_eq!(alone.default_replication_factor, 1);
+        assert_eq!(alone.replication_factor(), 1);
     }
 
     #[test]
@@ -348,7 +407,7 @@ mod tests {
         );
         check(|c| c.default_partitions = 0, "the default number of partitions is 0, but must lie between 1 and 10000");
         check(
-            |c| c.default_replication_factor = 4,
+            |c| c.default_replication_factor = Some(4),
             "the default replication factor is 4, but must lie between 1 and 3",
         );
         check(

@@ -98,6 +98,11 @@ number!(
     ReplicaId(u64)
 );
 number!(
+    /// Orders the replica assignments of a group; zero is the one that it was created with. It comes from the counter of
+    /// replica ids, so it is higher than every replica id of its own assignment and of earlier ones.
+    AssignmentNumber(u64)
+);
+number!(
     /// How often this data directory was started; durable before the node speaks to a peer.
     BootNumber(u64)
 );

@@ -48,9 +48,19 @@ pub enum Input {
 
     /// A disk operation ended.
     Disk { operation: OperationId, result: Result<DiskOutput, DiskError> },
+    /// The size of the file system that holds the data directory. A driver reports it every few seconds; without it, the
+    /// balancer counts replicas only.
+    DiskSpace(DiskSpace),
 
     /// Hand over leaderships, then ask for [`Exit::Stopped`].
     Shutdown,
+}
+
+/// The size of a file system, and what this process may still write to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
 }
 
 /// How soon [`crate::shard::Shard::poll`] has to follow an input.
@@ -127,7 +137,8 @@ pub struct PeerSend {
 #[derive(Debug)]
 pub struct PeerDial {
     pub link: LinkId,
-    pub node: NodeId,
+    /// `None`: any node of the cluster that this node wants to join.
+    pub node: Option<NodeId>,
     /// `host:port`, as configured or registered.
     pub address: String,
 }

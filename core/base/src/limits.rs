@@ -422,6 +422,15 @@ pub const TRANSFER_IMAGES_BYTES_MAX: usize = 128 << 20;
 /// Bytes per second that one replica fetches at first, and at most.
 pub const TRANSFER_RATE_MIN: u64 = 16 << 20;
 pub const TRANSFER_RATE_MAX: u64 = 1 << 30;
+/// Bytes per second that a node fetches for all moves together: at first, and at least unless the operator sets less.
+pub const MOVE_RATE_FIRST: u64 = 16 << 20;
+pub const MOVE_RATE_MIN: u64 = 4 << 20;
+/// See [`crate::config::NodeConfig::replace_down_after`].
+pub const REPLACE_DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
+/// Partitions in one command that reassigns them or reports on their moves.
+pub const REASSIGNMENTS_MAX: usize = 10_000;
+/// Nodes that a node talks to although its metadata does not name them.
+pub const PEER_GUESTS_MAX: usize = 32;
 /// Reads from the disk for other replicas' transfers under way.
 pub const TRANSFER_READS_MAX: usize = 8;
 /// A question without an answer for this long is asked again.

@@ -130,6 +130,12 @@ sites! {
         SequenceGapRefused = "sequence-gap-refused",
         /// An idle group stops its ticks.
         GroupHibernated = "group-hibernated",
+        /// A node deleted its replica of a partition that had moved away.
+        ReplicaMovedAway = "replica-moved-away",
+        /// A move went back to a node whose replica the group had removed already.
+        SpentReplicaReported = "spent-replica-reported",
+        /// A leader handed over because a move removes its replica.
+        LeaderMovedAway = "leader-moved-away",
         /// A coordinator aborts a transaction that has timed out.
         TransactionTimedOut = "transaction-timed-out",
         /// A transactional request is refused because its producer last used another connection.

@@ -188,6 +188,26 @@ mutants! {
     SessionNeverEnds = "session-never-ends",
     /// Metadata says that a topic does not exist before it asks whether the client may know.
     ExistenceBeforeAuthorization = "existence-before-authorization",
+    /// Only the target of a move may talk; the replicas that leave are cut off at once.
+    PlacesFollowTarget = "places-follow-target",
+    /// A leader orders assignments by their highest replica id, so a cancelled move looks outdated.
+    CancelTakenForOutdated = "cancel-taken-for-outdated",
+    /// A voter is removed before the replica that replaces it votes.
+    VoterLeavesFirst = "voter-leaves-first",
+    /// A leader that a move removes does not hand over.
+    LeaderNeverLeaves = "leader-never-leaves",
+    /// Nobody leaves a joint configuration.
+    JointNeverLeft = "joint-never-left",
+    /// A replica is deleted only if it has applied its own removal.
+    RemovalUnheard = "removal-unheard",
+    /// A replica is deleted as soon as the target does not name it.
+    DeletedBeforeSettled = "deleted-before-settled",
+    /// The balancer moves replicas of one leaving node to another leaving node.
+    TwoLeavingNodesSwap = "two-leaving-nodes-swap",
+    /// The balancer does not count the bytes that are on their way to a node.
+    DiskBookedTwice = "disk-booked-twice",
+    /// The balancer counts a replica that moves on the node that it leaves.
+    BalanceForgetsMovesUnderWay = "balance-forgets-moves-under-way",
     /// Groups take their turns in the order of a hash map, which no two runs share.
     OrderOfHashes = "order-of-hashes",
 }

@@ -227,12 +227,13 @@ fn demand(broker: &Broker, topic: &CreatableTopic) -> Result<Demand, ControllerE
         -1 => broker.config.default_partitions,
         number => number,
     };
-    Ok(Demand::numbers(partitions, replication_factor(broker, topic)))
+    let demand = if topic.replication_factor == -1 { Demand::default_factor } else { Demand::numbers };
+    Ok(demand(partitions, replication_factor(broker, topic)))
 }
 
 fn replication_factor(broker: &Broker, topic: &CreatableTopic) -> i16 {
     match topic.replication_factor {
-        -1 => broker.config.default_replication_factor,
+        -1 => broker.config.replication_factor(),
         number => number,
     }
 }

@@ -274,7 +274,7 @@ pub(super) fn describe_partition(
     partition_index: i32,
 ) -> MetadataResponsePartition {
     let nodes = |filter: &dyn Fn(NodeId) -> bool| {
-        partition.replicas.iter().map(|replica| replica.node).filter(|node| filter(*node)).map(|node| node.0).collect()
+        partition.all_replicas().map(|replica| replica.node).filter(|node| filter(*node)).map(|node| node.0).collect()
     };
     let known = broker.leader_of(partition.group);
     // A leader on a node that is gone is one that will be replaced in a moment.

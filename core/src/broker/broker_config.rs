@@ -61,7 +61,7 @@ pub static TABLE: &[BrokerKey] = &[
     fixed("auto.leader.rebalance.enable", Boolean, |_| "true".into(), "Preferred replicas lead again some seconds after they are back."),
     set("broker.id", Int, "node", |node| node.node.to_string(), "This node."),
     set("broker.rack", Text, "rack", |node| node.rack.clone().unwrap_or_default(), "Replicas are spread over racks."),
-    set("default.replication.factor", Int, "default_replication_factor", |node| node.default_replication_factor.to_string(), "Replicas of a topic whose creator names no number."),
+    set("default.replication.factor", Int, "default_replication_factor", |node| node.replication_factor().to_string(), "Replicas of a topic whose creator names no number."),
     fixed("delete.topic.enable", Boolean, |_| "true".into(), "Topics can be deleted."),
     fixed("fetch.max.bytes", Int, |_| limits::FETCH_BYTES_MAX.to_string(), "Largest answer to a fetch."),
     set("group.initial.rebalance.delay.ms", Int, "group_initial_rebalance_delay_ms", |node| node.group_initial_delay.as_millis().to_string(), "How long a new group waits for more members after each one."),
@@ -86,21 +86,21 @@ pub static TABLE: &[BrokerKey] = &[
     fixed("offset.metadata.max.bytes", Int, |_| limits::OFFSET_METADATA_BYTES_MAX.to_string(), "What a client may remember with an offset."),
     set("offsets.retention.minutes", Int, "offsets_retention_minutes", |node| (node.offsets_retention.as_secs() / 60).to_string(), "How long offsets are kept that no member of their group needs."),
     fixed("offsets.topic.num.partitions", Int, |node| node.coordinator_partitions.to_string(), "Partitions that consumer groups are spread over."),
-    fixed("offsets.topic.replication.factor", Int, |node| node.default_replication_factor.to_string(), "Replicas of what groups committed."),
+    fixed("offsets.topic.replication.factor", Int, |node| node.replication_factor().to_string(), "Replicas of what groups committed."),
     set("producer.id.expiration.ms", Int, "producer_id_expiration_ms", |node| node.producer_id_expiration.as_millis().to_string(), "How long partitions remember idempotent producers that write nothing."),
     fixed("sasl.enabled.mechanisms", List, mechanisms, "How clients log in. Empty without a cluster key."),
     fixed("socket.request.max.bytes", Int, |_| limits::PRODUCE_FRAME_BYTES_MAX.to_string(), "Largest request; smaller for everything but Produce."),
     set("transaction.max.timeout.ms", Int, "transaction_max_timeout_ms", |node| node.transaction_max_timeout.as_millis().to_string(), "The longest transaction.timeout.ms that a producer may have."),
     fixed("transaction.state.log.num.partitions", Int, |node| node.coordinator_partitions.to_string(), "Partitions that transactional ids are spread over."),
-    fixed("transaction.state.log.replication.factor", Int, |node| node.default_replication_factor.to_string(), "Replicas of the transaction coordinators."),
+    fixed("transaction.state.log.replication.factor", Int, |node| node.replication_factor().to_string(), "Replicas of the transaction coordinators."),
     fixed("transactional.id.expiration.ms", Int, |_| limits::TRANSACTIONAL_ID_EXPIRATION.as_millis().to_string(), "How long an unused transactional id is kept."),
 ];
 
 impl Broker {
     /// Checks that the values fit each other on every node, assuming that the nodes' files are like this one's.
     pub(crate) fn check_dynamic_configs(&self, dynamic: &DynamicConfigs) -> Result<(), ConfigError> {
-        self.static_config.peers.iter().try_for_each(|peer| {
-            dynamic.applied_to(&NodeConfig { node: peer.node, ..self.static_config.clone() }).check_dynamic()
+        self.image.nodes().try_for_each(|node| {
+            dynamic.applied_to(&NodeConfig { node: node.id, ..self.static_config.clone() }).check_dynamic()
         })
     }
 }

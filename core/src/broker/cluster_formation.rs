@@ -15,14 +15,12 @@ impl Broker {
             self.peers.set_cluster(cluster);
             self.join_metadata(now);
         }
-        if let Some(exit) = self.joining.poll(now, &self.config, &mut self.keeper, &mut self.peers) {
-            self.exit.get_or_insert(exit);
-        }
+        self.joining.poll(now, &self.config, &mut self.keeper, &mut self.peers);
         self.keeper.poll(effects, &mut self.ids);
     }
 
-    /// This node's replica of the metadata group begins, if the cluster was formed with this directory. One that takes
-    /// the place of another is told its replica when it registers.
+    /// This node's replica of the metadata group begins, if the cluster was formed with this directory. Any other is
+    /// told its replica when it registers.
     pub(super) fn join_metadata(&mut self, now: Now) {
         if self.replicas.contains_key(&GroupId::METADATA) {
             return;

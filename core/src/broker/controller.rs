@@ -72,7 +72,7 @@ impl Broker {
         let is_busy = self.controller_client.start_due(
             now.monotonic,
             self.identity.cluster.is_some(),
-            self.joining.is_replacement(),
+            self.joining.admission(&self.config),
         );
         let controller = if is_busy { self.metadata_leader() } else { None };
         for action in self.controller_client.poll(now.monotonic, controller, self.image.version()) {
@@ -99,7 +99,10 @@ impl Broker {
                 }
             }
             Action::Wake(request, event) => self.events.push_back((request, event)),
-            Action::Registered => self.notices.push(Notice::Serving),
+            Action::Registered => {
+                self.peers.set_seeds(now, &[]);
+                self.notices.push(Notice::Serving);
+            }
             Action::Rejected(reason) => {
                 self.exit.get_or_insert(Exit::Refused(reason));
             }
@@ -208,7 +211,7 @@ impl Broker {
         is_there.then_some(leader)
     }
 
-    fn leads_metadata(&self) -> bool {
+    pub(super) fn leads_metadata(&self) -> bool {
         self.replicas.get(&GroupId::METADATA).is_some_and(Replica::is_serving)
     }
 

@@ -10,7 +10,7 @@ use crate::{
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
     limits::{self, PEER_GROUP_WINDOW_BYTES, PREFERRED_LEADER_AFTER_MAX},
     metadata::{
-        MetadataCommand,
+        MetadataCommand, NodeIntent,
         commands::{FormCluster, SetNodeLiveness},
         state::MetadataIntent,
     },
@@ -58,6 +58,13 @@ pub(super) struct Liveness {
     went_down: BTreeMap<NodeId, Monotonic>,
     /// Those of them that clients are still told about.
     pub(super) lately_down: BTreeSet<NodeId>,
+}
+
+impl Liveness {
+    /// Zero for a node that is up. It counts from this node's start at the earliest.
+    pub(super) fn down_for(&self, now: Monotonic, node: NodeId) -> std::time::Duration {
+        self.went_down.get(&node).map(|since| now.since(*since)).unwrap_or_default()
+    }
 }
 
 /// Where a leader is missed.
@@ -243,10 +250,13 @@ impl Broker {
         self.prefer_leaders(now);
         #[cfg(feature = "simulation")]
         self.move_leaders(now);
-        self.reconcile_memberships();
+        self.reconcile_memberships(now);
+        self.creations.retry_deferred(self.wal.durable());
+        self.hand_over_for_maintenance();
         self.remove_leftovers_if_refilled();
         self.know_if_needed();
         self.watch_nodes(now);
+        self.balance(now);
         self.active.for_each(&mut self.replicas, |_, replica| {
             if !replica.is_paused()
                 && let Some(record) = replica.group.commit_record()
@@ -272,12 +282,18 @@ impl Broker {
         self.reveal_partition(now, id);
     }
 
+    /// Nodes that are not handed a leadership: their disks are full, or they are in maintenance.
+    pub(super) fn unfit_leaders(&self) -> BTreeSet<NodeId> {
+        let resting = self.image.nodes().filter(|node| node.intent == NodeIntent::Maintenance);
+        resting.map(|node| node.id).chain(self.full_nodes()).collect()
+    }
+
     /// Hands leadership to the preferred replica once it is up and has everything.
     fn prefer_leaders(&mut self, now: Now) {
         let mut transfers = 0;
-        let full = self.full_nodes();
+        let unfit = self.unfit_leaders();
         self.active.for_each(&mut self.replicas, |id, replica| {
-            let able = able_successor(&self.peers, &full, self.config.node, replica);
+            let able = able_successor(&self.peers, &unfit, self.config.node, replica);
             let Some(preferred) = able.filter(|_| !self.shutdown.has_begun()) else {
                 replica.preferred_since = None;
                 return;
@@ -322,6 +338,8 @@ impl Broker {
 
     /// The leader of the metadata group tells it which nodes are up.
     fn watch_nodes(&mut self, now: Now) {
+        self.liveness.went_down.retain(|node, _| self.image.node(*node).is_some());
+        self.liveness.missed.retain(|node, _| self.image.node(*node).is_some());
         for node in self.image.nodes() {
             if node.is_live() {
                 self.liveness.went_down.remove(&node.id);
@@ -335,8 +353,7 @@ impl Broker {
                 self.liveness.missed.entry(node.id).or_insert(now.monotonic);
             }
         }
-        let voters = || self.config.peers.iter().filter(|peer| peer.voter);
-        let is_alone = 2 * voters().filter(|peer| self.peers.is_up(peer.node)).count() <= voters().count();
+        let is_alone = !self.reaches_metadata_voters();
         if is_alone {
             // It is this node that is missed by the others, and it can say nothing of them.
             self.liveness.missed.clear();
@@ -378,6 +395,19 @@ impl Broker {
         }
     }
 
+    /// Whether this node reaches a majority of the voters that the metadata group should have, or of those that it has.
+    fn reaches_metadata_voters(&self) -> bool {
+        let voters: Vec<NodeId> = match self.joining.members() {
+            [] => self.config.peers.iter().filter(|peer| peer.voter).map(|peer| peer.node).collect(),
+            members => members.iter().filter(|member| member.voter).map(|member| member.node).collect(),
+        };
+        let is_electable = |replica: &Replica| {
+            !replica.group.membership().voters.is_empty() && electorate(&self.peers, replica).electable
+        };
+        2 * voters.iter().filter(|node| self.peers.is_up(**node)).count() > voters.len()
+            || self.replicas.get(&GroupId::METADATA).is_some_and(is_electable)
+    }
+
     /// What was proposed about a node is applied, or will not be by this leader.
     pub(super) fn liveness_settled(&mut self, node: NodeId) {
         self.liveness.proposed.remove(&node);
@@ -398,10 +428,10 @@ pub(super) fn in_sync(peers: &Peers, replica: &Replica, now: Now) -> Vec<NodeId>
     keeps_up.collect()
 }
 
-/// The preferred leader of a group that this node (`own`) leads for it, if it could take over now. `full`: nodes without room.
+/// The preferred leader of a group that this node (`own`) leads for it, if it could take over now. `unfit`: see [`Broker::unfit_leaders`].
 pub(super) fn able_successor(
     peers: &Peers,
-    full: &BTreeSet<NodeId>,
+    unfit: &BTreeSet<NodeId>,
     own: NodeId,
     replica: &Replica,
 ) -> Option<ReplicaId> {
@@ -411,7 +441,7 @@ pub(super) fn able_successor(
     let progress = replica.group.progress_of(preferred)?;
     let is_able = replica.is_serving()
         && peers.is_up(node)
-        && !full.contains(&node)
+        && !unfit.contains(&node)
         && takes_over(replica, &progress)
         && has_most(replica, progress.matched);
     is_able.then_some(preferred)
@@ -424,7 +454,7 @@ pub(super) fn takes_over(replica: &Replica, progress: &ReplicaProgress) -> bool 
 }
 
 /// Whether a member that has the leader's log up to here has nearly everything.
-fn has_most(replica: &Replica, matched: LogIndex) -> bool {
+pub(super) fn has_most(replica: &Replica, matched: LogIndex) -> bool {
     replica.group.lacks_at_most(matched, IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_LAG_BYTES_MAX)
 }
 

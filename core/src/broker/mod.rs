@@ -11,16 +11,17 @@ mod active_groups;
 mod append;
 mod apply;
 mod backpressure;
+mod balancing;
 pub mod broker_config;
 mod checkpoint;
 mod cluster_formation;
+mod cluster_nodes;
 mod coalesced_reads;
 mod controller;
 pub mod controller_client;
 mod coordinators;
 mod deadlines;
 mod decompression_budget;
-mod directory_replacement;
 mod event;
 pub(crate) mod fetch_sessions;
 mod full_disks;
@@ -61,6 +62,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub(crate) use append::Produced;
 pub use append::Refusal;
+pub(crate) use balancing::{BalanceReport, MoveStatus, NodeStatus};
 use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use controller_client::read_index::Quorum;
@@ -78,9 +80,13 @@ pub use views::{Leader, View};
 
 use self::{
     active_groups::ActiveGroups,
+    balancing::Balancing,
     checkpoint::Checkpoints,
     controller::Controller,
-    controller_client::{ControllerClient, joining::Joining},
+    controller_client::{
+        ControllerClient,
+        joining::{Addresses, Joining},
+    },
     deadlines::Deadlines,
     decompression_budget::DecompressionBudget,
     fetch_sessions::FetchSessions,
@@ -186,6 +192,7 @@ pub struct Broker {
     /// Replicas that this node removed and that its image may still show, because it is read again after a start.
     destroyed: BTreeSet<(GroupId, ReplicaId)>,
     controller: Controller,
+    balancing: Balancing,
     pub(crate) controller_client: ControllerClient,
     coordinators: Runtime,
     transactions: Transactions,
@@ -231,17 +238,18 @@ impl Broker {
     pub(crate) fn new(now: Now, start: Start) -> Result<Self, Exit> {
         let Start { config, logger, keeper, wal, recovered, replicas, destroyed, writer, checkpoints, ids } = start;
         let identity = keeper.identity().expect("a start ends with its identity durable").clone();
+        let address = config.peers.iter().find(|peer| peer.node == config.node).map_or("", |peer| &peer.address);
         let own = peer::Identity {
             node: config.node,
             boot: identity.boot,
             directory: identity.directory,
             cluster: identity.cluster,
             configuration: crate::metadata::formation::configuration_hash(&config),
+            address: address.to_owned(),
             advertised: config.advertised.clone(),
             rack: config.rack.clone(),
         };
         let wal_full = wal.is_full();
-        let address = config.peers.iter().find(|peer| peer.node == config.node).map_or("", |peer| &peer.address);
         let registration = Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address);
         let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
         // The metadata on the disk may have users and rules that were revoked meanwhile.
@@ -251,8 +259,10 @@ impl Broker {
         let removed = gone.into_iter().filter(|group| !replicas.contains_key(group));
         let stream = |purpose| Stream::new(config.seed, config.node, purpose, identity.boot.0);
         let mut peers = Peers::new(own, recovered, stream("peers"));
-        let addresses = config.peers.iter().map(|peer| (peer.node, peer.address.clone())).collect();
+        let addresses: Addresses = config.peers.iter().map(|peer| (peer.node, peer.address.clone())).collect();
+        peers.admit_guests(addresses.clone());
         peers.set_peers(now, &addresses);
+        peers.set_seeds(now, &config.join);
         let formation =
             Formation::new(now, &config, &identity, stream("formation")).map_err(|error| Exit::Damaged {
                 file: FileName::Identity.path(),
@@ -262,7 +272,7 @@ impl Broker {
         let mut broker = Self {
             fetch_sessions: FetchSessions::new(&mut stream("fetch sessions")),
             security: Security::new(&config, identity.boot, logger.clone()),
-            joining: Joining::new(logger.clone(), formation),
+            joining: Joining::new(logger.clone(), formation, addresses),
             logger,
             ids,
             wal,
@@ -292,6 +302,7 @@ impl Broker {
             early: BTreeMap::new(),
             destroyed,
             controller: Controller::default(),
+            balancing: Balancing::default(),
             controller_client,
             coordinators: Runtime::default(),
             transactions: Transactions::new(
@@ -354,6 +365,10 @@ impl Broker {
                 }
             }
             Input::Shutdown => self.begin_shutdown(now),
+            Input::DiskSpace(space) => {
+                self.balancing.set_disk(space);
+                return Urgency::CanWait;
+            }
             Input::Verified { request, result } => {
                 self.security.verifications.ended();
                 self.events.push_back((request, Event::Verified { result }));
@@ -606,7 +621,7 @@ impl Broker {
     }
 
     /// The time that entries are stamped with, as far as it can be known.
-    fn wall(&self, now: Now) -> Wall {
+    pub(crate) fn wall(&self, now: Now) -> Wall {
         if planted!(OwnClockStamps) {
             return self.peers.agreed_wall(now).unwrap_or(now.wall);
         }

@@ -3,7 +3,7 @@
 use slog::{info, warn};
 
 use super::{
-    Broker,
+    Broker, balancing,
     controller_client::{calls, joining, read_index},
     full_disks,
     logs::PartitionLogs,
@@ -21,8 +21,7 @@ pub(super) const GOSSIP: ControlKind = ControlKind(2);
 
 impl Broker {
     pub(super) fn other_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let own = self.config.node;
-        self.config.peers.iter().map(|peer| peer.node).filter(move |node| *node != own)
+        self.peers.others()
     }
 
     /// For a node that may have missed anything.
@@ -34,6 +33,7 @@ impl Broker {
         self.tell_metadata_members(now, node);
         self.tell_full_disk_to(now, node);
         self.ask_for_image(now, node);
+        self.balancing.report_again(node);
     }
 
     pub(super) fn take_peer_events(&mut self, now: Now) {
@@ -85,10 +85,11 @@ impl Broker {
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),
                     read_index::REQUEST => self.on_read_index_request(from, &bytes),
                     read_index::RESPONSE => self.on_read_index_response(now, from, &bytes),
-                    joining::MEMBERS => self.heard_metadata_members(from, &bytes),
+                    joining::MEMBERS => self.heard_metadata_members(now, from, &bytes),
                     joining::REPLACED => self.told_replaced(from, &bytes),
                     preferred_leader::ELECT_PREFERRED => self.heard_election(from, &bytes),
                     full_disks::FULL_DISK => self.heard_full_disk(from, &bytes),
+                    balancing::LOAD => self.receive_load(from, &bytes),
                     unknown => {
                         warn!(self.logger, "a message of an unknown kind"; "from" => from.0, "kind" => unknown.0);
                     }

@@ -38,12 +38,12 @@ impl Broker {
     }
 
     fn hand_to_preferred(&mut self, id: GroupId) {
-        let full = self.full_nodes();
+        let unfit = self.unfit_leaders();
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         // One that is not heard of would keep everybody waiting for an election timeout.
         let is_heard =
             |member: &ReplicaId| replica.group.progress_of(*member).is_some_and(|progress| progress.recently_active);
-        let able = able_successor(&self.peers, &full, self.config.node, replica).filter(is_heard);
+        let able = able_successor(&self.peers, &unfit, self.config.node, replica).filter(is_heard);
         if let Some(preferred) = able {
             // A refusal means that this replica stopped leading meanwhile.
             let _ = replica.group.transfer_leader(preferred);

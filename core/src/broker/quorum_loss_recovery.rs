@@ -300,7 +300,8 @@ impl QuorumLossRecovery {
             slices
         });
         let end = order.end.0;
-        let membership = Membership::new([order.replica], []);
+        let assignment = replica.group.membership().assignment;
+        let membership = Membership { assignment, ..Membership::new([order.replica], []) };
         let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
         let section = GroupSection {
             level: replica.machine.level(),

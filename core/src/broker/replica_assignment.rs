@@ -1,13 +1,13 @@
 //! Where the replicas of a group are, as far as this node knows.
 //!
-//! The creation record of a group names the replicas it began with, the metadata name those it shall have. Invariant: a
+//! The creation record of a group names the replicas it began with, the metadata those it shall have and those that leave it. Invariant: a
 //! replica that the newest metadata seen here do not place anywhere has no node: nothing is sent to it, nothing of it is
-//! taken, and it counts as down, because the directory it lived in was replaced. Who is a member is the group's own
+//! taken, and it counts as down, because its directory was replaced or the group has removed it. Who is a member is the group's own
 //! knowledge, and nothing here.
 
 use crate::{
     ids::{NodeId, ReplicaId},
-    metadata::{GroupCreation, GroupMember, topic::Partition},
+    metadata::{GroupCreation, GroupMember, Partition},
 };
 
 /// In rank order: the preferred leader first.
@@ -25,7 +25,8 @@ impl ReplicaAssignment {
     }
 
     pub(super) fn of_partition(partition: &Partition) -> Self {
-        Self(partition.replicas.iter().map(|replica| (replica.id, replica.node)).collect())
+        let count = if planted!(PlacesFollowTarget) { partition.replicas.len() } else { usize::MAX };
+        Self(partition.all_replicas().take(count).map(|replica| (replica.id, replica.node)).collect())
     }
 
     pub(super) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {

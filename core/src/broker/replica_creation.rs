@@ -4,22 +4,30 @@
 //! that others take this node for dead. Invariant: a group that the image places here has its replica, or stands here, or
 //! its replica was removed for good. What is not placed here any more when its turn comes is not created.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Broker, replica_assignment::ReplicaAssignment};
-use crate::{ids::GroupId, limits::CREATIONS_MAX, time::Now};
+use crate::{
+    ids::{GroupId, WriteNumber},
+    limits::CREATIONS_MAX,
+    time::Now,
+};
 
 #[derive(Debug)]
 pub(super) struct Creations {
     /// Created in the order of their ids, so that the members of a group come to be at about the same time.
     pending: BTreeSet<GroupId>,
+    /// Groups whose earlier replica on this node still has files or reads.
+    deferred: BTreeSet<GroupId>,
+    /// The WAL writes that hold the ends of replicas, until they are durable.
+    ending: BTreeMap<GroupId, WriteNumber>,
     /// How many more this turn has room for.
     room: usize,
 }
 
 impl Default for Creations {
     fn default() -> Self {
-        Self { pending: BTreeSet::new(), room: CREATIONS_MAX }
+        Self { pending: BTreeSet::new(), deferred: BTreeSet::new(), ending: BTreeMap::new(), room: CREATIONS_MAX }
     }
 }
 
@@ -29,7 +37,22 @@ impl Creations {
     }
 
     pub(super) fn is_pending(&self, group: GroupId) -> bool {
-        self.pending.contains(&group)
+        self.pending.contains(&group) || self.deferred.contains(&group)
+    }
+
+    /// Called periodically.
+    pub(super) fn retry_deferred(&mut self, durable: WriteNumber) {
+        self.ending.retain(|_, write| *write > durable);
+        self.pending.append(&mut self.deferred);
+    }
+
+    /// `write` holds the record of a replica's end.
+    pub(super) fn replica_ended(&mut self, group: GroupId, write: WriteNumber) {
+        self.ending.insert(group, write);
+    }
+
+    fn is_ending(&self, group: GroupId, durable: WriteNumber) -> bool {
+        self.ending.get(&group).is_some_and(|write| *write > durable)
     }
 
     /// The next turn has room again. Whether it is needed.
@@ -49,7 +72,14 @@ impl Broker {
             let (Some(creation), Some(partition)) = (topic.creation(index), topic.partition(index)) else { continue };
             let Some(own) = partition.replica_in(self.config.node, self.identity.directory) else { continue };
             // A replica that was removed is not there again because an old image is: it would vote with an empty log.
-            if self.replicas.contains_key(&group) || self.destroyed.contains(&(group, own)) {
+            if self.replicas.contains_key(&group)
+                || self.destroyed.range((group, own)..).next().is_some_and(|(of, _)| *of == group)
+            {
+                continue;
+            }
+            // Both replicas use the same file names. Recovery also relies on the end of one being durable before the next begins.
+            if self.logs.has_traces_of(group) || self.creations.is_ending(group, self.wal.durable()) {
+                self.creations.deferred.insert(group);
                 continue;
             }
             let (places, has_moved) = (ReplicaAssignment::of_partition(partition), partition.has_moved());

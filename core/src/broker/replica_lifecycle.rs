@@ -1,20 +1,21 @@
 //! Which groups are on this node: what the metadata says comes to be, and what it proves deleted goes.
 //!
 //! Invariant: a replica comes to be only by a creation record that names this node with this data directory, and that
-//! record is in the WAL before anything of the replica is. It goes only on proof: its topic is deleted, or the group's own
-//! log removed it. An image that does not list a group, or a replica, proves nothing.
+//! record is in the WAL before anything of the replica is. It goes only on proof: its topic is deleted, or its leader
+//! has reported that the group removed it. An image that does not list a group, or a replica, proves nothing.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kauri_protocol::ErrorCode;
 use slog::{error, info};
 
 use super::{Broker, Machine, Replica, State, replica_assignment::ReplicaAssignment};
 use crate::{
-    ids::{GroupId, ImageVersion, ReplicaId},
+    ids::{GroupId, ImageVersion, NodeId, ReplicaId},
     io::Exit,
     log::{record::WalRecord, segment::PartitionLog},
-    metadata::GroupCreation,
+    metadata::{self, GroupCreation},
     replication::group::Group,
     rng::Stream,
     startup::{first_start, segment_bytes, settings},
@@ -28,13 +29,25 @@ impl Broker {
         let first = self.image.version() == ImageVersion(0);
         let delta = image.changes_since(&self.image);
         let has_deletions = image.has_deletions_since(&self.image);
-        if image.dynamic_configs() != self.image.dynamic_configs() {
-            self.config = image.dynamic_configs().applied_to(&self.static_config);
+        let nodes = Some(image.staying_nodes().count()).filter(|nodes| *nodes > 0).unwrap_or(self.config.cluster_nodes);
+        if image.dynamic_configs() != self.image.dynamic_configs() || nodes != self.config.cluster_nodes {
+            self.static_config.cluster_nodes = nodes;
+            let before = std::mem::replace(&mut self.config, image.dynamic_configs().applied_to(&self.static_config));
+            if before.move_bytes_per_second != self.config.move_bytes_per_second {
+                self.transfers.move_budget.forgive();
+            }
             self.logs.reconfigure(now.monotonic, &self.config);
         }
         self.peers.set_level(image.level());
         self.security.follow(self.image.security(), image.security());
+        // Hibernating leaders have to notice that a preferred leader may lead again.
+        let is_back =
+            |node: &NodeId| image.node(*node).map(|node| node.intent) != self.image.node(*node).map(|node| node.intent);
+        for node in delta.nodes.iter().copied().filter(is_back).collect::<Vec<_>>() {
+            self.wake_groups_of(node);
+        }
         self.image = image;
+        self.balancing.follow(&delta, &self.image);
         self.new_partitions.follow(now, &delta, first || !self.takes_requests());
         if first || !delta.nodes.is_empty() {
             self.follow_nodes(now);
@@ -74,9 +87,28 @@ impl Broker {
                             .limit_segments(segment_bytes(&topic.configs, &self.config), topic.configs.segment_ms());
                     }
                     self.dirty.insert(partition.group);
+                    self.remove_if_retired(partition.group);
                 }
             }
         }
+    }
+
+    /// Removes this node's replica of a partition that has moved away.
+    pub(super) fn remove_if_retired(&mut self, id: GroupId) {
+        let (Some(replica), Some(partition)) = (self.replicas.get(&id), self.image.partition_of_group(id)) else {
+            return;
+        };
+        let (own, membership) = (replica.group.replica(), replica.group.membership());
+        let here = metadata::Replica { id: own, node: self.config.node, directory: self.identity.directory };
+        // After `kauri recover` this may be the last copy, whatever the metadata says.
+        let is_alone = !membership.is_joint() && membership.voters.iter().eq([&own]);
+        if !partition.has_retired(here) || is_alone || planted!(RemovalUnheard) && membership.contains(own) {
+            return;
+        }
+        sometimes!(ReplicaMovedAway);
+        self.remove_group(id, "the partition has moved away");
+        // The node may have a newer replica of the group by now.
+        self.creations.add([id].into_iter());
     }
 
     /// A replica of this node begins to exist: one that the creation of its group names, or one that joins later.
@@ -118,12 +150,18 @@ impl Broker {
         let write = self.wal.append([WalRecord::Destroy { group: id, replica: own }]);
         self.checkpoints.changed = true;
         self.checkpoints.replica_removed(id, own);
+        self.creations.replica_ended(id, write);
         for (owner, never_proposed) in replica.take_all() {
             self.fail_proposal(owner, never_proposed);
         }
         for (_, waiter) in std::mem::take(&mut replica.confirming) {
-            let result = Err(kauri_protocol::error::ErrorCode::UnknownTopicOrPartition);
+            let is_deleted = self.image.is_deleted(id);
+            let result =
+                Err(if is_deleted { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::NotLeaderOrFollower });
             self.events.push_back((waiter.request, super::Event::Confirmed { part: waiter.part, result }));
+        }
+        if replica.group.is_leader() {
+            self.leaders.withdraw(id, replica.group.term());
         }
         self.tell_coordinators(|runtime| runtime.resign(id));
         self.watch.wake(id);

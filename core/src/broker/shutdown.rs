@@ -9,6 +9,8 @@ use super::{Broker, Replica, leadership::takes_over};
 use crate::{
     ids::{CheckpointNumber, GroupId, NodeId},
     io::Exit,
+    limits::ELECTION_TICKS,
+    metadata::NodeIntent,
     replication::group::ReplicaProgress,
     time::{Monotonic, Now},
 };
@@ -62,6 +64,18 @@ impl Broker {
                 |group, replica| group != GroupId::METADATA && has_led(replica),
                 |node| others.contains(&node),
             );
+        }
+    }
+
+    /// Called periodically. A node in maintenance leads only what no other node can lead.
+    pub(super) fn hand_over_for_maintenance(&mut self) {
+        if self.image.node(self.config.node).is_some_and(|node| node.intent == NodeIntent::Maintenance) {
+            // An offer that was not taken is made again. A transfer under way lasts an election timeout at most.
+            if self.ticks.is_multiple_of(2 * ELECTION_TICKS as u64) {
+                self.replicas.values_mut().for_each(|replica| replica.handing_over = false);
+            }
+            let unfit = self.unfit_leaders();
+            self.hand_over(|_, _| true, |node| !unfit.contains(&node));
         }
     }
 

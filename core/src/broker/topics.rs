@@ -31,7 +31,14 @@ impl Broker {
         }
         let partitions = placer.place(demand, self.mint.next_u64())?;
         let topic = TopicId(self.random_uuid());
-        Ok(CreateTopic { name: name.to_owned(), topic, machine: kind_for_topic(name), partitions, configs })
+        Ok(CreateTopic {
+            name: name.to_owned(),
+            topic,
+            machine: kind_for_topic(name),
+            partitions,
+            chosen: demand.chosen(),
+            configs,
+        })
     }
 
     /// Whether the topic could be created, as far as this node knows.
@@ -63,6 +70,7 @@ impl Broker {
         if count <= has {
             return Err(Refusal::HasPartitions(has).into());
         }
+        let are_pinned = nodes.is_some();
         let partitions = match nodes {
             Some(nodes) if nodes.len() as i64 == i64::from(count - has) => nodes,
             Some(nodes) => {
@@ -75,7 +83,7 @@ impl Broker {
                 placer.place_beside(&topic.partitions, &demand, self.mint.next_u64())?
             }
         };
-        Ok(AddPartitions { topic: topic.id, to: has.cast_unsigned(), partitions })
+        Ok(AddPartitions { topic: topic.id, to: has.cast_unsigned(), partitions, are_pinned })
     }
 
     /// Whether the topic could get them, as far as this node knows.
@@ -103,7 +111,7 @@ impl Broker {
         partitions: i32,
         waiter: Waiter,
     ) -> Result<(), ControllerError> {
-        let demand = Demand::numbers(partitions, self.config.default_replication_factor);
+        let demand = Demand::default_factor(partitions, self.config.replication_factor());
         let command = self.plan_topic(&mut Placer::new(&self.image), name, &demand, Vec::new())?;
         self.create_topic(now, command, waiter)
     }
@@ -116,7 +124,7 @@ impl Broker {
         name: &str,
         waiter: Waiter,
     ) -> Result<(), ControllerError> {
-        let demand = Demand::numbers(self.config.default_partitions, self.config.default_replication_factor);
+        let demand = Demand::default_factor(self.config.default_partitions, self.config.replication_factor());
         let command = self.plan_topic(placer, name, &demand, Vec::new())?;
         self.create_topic(now, command, waiter)
     }

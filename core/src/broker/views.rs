@@ -6,7 +6,7 @@ use super::{Broker, Refusal, Replica};
 use crate::{
     config::{Endpoint, NodeConfig},
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, RequestId, TopicId},
-    metadata::{Node, Topic},
+    metadata::{Node, NodeIntent, Topic},
     partition::PartitionState,
 };
 
@@ -204,13 +204,13 @@ impl Broker {
 
     /// Nodes that can take replicas.
     pub(crate) fn live_nodes(&self) -> usize {
-        self.image.nodes().filter(|node| node.is_live()).count()
+        self.image.nodes().filter(|node| node.is_live() && node.intent != NodeIntent::Leaving).count()
     }
 
-    /// Nodes of the configuration that never registered as far as this node knows. They will when they start.
+    /// Nodes that never registered as far as this node knows. They will when they start.
     pub(crate) fn expected_nodes(&self) -> usize {
         let registered = |node: NodeId| self.image.node(node).is_some_and(|node| node.registration.is_some());
-        self.config.peers.iter().filter(|peer| !registered(peer.node)).count()
+        self.other_nodes().chain([self.config.node]).filter(|node| !registered(*node)).count()
     }
 
     pub(crate) fn is_live(&self, node: NodeId) -> bool {

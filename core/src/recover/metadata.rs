@@ -101,7 +101,7 @@ pub(super) fn add_places(
         places.entry((GroupId::METADATA, member.replica)).or_insert(member.node);
     }
     for partition in image.topics().flat_map(|topic| &topic.partitions) {
-        for replica in partition.replicas.iter().chain(partition.created_with()) {
+        for replica in partition.all_replicas().chain(partition.created_with()) {
             places.entry((partition.group, replica.id)).or_insert(replica.node);
         }
     }

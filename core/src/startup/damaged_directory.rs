@@ -31,11 +31,12 @@ pub(super) fn is_loss(exit: &Exit) -> bool {
     }
 }
 
-/// Whether the metadata group goes on without this node for good.
+/// Whether the metadata group goes on without this node for good, as far as the configuration tells. The identity records
+/// what the group's membership says.
 pub(crate) fn cluster_goes_on(config: &NodeConfig) -> bool {
     let voters = config.peers.iter().filter(|peer| peer.voter);
     let others = voters.clone().filter(|peer| peer.node != config.node).count();
-    others * 2 > voters.count()
+    others * 2 > voters.count() || !config.join.is_empty()
 }
 
 /// Whether a group goes on when this replica of it is gone for good: if it voted, a majority of voters is elsewhere.

@@ -115,7 +115,9 @@ impl Found {
         let damaged =
             |what: String| Exit::Damaged { file: "wal".to_owned(), offset: 0, what: format!("write {write}: {what}") };
         match recovered.record {
-            WalRecord::Create { group, replica, creation } => self.create(group, replica, &creation).map_err(damaged),
+            WalRecord::Create { group, replica, creation } => {
+                self.create(group, replica, write, &creation).map_err(damaged)
+            }
             WalRecord::Destroy { group, replica } => {
                 if self.groups.get(&group).is_some_and(|found| found.start.replica == replica) {
                     self.groups.remove(&group);
@@ -191,9 +193,19 @@ impl Found {
         }
     }
 
-    fn create(&mut self, group: GroupId, replica: ReplicaId, creation: &[u8]) -> Result<(), String> {
+    fn create(
+        &mut self,
+        group: GroupId,
+        replica: ReplicaId,
+        write: WriteNumber,
+        creation: &[u8],
+    ) -> Result<(), String> {
         let creation =
             GroupCreation::decode(creation).map_err(|error| format!("the creation of group {group}: {error}"))?;
+        if self.removed.contains(&(group, replica)) {
+            // Removed again behind this, and the checkpoint knows it.
+            return Ok(());
+        }
         if let Some(known) = self.groups.get(&group) {
             // A checkpoint may have been taken between the creation and the write that holds its record.
             if known.restored.is_some() && known.start.replica == replica {
@@ -201,12 +213,8 @@ impl Found {
             }
             return Err(format!("group {group} is created twice"));
         }
-        if self.removed.contains(&(group, replica)) {
-            // Removed again behind this, and the checkpoint knows it.
-            return Ok(());
-        }
         let start = first_start(&creation, replica);
-        self.groups.insert(group, FoundGroup::created(creation, start));
+        self.groups.insert(group, FoundGroup::created(creation, start, write));
         Ok(())
     }
 
@@ -265,8 +273,9 @@ impl Found {
 }
 
 impl FoundGroup {
-    fn created(creation: GroupCreation, start: GroupStart) -> Self {
-        let write = WriteNumber(0);
+    /// Earlier writes than that of the creation may hold entries of a replica of the same group that has moved away.
+    fn created(creation: GroupCreation, start: GroupStart, write: WriteNumber) -> Self {
+        let write = WriteNumber(write.0.saturating_sub(1));
         Self { creation, start, write, restored: None, inline: Vec::new(), quarantine: None, hold: None }
     }
 

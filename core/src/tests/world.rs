@@ -43,6 +43,8 @@ pub(super) struct World {
     next_connection: u64,
     /// Slices of everything that a node writes to its WAL and sends to peers and clients, while somebody looks.
     pub(super) seen: Option<(NodeId, Seen)>,
+    /// Nodes that were started with the addresses of all others to join.
+    joined: BTreeSet<NodeId>,
     pub(super) change_config: fn(&mut NodeConfig),
     /// Messages find no room now and then although there is some: nothing but the next turn sends them.
     pub(super) windows_lie: bool,
@@ -52,6 +54,7 @@ pub(super) struct World {
     pub(super) transport: Transport,
 }
 
+#[derive(Default)]
 pub(super) struct Node {
     pub(super) shard: Option<Shard>,
     pub(super) disk: Disk,
@@ -103,30 +106,26 @@ impl World {
             next_link: 1,
             next_connection: 1,
             seen: None,
+            joined: BTreeSet::new(),
             change_config,
             windows_lie: false,
             byte_takes: Duration::ZERO,
             transport: Transport::Plaintext,
         };
         for node in 1..=nodes {
-            world.nodes.insert(
-                NodeId(node),
-                Node {
-                    shard: None,
-                    disk: Disk::default(),
-                    inbox: VecDeque::new(),
-                    operations: VecDeque::new(),
-                    disk_held: false,
-                    exit: None,
-                    starts: 0,
-                    polls: 0,
-                },
-            );
+            world.nodes.insert(NodeId(node), Node::default());
         }
         for node in 1..=nodes {
             world.start(NodeId(node));
         }
         world
+    }
+
+    /// Starts a further node from an empty disk.
+    pub(super) fn join(&mut self, node: NodeId) {
+        self.nodes.insert(node, Node::default());
+        self.joined.insert(node);
+        self.start(node);
     }
 
     /// A cluster that serves clients on every node.
@@ -152,10 +151,15 @@ impl World {
     }
 
     fn config(&self, node: NodeId) -> NodeConfig {
-        let peers = self.nodes.keys().map(|&node| PeerConfig { node, address: format!("n{node}:1"), voter: true });
+        let joins = self.joined.contains(&node);
+        let address = |node: &NodeId| format!("n{node}:1");
+        let named =
+            self.nodes.keys().filter(|other| if joins { **other == node } else { !self.joined.contains(other) });
+        let peers = named.map(|node| PeerConfig { node: *node, address: address(node), voter: !joins });
         let advertised = format!("host{node}:9092").parse().unwrap();
         let seed = 7 + self.nodes[&node].starts;
         let mut config = NodeConfig::new(node, peers.collect(), advertised, seed);
+        config.join = self.nodes.keys().filter(|_| joins).map(address).collect();
         config.preferred_leader_after = Duration::from_secs(2);
         config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
         (self.change_config)(&mut config);
@@ -356,15 +360,16 @@ impl World {
         node.operations.extend(effects.wal);
         node.operations.extend(effects.disk);
         for dial in effects.peer_dials {
-            let reachable = self.nodes[&dial.node].shard.is_some() && !self.cuts.contains(&(id, dial.node));
+            let to = NodeId(dial.address[1..].split(':').next().unwrap().parse().unwrap());
+            let reachable = self.nodes[&to].shard.is_some() && !self.cuts.contains(&(id, to));
             if reachable {
                 let link = LinkId(self.next_link);
                 self.next_link += 1;
-                self.links.insert((id, dial.link), (dial.node, link));
-                self.links.insert((dial.node, link), (id, dial.link));
-                self.input(dial.node, Input::LinkAccepted { link });
+                self.links.insert((id, dial.link), (to, link));
+                self.links.insert((to, link), (id, dial.link));
+                self.input(to, Input::LinkAccepted { link });
                 self.input(id, Input::LinkUp { link: dial.link });
-            } else if self.nodes[&dial.node].shard.is_none() {
+            } else if self.nodes[&to].shard.is_none() {
                 self.input(id, Input::LinkDown { link: dial.link });
             }
         }

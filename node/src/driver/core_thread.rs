@@ -136,6 +136,7 @@ impl World {
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. }
             | Input::Disk { .. }
+            | Input::DiskSpace(_)
             | Input::Shutdown => {}
         }
     }

@@ -76,7 +76,8 @@ impl Link {
         logger: &Logger,
     ) -> Self {
         let id = dial.link;
-        let logger = logger.new(o!("link" => id.0, "peer" => dial.node.0, "address" => dial.address.clone()));
+        let logger =
+            logger.new(o!("link" => id.0, "peer" => dial.node.map(|node| node.0), "address" => dial.address.clone()));
         let (sends, outgoing) = mpsc::unbounded_channel();
         let shortcut = Arc::<Shortcut>::default();
         let shared = Arc::clone(&shortcut);

@@ -99,8 +99,10 @@ impl NodeSecurity {
     }
 
     /// Fails unless the other end is this very node.
-    pub(crate) async fn connect_peer(&self, stream: TcpStream, node: NodeId) -> io::Result<Socket> {
-        let name = ServerName::try_from(node_name(node)).expect("it is a host name");
+    pub(crate) async fn connect_peer(&self, stream: TcpStream, node: Option<NodeId>) -> io::Result<Socket> {
+        // The certificate of every node has the administrator's server name.
+        let name = ServerName::try_from(node.map_or_else(|| ADMIN_SERVER_NAME.to_owned(), node_name))
+            .expect("it is a host name");
         let stream = self.connector.connect(name, BufReader::with_capacity(PEER_BUFFER_BYTES, stream)).await?;
         Ok(Socket::Tls(Box::new(stream.into())))
     }

@@ -122,7 +122,7 @@ impl ServerSettings {
         config.directory = data_directory.display().to_string();
         values.replace(&mut config.auto_create_topics, Key::AutoCreateTopics, "true or false")?;
         values.replace(&mut config.default_partitions, Key::DefaultPartitions, NUMBER)?;
-        values.replace(&mut config.default_replication_factor, Key::DefaultReplicationFactor, NUMBER)?;
+        config.default_replication_factor = values.optional(Key::DefaultReplicationFactor, NUMBER)?;
         let connections = &mut config.connections_per_address;
         values.replace(connections, Key::MaxConnectionsPerAddress, "a whole number from 1 on")?;
         values.replace(&mut config.wal_file_bytes, Key::WalFileBytes, NUMBER)?;

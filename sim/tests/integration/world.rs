@@ -201,7 +201,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
                     let link = LinkId(self.next_link);
                     self.next_link += 1;
                     self.dials.insert(link, peer.node);
-                    self.out.peer_dials.push(PeerDial { link, node: peer.node, address: peer.address });
+                    self.out.peer_dials.push(PeerDial { link, node: Some(peer.node), address: peer.address });
                 }
             }
             self.out

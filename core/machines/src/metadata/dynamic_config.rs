@@ -58,7 +58,7 @@ const INTERVAL: ConfigKind = Long(1, i32::MAX as i64);
 pub static TABLE: &[DynamicKey] = &[
     node("auto.create.topics.enable", Boolean, |node, value| node.auto_create_topics = parsed(value)),
     topics("compression.type", "compression.type"),
-    node("default.replication.factor", Int(1, REPLICAS_MAX as i32), |node, value| node.default_replication_factor = parsed(value)),
+    node("default.replication.factor", Int(1, REPLICAS_MAX as i32), |node, value| node.default_replication_factor = Some(parsed(value))),
     node("group.max.session.timeout.ms", POSITIVE, |node, value| node.group_session_max = millis(value)),
     node("group.max.size", POSITIVE, |node, value| node.group_members_max = parsed(value)),
     node("group.min.session.timeout.ms", POSITIVE, |node, value| node.group_session_min = millis(value)),

@@ -9,8 +9,8 @@
 //! directory of the asking node: its giver accepts no record that was minted by another one, so that a record still
 //! under way from a disk that was wiped meanwhile is not taken. A directory that belongs to a cluster never leaves it.
 //!
-//! A node whose former directory the record names, but not the present one, was wiped: it belongs to that cluster all the
-//! same, forms no other, and has to be taken in by the metadata group.
+//! A node whose directory the record does not name was wiped, or is new: it belongs to that cluster all the same, forms no
+//! other, and has to be taken in by the metadata group. A node that is configured to join a cluster never forms one.
 //!
 //! Does not know links or files: it is told what arrived and what became durable.
 
@@ -66,8 +66,6 @@ pub enum Step {
         to: NodeId,
         bytes: Bytes,
     },
-    /// This node has no place in the cluster: the sentence says why and what to do.
-    Refuse(String),
     /// Something an operator should know while the cluster does not form.
     Warn(String),
     /// The cluster has not formed for a while. An operator should know which nodes cannot be reached.
@@ -82,6 +80,10 @@ pub struct Formation {
     configuration: u64,
     /// Configured nodes, and whether they vote.
     nodes: BTreeMap<NodeId, bool>,
+    /// The voter with the lowest id; `None` on a node that joins.
+    minter: Option<NodeId>,
+    /// Nodes that belong to a cluster and have introduced themselves.
+    contacts: BTreeSet<NodeId>,
     state: State,
     mint: Stream,
     steps: Vec<Step>,
@@ -157,6 +159,10 @@ impl FormationRecord {
         }
     }
 
+    fn names(&self, node: NodeId, directory: DirectoryId) -> bool {
+        self.member(node).is_some_and(|member| member.directory == directory)
+    }
+
     fn member(&self, node: NodeId) -> Option<&GroupMember> {
         self.members.iter().find(|member| member.node == node)
     }
@@ -225,6 +231,8 @@ impl Formation {
             directory: identity.directory,
             configuration: configuration_hash(config),
             nodes: config.peers.iter().map(|peer| (peer.node, peer.voter)).collect(),
+            minter: config.peers.iter().filter(|peer| peer.voter && config.join.is_empty()).map(|peer| peer.node).min(),
+            contacts: BTreeSet::new(),
             state,
             mint,
             steps: Vec::new(),
@@ -239,20 +247,13 @@ impl Formation {
         }
     }
 
-    /// The cluster was formed with another data directory of this node than the present one.
-    pub fn is_replacement(&self) -> bool {
-        let member = self.record().and_then(|record| record.member(self.own));
-        member.is_some_and(|member| member.directory != self.directory)
+    /// The cluster was formed without this data directory.
+    pub fn came_later(&self) -> bool {
+        self.record().is_some_and(|record| !record.names(self.own, self.directory))
     }
 
     fn formed(&self, record: &FormationRecord) -> Bytes {
         Message::Formed { by: self.directory, record: record.clone() }.encode()
-    }
-
-    /// The node that mints: the voter with the lowest id.
-    fn minter(&self) -> NodeId {
-        let voters = self.nodes.iter().filter(|(_, voter)| **voter);
-        *voters.map(|(node, _)| node).next().expect("a configuration that was checked names a voter")
     }
 
     /// A peer introduced itself.
@@ -263,7 +264,10 @@ impl Formation {
                 let bytes = self.formed(record);
                 self.steps.push(Step::Send { to: from, bytes });
             }
-            State::Empty { .. } if empty && configuration != self.configuration => {
+            State::Empty { .. } if !empty => {
+                self.contacts.insert(from);
+            }
+            State::Empty { .. } if configuration != self.configuration && self.minter.is_some() => {
                 self.steps.push(Step::Warn(format!(
                     "node {from} is configured with other nodes or voters than this one: no cluster forms until both agree"
                 )));
@@ -275,7 +279,7 @@ impl Formation {
     /// A peer sent bytes about formation.
     pub fn message(&mut self, from: NodeId, bytes: &[u8]) -> Result<(), CodecError> {
         let message = Message::decode(bytes)?;
-        let minter = self.minter();
+        let minter = self.minter;
         let own = self.directory;
         match (message, &mut self.state) {
             (Message::Ask { configuration, directory }, State::Formed(_)) if planted!(FormedCallsItselfEmpty) => {
@@ -287,7 +291,7 @@ impl Formation {
                 self.steps.push(Step::Send { to: from, bytes });
             }
             (Message::Ask { configuration, directory }, State::Empty { promised, .. }) => {
-                if configuration == self.configuration && from == minter {
+                if configuration == self.configuration && Some(from) == minter {
                     *promised = Some(directory);
                     let answer = Message::Empty { configuration, directory: own, to: directory };
                     self.steps.push(Step::Send { to: from, bytes: answer.encode() });
@@ -301,7 +305,7 @@ impl Formation {
             }
             (Message::Formed { by, record }, State::Empty { promised, .. }) => {
                 let promised = *promised;
-                self.join(record, (from, by), promised, minter);
+                self.join(record, (from, by), promised);
             }
             (Message::Ask { .. }, State::Forming(_))
             | (Message::Empty { .. } | Message::Formed { .. }, State::Forming(_) | State::Formed(_)) => {}
@@ -310,27 +314,14 @@ impl Formation {
     }
 
     /// A record arrived at this empty node, told by another one that belongs to that cluster.
-    fn join(
-        &mut self,
-        record: FormationRecord,
-        (from, by): (NodeId, DirectoryId),
-        promised: Option<DirectoryId>,
-        minter: NodeId,
-    ) {
-        let Some(member) = record.member(self.own) else {
-            self.steps.push(Step::Refuse(format!(
-                "the cluster {} was formed without node {}; nodes that join later are not supported yet",
-                record.cluster, self.own
-            )));
-            return;
-        };
+    fn join(&mut self, record: FormationRecord, (from, by): (NodeId, DirectoryId), promised: Option<DirectoryId>) {
         // The record's minter was given the answer of this directory, or of one this node had before; but an older record
         // of a minter whose disk was wiped since must not win over the promise given to its successor. The successor itself
         // releases from it: it forms nothing once it belongs to a cluster. And whoever was wiped as well belongs to a
         // cluster that another node has, which promises the successor nothing.
-        let minted_by = record.member(minter).map(|member| member.directory);
-        let was_wiped = member.directory != self.directory;
-        let is_released = if from == minter { promised == Some(by) } else { was_wiped };
+        let minted_by = self.minter.and_then(|minter| record.member(minter)).map(|member| member.directory);
+        let was_wiped = !record.names(self.own, self.directory);
+        let is_released = if Some(from) == self.minter { promised == Some(by) } else { was_wiped };
         if promised.is_some() && minted_by != promised && !is_released {
             return;
         }
@@ -388,7 +379,7 @@ impl Formation {
     pub fn poll(&mut self, now: Now) -> Vec<Step> {
         // Every empty node asks, because one that missed the record gets it in answer; only the minter is answered by
         // empty nodes.
-        let mints = self.minter() == self.own;
+        let mints = self.minter == Some(self.own);
         if let State::Empty { answers, ask_at, tell_at, .. } = &mut self.state
             && *ask_at <= now.monotonic
         {
@@ -400,7 +391,8 @@ impl Formation {
             // Answers of a round that did not complete may be outdated: everybody is asked again.
             answers.clear();
             let ask = Message::Ask { configuration: self.configuration, directory: self.directory }.encode();
-            for node in self.nodes.keys().filter(|node| **node != self.own) {
+            let contacts = self.contacts.iter().filter(|node| !self.nodes.contains_key(node));
+            for node in self.nodes.keys().chain(contacts).filter(|node| **node != self.own) {
                 self.steps.push(Step::Send { to: *node, bytes: ask.clone() });
             }
             if mints {

@@ -9,15 +9,17 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_base::ids::{
-    ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId, TopicId,
+    AssignmentNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId,
+    TopicId,
 };
 
 use super::{
     creation::{GroupCreation, GroupMember},
     dynamic_config::DynamicConfigs,
-    node::Node,
+    node::{Node, NodeIntent},
+    partition::{Partition, Replica},
     security::SecurityState,
-    topic::{Partition, Topic, TopicName},
+    topic::{Topic, TopicName},
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +28,11 @@ pub struct MetadataImage {
     pub(super) version: ImageVersion,
     pub(super) cluster: Option<ClusterId>,
     pub(super) nodes: Arc<BTreeMap<NodeId, Arc<Node>>>,
+    /// The number of [`MetadataImage::metadata_members`].
+    pub(super) assignment: AssignmentNumber,
+    /// The data directories of removed nodes.
+    pub(super) removed: Arc<BTreeMap<DirectoryId, NodeId>>,
+    pub(super) has_resized: bool,
     pub(super) topics: Arc<Topics>,
     pub(super) deleted: Arc<DeletedGroups>,
     pub(super) dynamic_configs: Arc<DynamicConfigs>,
@@ -113,6 +120,50 @@ impl MetadataImage {
             voter: node.voter,
         };
         self.nodes().map(member).collect()
+    }
+
+    pub fn metadata_assignment(&self) -> AssignmentNumber {
+        self.assignment
+    }
+
+    /// The data directories of removed nodes. They never come back; their node ids may, with an empty directory.
+    pub fn removed_directories(&self) -> &BTreeMap<DirectoryId, NodeId> {
+        &self.removed
+    }
+
+    /// Whether a node has ever joined or been removed. Until then voters and replication factors stay as configured.
+    pub fn has_resized(&self) -> bool {
+        self.has_resized
+    }
+
+    /// The image as it would be if these nodes had this intent.
+    #[must_use]
+    pub fn with_intent(&self, nodes: &[NodeId], intent: NodeIntent) -> Self {
+        let mut image = self.clone();
+        for node in Arc::make_mut(&mut image.nodes).values_mut().filter(|node| nodes.contains(&node.id)) {
+            Arc::make_mut(node).intent = intent;
+        }
+        image
+    }
+
+    /// The nodes that do not leave.
+    pub fn staying_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes().filter(|node| node.intent != NodeIntent::Leaving)
+    }
+
+    /// The partitions of all topics, in the order of topic names.
+    pub fn partitions(&self) -> impl Iterator<Item = &Partition> {
+        self.topics().flat_map(|topic| &topic.partitions)
+    }
+
+    pub fn partition_of_group(&self, group: GroupId) -> Option<&Partition> {
+        let (topic, index) = self.topic_of_group(group)?;
+        topic.partition(index)
+    }
+
+    /// The replicas of partitions that the node has or is to get, including those that leave it.
+    pub fn replicas_on(&self, node: NodeId) -> usize {
+        self.partitions().flat_map(Partition::all_replicas).filter(|replica| replica.node == node).count()
     }
 
     pub fn is_live(&self, node: NodeId) -> bool {
@@ -233,7 +284,7 @@ impl Topic {
     /// What the first replicas of a partition's group start from.
     pub fn creation(&self, index: PartitionIndex) -> Option<GroupCreation> {
         let partition = self.partition(index)?;
-        let member = |replica: &super::topic::Replica| GroupMember {
+        let member = |replica: &Replica| GroupMember {
             replica: replica.id,
             node: replica.node,
             directory: replica.directory,

@@ -12,6 +12,8 @@ use kauri_base::{
     limits::NODE_TEXT_BYTES_MAX,
 };
 
+use super::creation::GroupMember;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub id: NodeId,
@@ -30,15 +32,14 @@ pub struct Node {
     pub intent: NodeIntent,
 }
 
-/// What the operator wants of a node. No command changes it yet.
+/// What the operator wants of a node. Only an active node gets new replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeIntent {
     Active = 0,
-    /// It gets no new replicas.
     Cordoned = 1,
-    /// It leads nothing.
+    /// It hands its leaderships over, and is not replaced while it is down. Its next start makes it active.
     Maintenance = 2,
-    /// Its replicas move to other nodes.
+    /// Its replicas and its vote move to other nodes. Then the controller removes it.
     Leaving = 3,
 }
 
@@ -125,7 +126,48 @@ impl Registration {
     }
 }
 
+impl NodeIntent {
+    pub const ALL: [Self; 4] = [Self::Active, Self::Cordoned, Self::Maintenance, Self::Leaving];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Cordoned => "cordoned",
+            Self::Maintenance => "maintenance",
+            Self::Leaving => "leaving",
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Self::ALL.get(usize::from(from.u8()?)).copied().ok_or(CodecError::Value("the intent of a node"))
+    }
+}
+
 impl Node {
+    /// A member that has not registered yet.
+    pub(super) fn new(member: GroupMember) -> Self {
+        Self {
+            id: member.node,
+            voter: member.voter,
+            directory: member.directory,
+            replaced: Vec::new(),
+            metadata_replica: member.replica,
+            registration: None,
+            up: false,
+            intent: NodeIntent::Active,
+        }
+    }
+
+    /// A new start ends a maintenance. The node gets its leaderships back when its replicas have caught up.
+    pub(super) fn register(&mut self, registration: Registration) {
+        let is_restart = self.registration.as_ref().is_none_or(|known| known.boot != registration.boot);
+        if is_restart && self.intent == NodeIntent::Maintenance {
+            self.intent = NodeIntent::Active;
+        }
+        self.registration = Some(registration);
+        self.up = true;
+    }
+
     /// Up and registered: it can be named to clients and take replicas.
     pub fn is_live(&self) -> bool {
         self.up && self.registration.is_some()
@@ -159,13 +201,7 @@ impl Node {
         let replaced = from.list(16, |from| Ok(DirectoryId(from.uuid()?)))?;
         let metadata_replica = ReplicaId(from.u64()?);
         let up = from.bool()?;
-        let intent = match from.u8()? {
-            0 => NodeIntent::Active,
-            1 => NodeIntent::Cordoned,
-            2 => NodeIntent::Maintenance,
-            3 => NodeIntent::Leaving,
-            _ => return Err(CodecError::Value("the intent of a node")),
-        };
+        let intent = NodeIntent::decode(from)?;
         let registration = if from.bool()? { Some(Registration::decode(from)?) } else { None };
         Ok(Self { id, voter, directory, replaced, metadata_replica, registration, up, intent })
     }

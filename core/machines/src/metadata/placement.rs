@@ -6,7 +6,7 @@
 //! have least of all topics together.
 //!
 //! A node gets its share of each topic rather than all of the next one: a node that comes back empty does not become
-//! the place of everything new. Moving what exists is not decided here.
+//! the place of everything new. Nodes that are cordoned or leaving get nothing. [`super::balancer`] moves what exists.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,11 +15,11 @@ use kauri_base::{
     limits::{REPLICAS_MAX, TOPIC_PARTITIONS_MAX},
 };
 
-use super::{image::MetadataImage, node::Node, refusal::Refusal, topic::Partition};
+use super::{MetadataImage, Node, NodeIntent, Partition, Refusal, commands::Chosen};
 
 /// What a topic is to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Demand(Kind);
+pub struct Demand(Kind, Chosen);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
@@ -29,13 +29,22 @@ enum Kind {
 
 impl Demand {
     pub fn numbers(partitions: i32, replication_factor: i16) -> Self {
-        Self(Kind::Numbers { partitions, replication_factor })
+        Self(Kind::Numbers { partitions, replication_factor }, Chosen::Factor)
+    }
+
+    /// The client named no replication factor, and this is the default.
+    pub fn default_factor(partitions: i32, replication_factor: i16) -> Self {
+        Self(Kind::Numbers { partitions, replication_factor }, Chosen::Nothing)
+    }
+
+    pub fn chosen(&self) -> Chosen {
+        self.1
     }
 
     /// The nodes of each partition, as the client wants them, the preferred leader first.
     pub fn assigned<'a>(partitions: impl IntoIterator<Item = &'a [i32]>) -> Self {
         let nodes = |nodes: &[i32]| nodes.iter().map(|node| NodeId(*node)).collect();
-        Self(Kind::Assigned(partitions.into_iter().map(nodes).collect()))
+        Self(Kind::Assigned(partitions.into_iter().map(nodes).collect()), Chosen::Nodes)
     }
 
     pub fn partitions(&self) -> i32 {
@@ -122,7 +131,11 @@ fn assign(
                 return Err(Refusal::InvalidPartitions);
             }
             let factor = usize::try_from(*replication_factor).unwrap_or(0);
-            let mut nodes: Vec<&Node> = image.nodes().filter(|node| node.is_live()).collect();
+            let (mut nodes, inactive): (Vec<&Node>, Vec<&Node>) =
+                image.staying_nodes().filter(|node| node.is_live()).partition(|node| node.intent == NodeIntent::Active);
+            // A maintenance must not stop the creation of topics.
+            let lacking = factor.saturating_sub(nodes.len());
+            nodes.extend(inactive.into_iter().filter(|node| node.intent == NodeIntent::Maintenance).take(lacking));
             let live = nodes.len();
             if factor > live && factor < live * 2 {
                 nodes.extend(down(image, loads, factor - live));
@@ -151,7 +164,8 @@ fn down<'a>(
     loads: &BTreeMap<NodeId, (usize, usize)>,
     count: usize,
 ) -> impl Iterator<Item = &'a Node> {
-    let mut down: Vec<&Node> = image.nodes().filter(|node| !node.is_live() && node.registration.is_some()).collect();
+    let down = image.staying_nodes().filter(|node| !node.is_live() && node.registration.is_some());
+    let mut down: Vec<&Node> = down.filter(|node| node.intent != NodeIntent::Cordoned).collect();
     down.sort_by_key(|node| (loads.get(&node.id).copied().unwrap_or_default(), node.id));
     down.into_iter().take(count)
 }

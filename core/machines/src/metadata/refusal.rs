@@ -92,12 +92,48 @@ pub enum Refusal {
         kauri_base::limits::SECURITY_BYTES_MAX >> 20
     )]
     SecurityFull,
+    #[error(
+        "node {0} was removed from the cluster, and this data directory cannot come back: stop the node, or empty the directory to join again"
+    )]
+    NodeRemoved(NodeId),
+    #[error(
+        "the cluster has a node {0} with another peer address: choose a free node id, or remove that node first with `kauri node remove {0}`"
+    )]
+    NodeIdTaken(NodeId),
+    #[error(
+        "node {0} cannot join: its data directory is a copy of another node's, or the cluster has {max} nodes",
+        max = kauri_base::limits::CLUSTER_NODES_MAX
+    )]
+    CannotJoin(NodeId),
+    #[error(
+        "node {0} is cordoned, in maintenance or leaving, and takes no new replicas: run `kauri node activate {0}`"
+    )]
+    NodeNotActive(NodeId),
+    #[error("node {0} still has replicas or a vote: run `kauri node remove {0}`, which moves them away")]
+    NodeNotEmpty(NodeId),
+    #[error("no node would be left")]
+    LastNode,
+    #[error(
+        "{topic} has {replicas} replicas and {nodes} nodes would be left: add a node first, or accept fewer replicas with --lower-replicas"
+    )]
+    TooFewNodes { topic: String, replicas: u8, nodes: u8 },
+    #[error("the partition does not exist")]
+    UnknownPartition,
+    #[error("the partition is not being reassigned")]
+    NoReassignment,
+    #[error("the partition has got another target since this one was planned")]
+    OutdatedPlan,
 }
 
 /// What a configuration may be instead.
 fn allowed(name: &str) -> String {
     let kind = topic_config::find(name).map(|key| key.kind).or_else(|| Some(dynamic_config::find(name)?.kind()));
     kind.map_or_else(String::new, |kind| format!(": it must be {}", kind.expected()))
+}
+
+fn put_node(out: &mut Vec<u8>, tag: u8, node: NodeId) {
+    out.put_u8(tag);
+    out.put_i32(node.0);
 }
 
 impl Refusal {
@@ -110,8 +146,10 @@ impl Refusal {
             Self::UnknownDirectory { .. } | Self::ReplacedDirectory { .. } | Self::TooManyReplacements(_) => {
                 ErrorCode::DuplicateBrokerRegistration
             }
-            // Like those, it ends the node.
-            Self::OldBuild { .. } => ErrorCode::DuplicateBrokerRegistration,
+            // Like those, these end the node.
+            Self::OldBuild { .. } | Self::NodeRemoved(_) | Self::NodeIdTaken(_) | Self::CannotJoin(_) => {
+                ErrorCode::DuplicateBrokerRegistration
+            }
             // The other process may be about to be found dead.
             Self::DirectoryInUse { .. } => ErrorCode::BrokerNotAvailable,
             Self::StaleBoot { .. } => ErrorCode::StaleBrokerEpoch,
@@ -126,7 +164,13 @@ impl Refusal {
             Self::InvalidProducerIdBlock | Self::FixedPartitions | Self::NotDynamic(_) | Self::ClusterWideConfig(_) => {
                 ErrorCode::InvalidRequest
             }
-            Self::SecurityFull => ErrorCode::PolicyViolation,
+            Self::SecurityFull | Self::NodeNotEmpty(_) | Self::LastNode | Self::TooFewNodes { .. } => {
+                ErrorCode::PolicyViolation
+            }
+            Self::NodeNotActive(_) => ErrorCode::InvalidReplicaAssignment,
+            Self::UnknownPartition => ErrorCode::UnknownTopicOrPartition,
+            Self::NoReassignment => ErrorCode::NoReassignmentInProgress,
+            Self::OutdatedPlan => ErrorCode::ReassignmentInProgress,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -139,10 +183,7 @@ impl Refusal {
                 out.put_uuid(cluster.0);
             }
             Self::InvalidMembers => out.put_u8(3),
-            Self::UnknownNode(node) => {
-                out.put_u8(4);
-                out.put_i32(node.0);
-            }
+            Self::UnknownNode(node) => put_node(out, 4, *node),
             Self::UnknownDirectory { node, registered, offered } => {
                 out.put_u8(5);
                 out.put_i32(node.0);
@@ -200,10 +241,7 @@ impl Refusal {
                 out.put_uuid(registered.0);
                 out.put_uuid(offered.0);
             }
-            Self::TooManyReplacements(node) => {
-                out.put_u8(23);
-                out.put_i32(node.0);
-            }
+            Self::TooManyReplacements(node) => put_node(out, 23, *node),
             Self::NotAList(name) => {
                 out.put_u8(24);
                 out.put_text(name);
@@ -223,6 +261,20 @@ impl Refusal {
             }
             Self::OldBuild { transaction_version } => out.put(&[29, *transaction_version]),
             Self::SecurityFull => out.put_u8(30),
+            Self::NodeRemoved(node) => put_node(out, 31, *node),
+            Self::NodeIdTaken(node) => put_node(out, 32, *node),
+            Self::CannotJoin(node) => put_node(out, 33, *node),
+            Self::NodeNotActive(node) => put_node(out, 34, *node),
+            Self::NodeNotEmpty(node) => put_node(out, 35, *node),
+            Self::LastNode => out.put_u8(36),
+            Self::TooFewNodes { topic, replicas, nodes } => {
+                out.put_u8(37);
+                out.put_text(topic);
+                out.put(&[*replicas, *nodes]);
+            }
+            Self::UnknownPartition => out.put_u8(38),
+            Self::NoReassignment => out.put_u8(39),
+            Self::OutdatedPlan => out.put_u8(40),
         }
     }
 
@@ -274,6 +326,16 @@ impl Refusal {
             28 => Self::ClusterWideConfig(from.text()?.to_owned()),
             29 => Self::OldBuild { transaction_version: from.u8()? },
             30 => Self::SecurityFull,
+            31 => Self::NodeRemoved(NodeId(from.i32()?)),
+            32 => Self::NodeIdTaken(NodeId(from.i32()?)),
+            33 => Self::CannotJoin(NodeId(from.i32()?)),
+            34 => Self::NodeNotActive(NodeId(from.i32()?)),
+            35 => Self::NodeNotEmpty(NodeId(from.i32()?)),
+            36 => Self::LastNode,
+            37 => Self::TooFewNodes { topic: from.text()?.to_owned(), replicas: from.u8()?, nodes: from.u8()? },
+            38 => Self::UnknownPartition,
+            39 => Self::NoReassignment,
+            40 => Self::OutdatedPlan,
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -320,6 +382,16 @@ mod tests {
             Refusal::ClusterWideConfig("b".to_owned()),
             Refusal::OldBuild { transaction_version: 2 },
             Refusal::SecurityFull,
+            Refusal::NodeRemoved(node),
+            Refusal::NodeIdTaken(node),
+            Refusal::CannotJoin(node),
+            Refusal::NodeNotActive(node),
+            Refusal::NodeNotEmpty(node),
+            Refusal::LastNode,
+            Refusal::TooFewNodes { topic: "t".to_owned(), replicas: 3, nodes: 2 },
+            Refusal::UnknownPartition,
+            Refusal::NoReassignment,
+            Refusal::OutdatedPlan,
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let mut bytes = Vec::new();

@@ -10,7 +10,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{BootNumber, ClusterId, FeatureLevel, GroupId, ImageVersion, NodeId, ReplicaId, Term, TopicId},
+    ids::{
+        AssignmentNumber, BootNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, ReplicaId,
+        Term, TopicId,
+    },
     limits::REPLICAS_MAX,
 };
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
@@ -19,10 +22,11 @@ use super::{
     commands::{MetadataCommand, MetadataOutcome, MetadataResponse},
     dynamic_config::DynamicConfigs,
     image::{MetadataImage, Topics},
-    node::{Node, Registration},
+    node::{Node, NodeIntent, Registration},
+    partition::{Partition, Replica},
     refusal::Refusal,
     security::SecurityState,
-    topic::{Partition, Replica, Topic},
+    topic::Topic,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,6 +127,41 @@ impl MetadataState {
         self.image.version = version;
     }
 
+    /// A replica with a new id on a node that is a member.
+    pub(super) fn new_replica(&mut self, node: NodeId) -> Replica {
+        Replica { id: self.take_replica_id(), node, directory: self.image.nodes[&node].directory }
+    }
+
+    pub(super) fn take_replica_id(&mut self) -> ReplicaId {
+        self.next_replica += 1;
+        ReplicaId(self.next_replica - 1)
+    }
+
+    /// For an assignment whose replicas have their ids.
+    pub(super) fn take_assignment_number(&mut self) -> AssignmentNumber {
+        AssignmentNumber(self.take_replica_id().0)
+    }
+
+    /// The members of the metadata group have changed.
+    pub(super) fn reassign_metadata(&mut self, version: ImageVersion) {
+        self.image.assignment = self.take_assignment_number();
+        self.image.version = version;
+    }
+
+    /// Changes the topic of a live group; `change` gets the index of the group's partition.
+    pub(super) fn change_topic(
+        &mut self,
+        group: GroupId,
+        version: ImageVersion,
+        change: impl FnOnce(&mut Topic, usize),
+    ) {
+        let (topic, index) = self.image.topic_of_group(group).expect("the command looked the group up");
+        let (id, index) = (topic.id, usize::try_from(index.0).expect("it is the index of a partition"));
+        let topic = Arc::make_mut(&mut self.image.topics).by_id.get_mut(&id).expect("it was just found");
+        change(Arc::make_mut(topic), index);
+        self.image.version = version;
+    }
+
     pub(super) fn insert_topic(&mut self, topic: Arc<Topic>) {
         Arc::make_mut(&mut self.image.topics).insert(topic);
     }
@@ -143,16 +182,12 @@ impl MetadataState {
     }
 
     /// New partitions with replicas on these nodes, which are members; the preferred leaders first.
-    pub(super) fn new_partitions(&mut self, nodes: &[Vec<NodeId>]) -> Vec<Partition> {
+    pub(super) fn new_partitions(&mut self, nodes: &[Vec<NodeId>], are_pinned: bool) -> Vec<Partition> {
         let new_partition = |nodes: &Vec<NodeId>| {
             let group = GroupId(self.next_group);
             self.next_group += 1;
-            let replicas = nodes.iter().map(|node| {
-                let id = ReplicaId(self.next_replica);
-                self.next_replica += 1;
-                Replica { id, node: *node, directory: self.image.nodes[node].directory }
-            });
-            Partition { group, first_term: self.first_term, replicas: replicas.collect(), created: Vec::new() }
+            let replicas = nodes.iter().map(|node| self.new_replica(*node)).collect();
+            Partition::new(group, self.first_term, replicas, are_pinned)
         };
         nodes.iter().map(new_partition).collect()
     }
@@ -165,6 +200,10 @@ impl MetadataState {
             let count_legal = nodes.len() == replicas && (1..=REPLICAS_MAX).contains(&replicas);
             if !count_legal || distinct.len() != nodes.len() || !known {
                 return Err(Refusal::InvalidReplicaAssignment);
+            }
+            // Placement avoids such a node too, so that only a race or an explicit assignment ends here.
+            if let Some(node) = nodes.iter().find(|node| self.image.nodes[node].intent == NodeIntent::Leaving) {
+                return Err(Refusal::NodeNotActive(*node));
             }
         }
         Ok(())
@@ -184,7 +223,7 @@ impl MetadataState {
             next = last.0 + 1;
         }
         let partitions = self.image.topics.by_id.values().flat_map(|topic| &topic.partitions);
-        let replicas = partitions.flat_map(|partition| partition.replicas.iter().chain(&partition.created));
+        let replicas = partitions.flat_map(|partition| partition.all_replicas().chain(&partition.created));
         next == self.next_group
             && replicas.map(|replica| replica.id.0).max().unwrap_or(0) < self.next_replica
             && self.image.nodes.values().all(|node| node.metadata_replica.0 < self.next_replica)
@@ -223,6 +262,13 @@ impl StateMachine for MetadataState {
         for node in self.image.nodes.values() {
             node.encode(out);
         }
+        out.put_u64(self.image.assignment.0);
+        out.put_count(self.image.removed.len());
+        for (directory, node) in self.image.removed.iter() {
+            out.put_uuid(directory.0);
+            out.put_i32(node.0);
+        }
+        out.put_bool(self.image.has_resized);
         self.image.dynamic_configs.encode(out);
         out.put_u8(self.image.transaction_version);
         self.image.security.encode(out);
@@ -245,6 +291,9 @@ impl StateMachine for MetadataState {
         let version = ImageVersion(from.u64()?);
         let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
         let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
+        let assignment = AssignmentNumber(from.u64()?);
+        let removed = from.list(20, |from| Ok((DirectoryId(from.uuid()?), NodeId(from.i32()?))))?;
+        let has_resized = from.bool()?;
         let dynamic_configs = DynamicConfigs::decode(from)?;
         let transaction_version = from.u8()?;
         let security = SecurityState::decode(from)?;
@@ -269,6 +318,9 @@ impl StateMachine for MetadataState {
                 version,
                 cluster,
                 nodes: Arc::new(nodes.into_iter().collect()),
+                assignment,
+                removed: Arc::new(removed.into_iter().collect()),
+                has_resized,
                 topics: Arc::new(topics),
                 dynamic_configs: Arc::new(dynamic_configs),
                 transaction_version,

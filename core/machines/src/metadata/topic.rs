@@ -1,4 +1,4 @@
-//! A topic, its partitions and where their replicas live.
+//! A topic and its name.
 //!
 //! Invariant: a [`TopicName`] is legal by Kafka's rules from the moment it exists. Everything here is immutable inside
 //! an image; a change makes a new value.
@@ -7,11 +7,11 @@ use std::{borrow::Borrow, fmt, sync::Arc};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{DirectoryId, GroupId, ImageVersion, MachineKind, NodeId, PartitionIndex, ReplicaId, Term, TopicId},
+    ids::{ImageVersion, MachineKind, PartitionIndex, TopicId},
     limits::TOPIC_NAME_BYTES_MAX,
 };
 
-use super::{refusal::Refusal, topic_config::TopicConfigs};
+use super::{partition::Partition, refusal::Refusal, topic_config::TopicConfigs};
 
 /// A legal topic name. Cloning shares the text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,59 +26,10 @@ pub struct Topic {
     /// The image in which `configs` last changed: the version that the partitions' groups compare with their own.
     pub configs_version: ImageVersion,
     pub configs: TopicConfigs,
+    /// Its creator named no replication factor, so the factor grows with the cluster.
+    pub has_default_factor: bool,
     /// In the order of their index.
     pub partitions: Vec<Partition>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Partition {
-    pub group: GroupId,
-    /// See [`GroupCreation`](super::GroupCreation).
-    pub first_term: Term,
-    /// Where its replicas shall be; the first one is the preferred leader. The group's own membership says where they
-    /// are. Replica ids only grow over the whole cluster, so that of two such lists the one with the higher highest id
-    /// is the newer one.
-    pub replicas: Vec<Replica>,
-    /// The replicas that the group was created with, if `replicas` names others by now; empty otherwise.
-    pub created: Vec<Replica>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Replica {
-    pub id: ReplicaId,
-    pub node: NodeId,
-    pub directory: DirectoryId,
-}
-
-impl Partition {
-    /// The replicas that the group was created with: they, and nobody else, start with that membership.
-    pub fn created_with(&self) -> &[Replica] {
-        if self.created.is_empty() { &self.replicas } else { &self.created }
-    }
-
-    /// Its replicas shall not all be those that the group was created with.
-    pub fn has_moved(&self) -> bool {
-        !self.created.is_empty()
-    }
-
-    pub fn is_on(&self, node: NodeId) -> bool {
-        self.replicas.iter().any(|replica| replica.node == node)
-    }
-
-    /// The replica that a node with this data directory has of it.
-    pub fn replica_in(&self, node: NodeId, directory: DirectoryId) -> Option<ReplicaId> {
-        let here = |replica: &&Replica| (replica.node, replica.directory) == (node, directory);
-        self.replicas.iter().find(here).map(|replica| replica.id)
-    }
-
-    /// A new replica takes the place of the one on its node.
-    pub(super) fn replace(&mut self, new: Replica) {
-        if self.created.is_empty() {
-            self.created = self.replicas.clone();
-        }
-        let old = self.replicas.iter_mut().find(|replica| replica.node == new.node);
-        *old.expect("the caller asked whether there is one") = new;
-    }
 }
 
 impl TopicName {
@@ -135,18 +86,10 @@ impl Topic {
         out.put_u8(self.machine.0);
         out.put_u64(self.configs_version.0);
         self.configs.encode(out);
+        out.put_bool(self.has_default_factor);
         out.put_count(self.partitions.len());
         for partition in &self.partitions {
-            out.put_u64(partition.group.0);
-            out.put_u64(partition.first_term.0);
-            for replicas in [&partition.replicas, &partition.created] {
-                out.put_count(replicas.len());
-                for replica in replicas {
-                    out.put_u64(replica.id.0);
-                    out.put_i32(replica.node.0);
-                    out.put_uuid(replica.directory.0);
-                }
-            }
+            partition.encode(out);
         }
     }
 
@@ -156,14 +99,9 @@ impl Topic {
         let machine = MachineKind(from.u8()?);
         let configs_version = ImageVersion(from.u64()?);
         let configs = TopicConfigs::decode(from)?;
-        let replica = |from: &mut Decoder<'_>| {
-            Ok(Replica { id: ReplicaId(from.u64()?), node: NodeId(from.i32()?), directory: DirectoryId(from.uuid()?) })
-        };
-        let partitions = from.list(24, |from| {
-            let (group, first_term) = (GroupId(from.u64()?), Term(from.u64()?));
-            Ok(Partition { group, first_term, replicas: from.list(28, replica)?, created: from.list(28, replica)? })
-        })?;
-        Ok(Self { id, name, machine, configs_version, configs, partitions })
+        let has_default_factor = from.bool()?;
+        let partitions = from.list(Partition::BYTES_MIN, Partition::decode)?;
+        Ok(Self { id, name, machine, configs_version, configs, has_default_factor, partitions })
     }
 }
 

@@ -5,7 +5,7 @@
 //! whoever leads: raft-rs may lose its own attempt when leadership changes.
 
 use kauri_base::{
-    ids::{ImageVersion, LogIndex, ReplicaId, Term},
+    ids::{AssignmentNumber, LogIndex, ReplicaId, Term},
     limits,
 };
 use prost::Message as _;
@@ -15,6 +15,7 @@ use raft::{
 };
 
 use super::{Group, MembershipApplied, ProposeError, ReplicationState, Role, ready::membership_change};
+use crate::peer::campaign::majority_up;
 
 /// One step of a change. Several steps become one joint change, so that replicas may be swapped at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +23,11 @@ pub enum MembershipStep {
     AddLearner(ReplicaId),
     /// A learner that has caught up becomes a voter.
     Promote(ReplicaId),
+    /// A voter becomes a learner.
+    Demote(ReplicaId),
     Remove(ReplicaId),
+    /// Changes no member, and records the assignment.
+    Confirm,
 }
 
 /// Why a change is not proposed.
@@ -44,6 +49,8 @@ pub enum MembershipError {
     Reused(ReplicaId),
     #[error("replica {0} is not a learner")]
     NotLearner(ReplicaId),
+    #[error("replica {0} is not a voter")]
+    NotVoter(ReplicaId),
     #[error("replica {0} is not a member")]
     NotMember(ReplicaId),
     #[error("replica {0} has not caught up")]
@@ -63,7 +70,7 @@ impl Group {
     pub fn propose_membership(
         &mut self,
         steps: &[MembershipStep],
-        assignment: ImageVersion,
+        assignment: AssignmentNumber,
     ) -> Result<(Term, LogIndex), MembershipError> {
         if !self.is_leader() {
             return Err(MembershipError::NotLeader { leader: self.leader() });
@@ -74,7 +81,10 @@ impl Group {
         self.check_steps(steps)?;
         let single = |&step: &MembershipStep| {
             let (change_type, replica) = match step {
-                MembershipStep::AddLearner(replica) => (ConfChangeType::AddLearnerNode, replica),
+                MembershipStep::AddLearner(replica) | MembershipStep::Demote(replica) => {
+                    (ConfChangeType::AddLearnerNode, replica)
+                }
+                MembershipStep::Confirm => (ConfChangeType::AddNode, self.replica),
                 MembershipStep::Promote(replica) => (ConfChangeType::AddNode, replica),
                 MembershipStep::Remove(replica) => (ConfChangeType::RemoveNode, replica),
             };
@@ -102,9 +112,13 @@ impl Group {
         let mut named = std::collections::BTreeSet::new();
         let mut voters = members.voters.clone();
         for &step in steps {
-            let (MembershipStep::AddLearner(replica)
-            | MembershipStep::Promote(replica)
-            | MembershipStep::Remove(replica)) = step;
+            let replica = match step {
+                MembershipStep::AddLearner(replica)
+                | MembershipStep::Promote(replica)
+                | MembershipStep::Demote(replica)
+                | MembershipStep::Remove(replica) => replica,
+                MembershipStep::Confirm => self.replica,
+            };
             if !named.insert(replica) {
                 return Err(MembershipError::Twice(replica));
             }
@@ -115,7 +129,7 @@ impl Group {
                 MembershipStep::AddLearner(_) if self.removed.contains(&replica) || replica == ReplicaId(0) => {
                     return Err(MembershipError::Reused(replica));
                 }
-                MembershipStep::AddLearner(_) => {}
+                MembershipStep::AddLearner(_) | MembershipStep::Confirm => {}
                 MembershipStep::Promote(_) if !members.learners.contains(&replica) => {
                     return Err(MembershipError::NotLearner(replica));
                 }
@@ -125,11 +139,16 @@ impl Group {
                 MembershipStep::Promote(_) => {
                     voters.insert(replica);
                 }
-                MembershipStep::Remove(_) if replica == self.replica => return Err(MembershipError::RemovesLeader),
+                MembershipStep::Demote(_) | MembershipStep::Remove(_) if replica == self.replica => {
+                    return Err(MembershipError::RemovesLeader);
+                }
+                MembershipStep::Demote(_) if !members.voters.contains(&replica) => {
+                    return Err(MembershipError::NotVoter(replica));
+                }
                 MembershipStep::Remove(_) if !members.contains(replica) => {
                     return Err(MembershipError::NotMember(replica));
                 }
-                MembershipStep::Remove(_) => {
+                MembershipStep::Demote(_) | MembershipStep::Remove(_) => {
                     voters.remove(&replica);
                 }
             }
@@ -154,6 +173,16 @@ impl Group {
         })
     }
 
+    /// Whether a majority of the voters knows that this membership is committed. Until then an election may need the votes
+    /// of replicas that were removed. False on a replica that does not lead.
+    pub fn is_membership_known(&self) -> bool {
+        let knows = |voter| {
+            self.progress_of(voter)
+                .is_some_and(|progress| voter == self.replica || progress.committed >= self.membership_since)
+        };
+        !self.is_changing() && self.is_leader() && majority_up(self.membership.voters.iter().copied(), knows)
+    }
+
     /// Whether a change of members is under way as far as this replica knows: proposed and not applied, or not ended.
     pub fn is_changing(&self) -> bool {
         self.membership.is_joint() || self.node.raft.has_pending_conf()
@@ -172,6 +201,7 @@ impl Group {
             || !self.is_leader()
             || self.node.raft.has_pending_conf()
             || self.node.raft.lead_transferee.is_some()
+            || planted!(JointNeverLeft)
         {
             return;
         }

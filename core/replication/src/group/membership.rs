@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use kauri_base::ids::{ImageVersion, ReplicaId};
+use kauri_base::ids::{AssignmentNumber, ReplicaId};
 use prost::Message as _;
 use raft::prelude::{ConfChangeV2, ConfState};
 
@@ -18,8 +18,8 @@ pub struct Membership {
     pub voters_outgoing: BTreeSet<ReplicaId>,
     /// Outgoing voters that become learners when the joint change ends.
     pub learners_next: BTreeSet<ReplicaId>,
-    /// The version of the metadata whose replica assignment the last change followed; zero before the first change.
-    pub assignment: ImageVersion,
+    /// The replica assignment that the last change followed; zero before the first change.
+    pub assignment: AssignmentNumber,
 }
 
 /// Why bytes are not a membership.
@@ -74,13 +74,13 @@ impl Membership {
         let (assignment, message) = message.split_first_chunk().ok_or(MembershipDecodeError::Malformed)?;
         let conf_state = ConfState::decode(message).map_err(|_| MembershipDecodeError::Malformed)?;
         let members = Self::from_conf_state(&conf_state).ok_or(MembershipDecodeError::Contradiction)?;
-        Ok(Self { assignment: ImageVersion(u64::from_be_bytes(*assignment)), ..members })
+        Ok(Self { assignment: AssignmentNumber(u64::from_be_bytes(*assignment)), ..members })
     }
 
     /// The membership after `change`, which raft-rs turned into `conf_state`. The change that leaves a joint configuration
     /// names no assignment.
     pub(super) fn changed(&self, change: &ConfChangeV2, conf_state: &ConfState) -> Self {
-        let named = change.context.first_chunk().map(|bytes| ImageVersion(u64::from_be_bytes(*bytes)));
+        let named = change.context.first_chunk().map(|bytes| AssignmentNumber(u64::from_be_bytes(*bytes)));
         let members = Self::from_conf_state(conf_state).expect("raft-rs keeps its members in order");
         Self { assignment: named.unwrap_or(self.assignment), ..members }
     }
@@ -107,7 +107,7 @@ impl Membership {
             learners: set(&conf_state.learners)?,
             voters_outgoing: set(&conf_state.voters_outgoing)?,
             learners_next: set(&conf_state.learners_next)?,
-            assignment: ImageVersion(0),
+            assignment: AssignmentNumber(0),
         };
         let consistent = !conf_state.auto_leave
             && membership.learners.iter().all(|replica| !membership.is_voter(*replica))
@@ -133,7 +133,7 @@ mod tests {
             learners: set(&[9]),
             voters_outgoing: set(&[1, 2]),
             learners_next: set(&[1]),
-            assignment: ImageVersion(7),
+            assignment: AssignmentNumber(7),
         };
         let golden = [1, 0, 0, 0, 0, 0, 0, 0, 7, 0x0a, 2, 2, 3, 0x12, 1, 9, 0x1a, 2, 1, 2, 0x22, 1, 1];
         assert_eq!(membership.encode(), golden);

@@ -2,7 +2,7 @@
 //!
 //! [`Peers`] is what a shard uses: it is told what happened to links, takes messages for other nodes, and answers with
 //! effects and [`PeerEvent`]s. Invariants: a message is handed on only if its frame is whole (checksum), comes over a
-//! link whose dialler proved to be a configured node of this cluster in its newest process, and was addressed to this
+//! link whose dialler proved to be a member or guest of this cluster in its newest process, and was addressed to this
 //! node; what exceeds a bound is dropped, because Raft sends again.
 //!
 //! Does not know Raft groups beyond their ids, nor what control messages mean.
@@ -11,6 +11,7 @@ pub mod campaign;
 mod clock;
 pub mod detector;
 pub mod frame;
+mod guests;
 mod links;
 mod receive;
 pub mod section;
@@ -36,6 +37,7 @@ use self::{
     clock::ClockSample,
     detector::{Detector, LinkChange, Verdict},
     frame::{Header, Lane, Received},
+    guests::Standing,
     links::{Hopeless, Incoming, LinkIds, Outgoing},
     section::RaftSection,
     window::{Backlog, SendWindow},
@@ -63,6 +65,8 @@ pub struct Identity {
     pub cluster: Option<ClusterId>,
     /// See [`Hello::configuration`].
     pub configuration: u64,
+    /// `host:port` where peers reach this node.
+    pub address: String,
     pub advertised: Endpoint,
     pub rack: Option<String>,
 }
@@ -124,6 +128,10 @@ pub struct Peers {
     level: FeatureLevel,
     detector: Detector,
     peers: BTreeMap<NodeId, Peer>,
+    /// Addresses that override those which nodes register or tell. `None`: no guests are admitted.
+    configured: Option<BTreeMap<NodeId, String>>,
+    /// The data directories of removed nodes.
+    removed: BTreeSet<DirectoryId>,
     /// Links that peers dialled.
     incoming: BTreeMap<LinkId, Incoming>,
     ids: LinkIds,
@@ -147,6 +155,9 @@ struct Rest {
 #[derive(Debug)]
 struct Peer {
     address: String,
+    /// The address comes from the peer's own hello.
+    has_told_address: bool,
+    standing: Standing,
     outgoing: [Outgoing; 2],
     window: SendWindow,
     /// Per lane the newest link that the peer dialled.
@@ -166,9 +177,11 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(now: Monotonic, address: String) -> Self {
+    fn new(now: Monotonic, address: String, standing: Standing) -> Self {
         Self {
             address,
+            has_told_address: false,
+            standing,
             outgoing: [Outgoing::new(now), Outgoing::new(now)],
             window: SendWindow::default(),
             incoming: [None; 2],
@@ -196,6 +209,8 @@ impl Peers {
             durable,
             level: FeatureLevel::FIRST,
             peers: BTreeMap::new(),
+            configured: None,
+            removed: BTreeSet::new(),
             incoming: BTreeMap::new(),
             ids: LinkIds::default(),
             jitter,
@@ -207,36 +222,68 @@ impl Peers {
         }
     }
 
-    /// The other nodes and their addresses (`host:port`) from now on; this node itself may be among them. Links to a
-    /// node that is no longer named or has moved are closed.
+    /// The members of the cluster and their addresses (`host:port`) from now on; this node itself may be among them. Links to
+    /// a member that is no longer named or has moved are closed.
     pub fn set_peers(&mut self, now: Now, addresses: &BTreeMap<NodeId, String>) {
-        self.rest = None;
         let now = now.monotonic;
-        let gone: Vec<NodeId> = self.peers.keys().copied().filter(|node| !addresses.contains_key(node)).collect();
-        for node in gone {
-            let peer = self.peers.remove(&node).expect("the key was just listed");
+        self.remove_peers(now, |node, peer| peer.standing == Standing::Member && !addresses.contains_key(&node));
+        let own = self.own.node;
+        for (&node, address) in addresses.iter().filter(|&(&node, _)| node != own) {
+            let address = self.configured_address(node).unwrap_or(address).clone();
+            let peer = self.peers.entry(node).or_insert_with(|| Peer::new(now, address.clone(), Standing::Member));
+            peer.standing = Standing::Member;
+            if !peer.has_told_address {
+                self.set_address(now, node, address);
+            }
+        }
+        self.peers_changed(now);
+    }
+
+    fn set_address(&mut self, now: Monotonic, node: NodeId, address: String) {
+        let peer = self.peers.get_mut(&node).expect("the caller looked it up");
+        if peer.address != address {
+            peer.address = address;
+            for lane in Lane::ALL {
+                self.renew_lane(now, node, lane);
+            }
+        }
+    }
+
+    fn remove_peers(&mut self, now: Monotonic, is_gone: impl Fn(NodeId, &Peer) -> bool) {
+        let gone: Vec<NodeId> =
+            self.peers.iter().filter(|(node, peer)| is_gone(**node, peer)).map(|(node, _)| *node).collect();
+        for node in &gone {
+            let peer = self.peers.remove(node).expect("the key was just listed");
             self.closes.extend(peer.outgoing.iter().filter_map(Outgoing::link));
             self.closes.extend(peer.incoming.iter().flatten());
             for link in peer.incoming.iter().flatten() {
                 self.incoming.remove(link);
             }
-        }
-        let own = self.own.node;
-        for (&node, address) in addresses.iter().filter(|&(&node, _)| node != own) {
-            match self.peers.get_mut(&node) {
-                None => {
-                    self.peers.insert(node, Peer::new(now, address.clone()));
-                }
-                Some(peer) if peer.address != *address => {
-                    peer.address.clone_from(address);
-                    for lane in Lane::ALL {
-                        self.renew_lane(now, node, lane);
-                    }
-                }
-                Some(_) => {}
+            if self.detector.is_up(*node) {
+                self.events.push(PeerEvent::Down(*node));
             }
         }
-        self.detector.set_peers(now, self.peers.keys().copied());
+        if !gone.is_empty() {
+            self.peers_changed(now);
+        }
+    }
+
+    fn peers_changed(&mut self, now: Monotonic) {
+        self.rest = None;
+        let nodes = self.peers.iter().filter(|(_, peer)| peer.standing != Standing::Seed);
+        self.detector.set_peers(now, nodes.map(|(node, _)| *node));
+    }
+
+    /// The other members, and the guests that are up.
+    pub fn others(&self) -> impl Iterator<Item = NodeId> + Clone {
+        let others =
+            self.peers.iter().filter(|(node, peer)| peer.standing == Standing::Member || self.detector.is_up(**node));
+        others.map(|(node, _)| *node)
+    }
+
+    /// The data directories of removed nodes. They are refused like those that were replaced.
+    pub fn set_removed(&mut self, directories: impl IntoIterator<Item = DirectoryId>) {
+        self.removed = directories.into_iter().collect();
     }
 
     /// What the metadata say about the data directories of other nodes: the present one, and those it replaced, which are
@@ -300,6 +347,7 @@ impl Peers {
             | Input::ClientWritten { .. }
             | Input::ClientClosed { .. }
             | Input::Disk { .. }
+            | Input::DiskSpace(_)
             | Input::Shutdown => return None,
         }
         self.rest = None;
@@ -324,6 +372,7 @@ impl Peers {
 
     /// A turn takes place anyway: pings that will be due soon leave with it, so that they need none of their own.
     pub fn tick(&mut self, now: Now) {
+        self.expire_guests(now.monotonic);
         for peer in self.peers.values_mut() {
             if peer.outgoing[Lane::Raft.index()].ping_due_soon(now.monotonic) {
                 peer.ping_now = true;
@@ -485,15 +534,14 @@ impl Peers {
     /// reachable nodes, this one included. `None` unless a majority of all nodes is close to it: with one node away, one
     /// wrong clock would else move it.
     pub fn median_clock_offset(&self, now: Now) -> Option<i64> {
-        let offsets: Vec<i64> = self
-            .peers
-            .iter()
+        let members = || self.peers.iter().filter(|(_, peer)| peer.standing == Standing::Member);
+        let offsets: Vec<i64> = members()
             .filter(|(node, _)| self.detector.is_up(**node))
             .filter_map(|(_, peer)| peer.clock)
             .map(|sample| sample.offset(now))
             .chain([0])
             .collect();
-        clock::agreed(offsets, self.peers.len() + 1)
+        clock::agreed(offsets, members().count() + 1)
     }
 
     /// What time it may be while no majority agrees: what one said last, as far as time has gone on since. If none ever
@@ -522,6 +570,7 @@ impl Peers {
             directory: self.own.directory,
             link,
             configuration: self.own.configuration,
+            address: self.own.address.clone(),
             advertised: self.own.advertised.clone(),
             rack: self.own.rack.clone(),
             empty: self.own.cluster.is_none(),
@@ -569,6 +618,9 @@ impl Peers {
         let established = outgoing.established().is_some();
         outgoing.lost(now, &mut self.jitter);
         peer.window.link_lost(lane);
+        if peer.standing == Standing::Seed {
+            return;
+        }
         let change = if established { LinkChange::Lost } else { LinkChange::DialFailed };
         if established {
             self.events.push(PeerEvent::Unreachable(node));
@@ -685,6 +737,7 @@ impl Peers {
             }
             for lane in Lane::ALL {
                 if let Some(link) = peer.outgoing[lane.index()].dial(now.monotonic, &mut self.ids) {
+                    let node = (peer.standing != Standing::Seed).then_some(node);
                     effects.peer_dials.push(PeerDial { link, node, address: peer.address.clone() });
                 }
             }

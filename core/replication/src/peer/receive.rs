@@ -32,13 +32,13 @@ pub enum Rejection {
     Frame(#[from] FrameError),
     #[error("it was meant for node {0}")]
     WrongReceiver(NodeId),
-    #[error("node {0} is not configured as a peer")]
+    #[error("node {0} is no member, and cannot be admitted as a guest")]
     UnknownNode(NodeId),
     #[error("it belongs to cluster {0}")]
     WrongCluster(ClusterId),
     #[error("it comes from boot {theirs} of a node that runs as boot {known}")]
     StaleBoot { theirs: BootNumber, known: BootNumber },
-    #[error("it comes from data directory {0}, which was replaced")]
+    #[error("it comes from data directory {0}, which was replaced or removed")]
     ReplacedDirectory(DirectoryId),
     #[error("it comes from data directory {theirs}, while the node runs with {known}")]
     OtherDirectory { theirs: DirectoryId, known: DirectoryId },
@@ -116,12 +116,17 @@ impl Peers {
         let header = frame.header;
         let from = header.from;
         let blame = |reason| (Some(from), reason);
-        self.check_header(&header).map_err(blame)?;
+        self.check_header(&header, matches!(incoming, Incoming::Fresh { .. })).map_err(blame)?;
         let mut sections = frame.sections();
         let hello = match incoming {
             Incoming::Fresh { .. } => {
                 let hello = first_hello(&mut sections).map_err(blame)?;
+                if header.to.0 < 0 {
+                    return self.take_introduction(now.monotonic, link, from, &hello).map(|()| true).map_err(blame);
+                }
+                self.admit(now.monotonic, from, &hello).map_err(blame)?;
                 self.open(now.monotonic, link, &header, &hello).map_err(blame)?;
+                self.learn_address(now.monotonic, from, &hello);
                 Some(hello)
             }
             Incoming::Open(open) => {
@@ -152,11 +157,31 @@ impl Peers {
         Ok(made_room)
     }
 
-    fn check_header(&self, header: &Header) -> Result<(), Rejection> {
-        if header.to != self.own.node {
+    /// A node that wants to join has dialled this one as a seed. Its seeds may include its own address.
+    fn take_introduction(
+        &mut self,
+        now: Monotonic,
+        link: LinkId,
+        from: NodeId,
+        hello: &Hello,
+    ) -> Result<(), Rejection> {
+        if from != self.own.node {
+            self.admit(now, from, hello)?;
+            if !self.detector.is_up(from) {
+                self.learn_address(now, from, hello);
+            }
+        }
+        self.incoming.remove(&link);
+        self.closes.push(link);
+        Ok(())
+    }
+
+    fn check_header(&self, header: &Header, is_first: bool) -> Result<(), Rejection> {
+        let is_introduction = is_first && header.to.0 < 0;
+        if header.to != self.own.node && !is_introduction {
             return Err(Rejection::WrongReceiver(header.to));
         }
-        if !self.peers.contains_key(&header.from) {
+        if header.from.0 < 0 || header.from == self.own.node && !is_introduction {
             return Err(Rejection::UnknownNode(header.from));
         }
         if let (Some(ours), Some(theirs)) = (self.own.cluster, header.cluster)
@@ -187,7 +212,7 @@ impl Peers {
         let is_up = self.detector.is_up(header.from);
         let peer = self.peers.get_mut(&header.from).expect("the header was checked");
         let theirs = hello.directory;
-        if peer.replaced.contains(&theirs) {
+        if peer.replaced.contains(&theirs) || self.removed.contains(&theirs) {
             return Err(Rejection::ReplacedDirectory(theirs));
         }
         let known = peer.seen.map(|seen| seen.directory);

@@ -43,6 +43,8 @@ pub struct Hello {
     pub link: LinkId,
     /// A hash of what the configuration says about the cluster's formation; opaque here.
     pub configuration: u64,
+    /// `host:port` where peers reach the sender.
+    pub address: String,
     /// Where clients reach the sender.
     pub advertised: Endpoint,
     pub rack: Option<String>,
@@ -204,6 +206,7 @@ impl Hello {
         let length = UUID_BYTES
             + 8
             + 8
+            + (4 + self.address.len())
             + (4 + self.advertised.host.len() + 2)
             + (1 + rack.map_or(0, |rack| 4 + rack.len()))
             + 1
@@ -214,6 +217,7 @@ impl Hello {
         out.put_slice(&self.directory.0.0);
         out.put_u64(self.link.0);
         out.put_u64(self.configuration);
+        put_text(out, &self.address);
         put_text(out, &self.advertised.host);
         out.put_u16(self.advertised.port);
         out.put_u8(u8::from(rack.is_some()));
@@ -235,6 +239,7 @@ impl Hello {
             directory: DirectoryId(Uuid(cursor.array().ok_or(cut)?)),
             link: LinkId(cursor.u64().ok_or(cut)?),
             configuration: cursor.u64().ok_or(cut)?,
+            address: text(cursor)?,
             advertised: Endpoint { host: text(cursor)?, port: cursor.u16().ok_or(cut)? },
             rack: if boolean(cursor)? { Some(text(cursor)?) } else { None },
             empty: boolean(cursor)?,

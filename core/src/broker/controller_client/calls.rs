@@ -75,6 +75,8 @@ pub(super) enum Caller {
     Registration,
     /// This node wants a block of producer ids.
     ProducerIds,
+    /// Leaders of this node report their moves.
+    Moves,
 }
 
 /// A call that ended.
@@ -304,9 +306,17 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
         (MetadataCommand::CreateTopic(command), MetadataOutcome::TopicCreated(topic)) => command.topic == *topic,
         (MetadataCommand::DeleteTopic(command), MetadataOutcome::TopicDeleted(topic)) => command.topic == *topic,
         (MetadataCommand::AddPartitions(command), MetadataOutcome::PartitionsAdded(topic)) => command.topic == *topic,
+        (MetadataCommand::Reassign(command), MetadataOutcome::Reassigned(refused)) => {
+            refused.iter().all(|(position, _)| (*position as usize) < command.partitions.len())
+        }
         (MetadataCommand::FormCluster(_), MetadataOutcome::ClusterFormed)
+        | (MetadataCommand::ReportMoves(_), MetadataOutcome::MovesReported)
         | (
-            MetadataCommand::RegisterNode(_) | MetadataCommand::ReplaceNode(_),
+            MetadataCommand::SetNodeIntent(_) | MetadataCommand::SetVoters(_) | MetadataCommand::RemoveNode(_),
+            MetadataOutcome::NodesChanged,
+        )
+        | (
+            MetadataCommand::RegisterNode(_) | MetadataCommand::ReplaceNode(_) | MetadataCommand::JoinNode(_),
             MetadataOutcome::NodeRegistered { .. },
         )
         | (MetadataCommand::AllocateProducerIds(_), MetadataOutcome::ProducerIds { .. })
@@ -326,6 +336,9 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             | MetadataOutcome::ProducerIds { .. }
             | MetadataOutcome::LivenessSet
             | MetadataOutcome::ConfigsAltered
+            | MetadataOutcome::NodesChanged
+            | MetadataOutcome::Reassigned(_)
+            | MetadataOutcome::MovesReported
             | MetadataOutcome::PartitionsAdded(_),
         ) => false,
     }

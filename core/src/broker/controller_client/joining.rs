@@ -3,15 +3,17 @@
 //! Carries out what [`Formation`] decides. Invariants: the formation is durable before another node hears of it, and the
 //! known members never go back to an older metadata version. Creates no replica.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use slog::{Logger, warn};
 
+use super::Admission;
 use crate::{
     broker::peer_messages::FORMATION,
     codec::{CodecError, Decoder, Encode},
     config::NodeConfig,
     ids::{DirectoryId, ImageVersion, NodeId},
-    io::Exit,
     log::identity::IdentityKeeper,
     metadata::{
         GroupCreation, GroupMember,
@@ -27,23 +29,30 @@ pub(in crate::broker) const REPLACED: ControlKind = ControlKind(4);
 
 const VERSION: u8 = 1;
 
-fn encode_members(version: ImageVersion, members: &[GroupMember]) -> Bytes {
+/// Where peers reach nodes, as `host:port`.
+pub(in crate::broker) type Addresses = BTreeMap<NodeId, String>;
+
+fn encode_members(version: ImageVersion, members: &[GroupMember], addresses: &Addresses) -> Bytes {
     let mut out = vec![VERSION];
     out.put_u64(version.0);
     out.put_count(members.len());
     for member in members {
         member.encode(&mut out);
+        out.put_text(addresses.get(&member.node).map_or("", String::as_str));
     }
     out.into()
 }
 
-fn decode_members(bytes: &[u8]) -> Result<(ImageVersion, Vec<GroupMember>), CodecError> {
+fn decode_members(bytes: &[u8]) -> Result<(ImageVersion, Vec<GroupMember>, Addresses), CodecError> {
     let mut from = Decoder::new(bytes);
     from.version("the members of the metadata group", VERSION)?;
     let version = ImageVersion(from.u64()?);
-    let members = from.list(GroupMember::BYTES, GroupMember::decode)?;
+    let members =
+        from.list(GroupMember::BYTES + 2, |from| Ok((GroupMember::decode(from)?, from.text()?.to_owned())))?;
     from.finish()?;
-    Ok((version, members))
+    let known = members.iter().filter(|(_, address)| !address.is_empty());
+    let addresses = known.map(|(member, address)| (member.node, address.clone())).collect();
+    Ok((version, members.into_iter().map(|(member, _)| member).collect(), addresses))
 }
 
 pub(in crate::broker) fn encode_replaced(directory: DirectoryId) -> Bytes {
@@ -68,11 +77,13 @@ pub(in crate::broker) struct Joining {
     is_saving: bool,
     members: Vec<GroupMember>,
     members_version: ImageVersion,
+    /// The registered ones, or else those of the configuration.
+    addresses: Addresses,
 }
 
 impl Joining {
-    pub(in crate::broker) fn new(logger: Logger, formation: Formation) -> Self {
-        Self { logger, formation, is_saving: false, members: Vec::new(), members_version: ImageVersion(0) }
+    pub(in crate::broker) fn new(logger: Logger, formation: Formation, addresses: Addresses) -> Self {
+        Self { logger, formation, is_saving: false, members: Vec::new(), members_version: ImageVersion(0), addresses }
     }
 
     pub(in crate::broker) fn on_hello(&mut self, from: NodeId, hello: &Hello) {
@@ -95,15 +106,14 @@ impl Joining {
         is_formed
     }
 
-    /// Continues the formation. Returns the reason if this node must not join.
+    /// Continues the formation.
     pub(in crate::broker) fn poll(
         &mut self,
         now: Now,
         config: &NodeConfig,
         keeper: &mut IdentityKeeper,
         peers: &mut Peers,
-    ) -> Option<Exit> {
-        let mut refusal = None;
+    ) {
         for step in self.formation.poll(now) {
             match step {
                 Step::MakeDurable(record) => {
@@ -114,19 +124,20 @@ impl Joining {
                     // Lost messages are requested again.
                     let _ = peers.send_control(now, to, FORMATION, bytes);
                 }
-                Step::Refuse(reason) => refusal = refusal.or(Some(Exit::Refused(reason))),
                 Step::Warn(warning) => warn!(self.logger, "{}", warning),
                 Step::StillWaiting => self.log_missing_nodes(config, peers),
             }
         }
-        refusal
     }
 
     /// Formation needs all nodes, and an operator who knows Raft expects a majority to be enough.
     fn log_missing_nodes(&self, config: &NodeConfig, peers: &Peers) {
         let others = config.peers.iter().map(|peer| peer.node).filter(|node| *node != config.node);
         let missing: Vec<String> = others.filter(|node| !peers.is_up(*node)).map(|node| node.to_string()).collect();
-        if !missing.is_empty() {
+        if !config.join.is_empty() {
+            warn!(self.logger, "this node is in no cluster yet: check that the addresses to join are peer addresses, that \
+                the other nodes can reach this one, and that all have the same cluster key"; "join" => config.join.join(","));
+        } else if !missing.is_empty() {
             warn!(self.logger, "this node is in no cluster yet: one forms when all configured nodes can be reached";
                 "missing" => missing.join(","));
         }
@@ -141,9 +152,20 @@ impl Joining {
         self.formation.record().map(|record| record.creation())
     }
 
-    /// Whether this data directory replaces the one that the cluster was formed with.
-    pub(in crate::broker) fn is_replacement(&self) -> bool {
-        self.formation.is_replacement()
+    pub(in crate::broker) fn admission(&self, config: &NodeConfig) -> Admission {
+        match (self.formation.came_later(), config.join.is_empty()) {
+            (false, _) => Admission::Formation,
+            (true, true) => Admission::Replacement,
+            (true, false) => Admission::Join,
+        }
+    }
+
+    /// Of the members whose address is known. The others dial this node and tell theirs.
+    pub(in crate::broker) fn member_addresses(&self) -> Addresses {
+        self.members
+            .iter()
+            .filter_map(|member| Some((member.node, self.addresses.get(&member.node)?.clone())))
+            .collect()
     }
 
     /// The newest known members of the metadata group.
@@ -152,23 +174,31 @@ impl Joining {
     }
 
     /// Returns false if newer members are known.
-    pub(in crate::broker) fn set_members(&mut self, version: ImageVersion, members: Vec<GroupMember>) -> bool {
+    pub(in crate::broker) fn set_members(
+        &mut self,
+        version: ImageVersion,
+        members: Vec<GroupMember>,
+        addresses: Addresses,
+    ) -> bool {
         let is_current = version >= self.members_version;
         if is_current {
             (self.members_version, self.members) = (version, members);
+            self.addresses.extend(addresses);
         }
         is_current
     }
 
     /// The [`MEMBERS`] message for other nodes.
     pub(in crate::broker) fn members_message(&self) -> Option<Bytes> {
-        (!self.members.is_empty()).then(|| encode_members(self.members_version, &self.members))
+        (!self.members.is_empty()).then(|| encode_members(self.members_version, &self.members, &self.addresses))
     }
 
     /// Returns whether the message had newer members.
     pub(in crate::broker) fn on_members(&mut self, from: NodeId, bytes: &[u8]) -> bool {
         match decode_members(bytes) {
-            Ok((version, members)) => version > self.members_version && self.set_members(version, members),
+            Ok((version, members, addresses)) => {
+                version > self.members_version && self.set_members(version, members, addresses)
+            }
             Err(error) => {
                 warn!(self.logger, "malformed metadata membership message"; "from" => from.0, "reason" => %error);
                 false
@@ -195,10 +225,13 @@ mod tests {
             &[0, 0, 0, 3],
             &[7; 16],
             &[1],
+            &[0, 3],
+            b"c:1",
         ]
         .concat();
-        assert_eq!(encode_members(ImageVersion(5), &[member]), golden);
-        assert_eq!(decode_members(&golden), Ok((ImageVersion(5), vec![member])));
+        let addresses = Addresses::from([(NodeId(3), "c:1".to_owned())]);
+        assert_eq!(encode_members(ImageVersion(5), &[member], &addresses), golden);
+        assert_eq!(decode_members(&golden), Ok((ImageVersion(5), vec![member], addresses)));
         let replaced = [&[1][..], &[7; 16]].concat();
         assert_eq!(encode_replaced(directory), replaced);
         assert_eq!(decode_replaced(&replaced), Ok(directory));

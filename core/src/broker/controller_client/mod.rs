@@ -31,7 +31,7 @@ use crate::{
     limits::METADATA_TIMEOUT,
     metadata::{
         MetadataCommand, MetadataOutcome,
-        commands::{AllocateProducerIds, RegisterNode, ReplaceNode},
+        commands::{AllocateProducerIds, JoinNode, RegisterNode, ReplaceNode, ReportMoves},
     },
     time::Monotonic,
 };
@@ -51,6 +51,18 @@ pub(crate) struct ControllerClient {
     calls: Calls,
     reads: MetadataReadIndex,
     producer_ids: ProducerIds,
+    is_reporting_moves: bool,
+}
+
+/// How a data directory comes into the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    /// The cluster was formed with it.
+    Formation,
+    /// The node's configuration lists the nodes of the cluster.
+    Replacement,
+    /// The node's configuration has addresses to join.
+    Join,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +113,7 @@ impl ControllerClient {
             calls: Calls::new(directory, boot),
             reads: MetadataReadIndex::new(directory, boot),
             producer_ids: ProducerIds::default(),
+            is_reporting_moves: false,
         }
     }
 
@@ -119,6 +132,13 @@ impl ControllerClient {
         }
         self.calls.start(now, command, Caller::Request(waiter));
         Ok(())
+    }
+
+    /// Dropped while an earlier report is in flight. Leaders repeat their reports until the image shows them.
+    pub(super) fn report_moves(&mut self, now: Monotonic, reports: ReportMoves) {
+        if !reports.0.is_empty() && !std::mem::replace(&mut self.is_reporting_moves, true) {
+            self.calls.start(now, MetadataCommand::ReportMoves(reports), Caller::Moves);
+        }
     }
 
     /// An [`Event::MetadataConfirmed`] follows when this node's image holds everything that was committed before now.
@@ -154,13 +174,14 @@ impl ControllerClient {
     }
 
     /// Starts the node's own calls that are due. Returns whether [`ControllerClient::poll`] needs to know the controller.
-    /// `is_replacement`: the data directory replaces an earlier one of this node.
-    pub(super) fn start_due(&mut self, now: Monotonic, has_cluster: bool, is_replacement: bool) -> bool {
+    pub(super) fn start_due(&mut self, now: Monotonic, has_cluster: bool, admission: Admission) -> bool {
         self.has_cluster = has_cluster;
         if self.register_at.take_if(|at| has_cluster && *at <= now).is_some() {
-            let command = match self.registration.clone() {
-                node if is_replacement => MetadataCommand::ReplaceNode(ReplaceNode(node)),
-                node => MetadataCommand::RegisterNode(node),
+            let node = self.registration.clone();
+            let command = match admission {
+                Admission::Formation => MetadataCommand::RegisterNode(node),
+                Admission::Replacement => MetadataCommand::ReplaceNode(ReplaceNode(node)),
+                Admission::Join => MetadataCommand::JoinNode(JoinNode(node)),
             };
             self.calls.start(now, command, Caller::Registration);
         }
@@ -222,6 +243,7 @@ impl ControllerClient {
                 actions.extend(waiting.into_iter().map(|request| Action::Wake(request, Event::ProducerIds)));
             }
             (Caller::ProducerIds, _) => self.producer_ids.failed(now),
+            (Caller::Moves, _) => self.is_reporting_moves = false,
         }
     }
 
@@ -288,7 +310,7 @@ mod tests {
     #[test]
     fn metadata_are_served_when_the_image_shows_the_registration() {
         let mut client = client();
-        assert!(client.start_due(NOW, true, false));
+        assert!(client.start_due(NOW, true, Admission::Formation));
         let [Action::Forward { call, .. }, ..] = client.poll(NOW, Some(CONTROLLER), ImageVersion(3))[..] else {
             panic!()
         };

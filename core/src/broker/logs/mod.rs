@@ -259,6 +259,16 @@ impl PartitionLogs {
         self.compacted_copies.forget(group);
     }
 
+    /// Whether a removed replica of the group still has files or reads.
+    pub(super) fn has_traces_of(&self, group: GroupId) -> bool {
+        self.removals.contains(group) || self.reads.reads_entries_of(group)
+    }
+
+    /// Removed replicas whose files are not gone yet.
+    pub(super) fn pending_removals(&self) -> usize {
+        self.removals.len()
+    }
+
     pub(super) fn removals(&mut self) -> &mut Removals {
         &mut self.removals
     }

@@ -46,6 +46,10 @@ impl Removals {
         self.all.contains_key(&group)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.all.len()
+    }
+
     /// Every write up to `durable` is on disk.
     pub(super) fn poll(&mut self, durable: WriteNumber, effects: &mut Effects, ids: &mut OperationIds) {
         loop {

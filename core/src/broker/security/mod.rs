@@ -109,9 +109,7 @@ impl Broker {
         for (node, bytes) in self.security.barrier.responses(self.image.version()) {
             self.outbox.send(now, &mut self.peers, node, MESSAGE, bytes);
         }
-        let (own, peers) = (self.config.node, &self.peers);
-        let others =
-            self.config.peers.iter().map(|peer| (peer.node, peers.is_up(peer.node))).filter(|(node, _)| *node != own);
+        let others = self.peers.others().map(|node| (node, self.peers.is_up(node)));
         let passed = self.security.barrier.take_passed(others);
         self.events.extend(
             passed.into_iter().map(|(request, unreachable)| (request, Event::AppliedEverywhere { unreachable })),

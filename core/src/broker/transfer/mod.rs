@@ -4,6 +4,7 @@
 //! that is about to be replaced stands still from the moment the record of the switch is appended until it is durable;
 //! nothing of the new state is shown, and nothing of it acknowledged, before that.
 
+mod move_budget;
 mod receive;
 mod send;
 mod switch;
@@ -11,7 +12,7 @@ mod switch;
 use std::collections::BTreeMap;
 
 pub(super) use self::send::PendingResponse;
-use self::switch::Switching;
+use self::{move_budget::MoveBudget, switch::Switching};
 use super::Broker;
 use crate::{
     ids::{GroupId, LogIndex, NodeId},
@@ -44,13 +45,17 @@ pub(super) struct Transfers {
     /// Switches since the start.
     pub(super) received: u64,
     last_snapshot: u64,
+    pub(super) move_budget: MoveBudget,
+    /// A receiver waits for that budget.
+    is_throttled: bool,
 }
 
 impl Transfers {
     /// Of a group that is being switched nothing is due: what comes next is the record on the disk.
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let tended = self.receivers.iter().filter(|(group, _)| !self.switching.contains_key(group));
-        tended.map(|(_, receiver)| receiver.next_deadline()).fold(None, earliest)
+        let budget = self.is_throttled.then(|| self.move_budget.ready_at());
+        tended.map(|(_, receiver)| receiver.next_deadline()).fold(budget, earliest)
     }
 
     /// Entries of the group behind this index are wanted by a replica that is about to switch to a state of this one.

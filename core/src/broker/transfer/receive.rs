@@ -9,6 +9,7 @@ use crate::{
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
     limits::SEGMENT_WRITE_BYTES_MAX,
     log::segment::AheadError,
+    metadata::MetadataImage,
     replication::{
         group::SnapshotOffer,
         transfer::{
@@ -73,12 +74,16 @@ impl Broker {
 
     pub(super) fn advance_receivers(&mut self, now: Now) {
         let ids: Vec<GroupId> = self.transfers.receivers.keys().copied().collect();
+        self.transfers.is_throttled = false;
         for id in ids {
             let Some(replica) = self.replicas.get(&id) else {
                 self.transfers.receivers.remove(&id);
                 continue;
             };
-            let local = local(replica, self.source(now.monotonic, replica), self.logs.is_memory_full());
+            let is_throttled =
+                self.transfers.move_budget.ready_at() > now.monotonic && is_moving_here(&self.image, replica);
+            self.transfers.is_throttled |= is_throttled;
+            let local = local(replica, self.source(now.monotonic, replica), is_throttled || self.logs.is_memory_full());
             if self.transfers.switching.contains_key(&id) {
                 continue;
             }
@@ -158,6 +163,9 @@ impl Broker {
             Some(Taken::Begin(at)) => return self.begin_log(now, id, at),
             Some(Taken::Nothing) | None => return,
         };
+        if is_moving_here(&self.image, replica) {
+            self.transfers.move_budget.fetched(now.monotonic, batches.len(), self.config.move_bytes_per_second);
+        }
         let partition = replica.partition_mut().expect("a group without segments asks for no batches");
         match partition.log.append_ahead(now.monotonic, &batches) {
             Ok(_) => {
@@ -177,19 +185,25 @@ impl Broker {
     }
 }
 
+/// Whether a move fills this replica. A voter that catches up, or the replica of a new disk, restores redundancy and does not wait.
+fn is_moving_here(image: &MetadataImage, replica: &Replica) -> bool {
+    !replica.group.membership().is_voter(replica.group.replica())
+        && image.partition_of_group(replica.creation.group).is_some_and(|partition| partition.moving.is_some())
+}
+
 /// Up to here the log brings what is committed by itself.
 fn reached(replica: &Replica) -> LogIndex {
     let commit = replica.group.commit_index();
     replica.group.first_faulty().map_or(commit, |first| commit.min(LogIndex(first.0 - 1)))
 }
 
-fn local(replica: &Replica, source: Option<ReplicaId>, tails_full: bool) -> Local {
+fn local(replica: &Replica, source: Option<ReplicaId>, must_wait: bool) -> Local {
     let log = replica.partition().map(|partition| &partition.log);
     Local {
         source,
         commit: reached(replica),
         log: log.map(|log| LogEnd { next_offset: log.next_offset(), bytes: log.bytes() }),
         is_whole: replica.partition().is_none_or(|partition| partition.log.lacks_before().is_none()),
-        room: !tails_full && log.is_none_or(|log| log.unwritten_bytes() < SEGMENT_WRITE_BYTES_MAX as u64),
+        room: !must_wait && log.is_none_or(|log| log.unwritten_bytes() < SEGMENT_WRITE_BYTES_MAX as u64),
     }
 }

@@ -22,6 +22,8 @@ pub struct AddPartitions {
     pub to: u32,
     /// The nodes of each new partition's replicas, the preferred leader first.
     pub partitions: Vec<Vec<NodeId>>,
+    /// The client chose the nodes.
+    pub are_pinned: bool,
 }
 
 impl AddPartitions {
@@ -29,10 +31,16 @@ impl AddPartitions {
         out.put_uuid(self.topic.0);
         out.put_u32(self.to);
         encode_nodes(&self.partitions, out);
+        out.put_bool(self.are_pinned);
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { topic: TopicId(from.uuid()?), to: from.u32()?, partitions: decode_nodes(from)? })
+        Ok(Self {
+            topic: TopicId(from.uuid()?),
+            to: from.u32()?,
+            partitions: decode_nodes(from)?,
+            are_pinned: from.bool()?,
+        })
     }
 
     /// Also what answers a request with `validate_only`.
@@ -57,7 +65,7 @@ impl AddPartitions {
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         self.check(state)?;
-        let new = state.new_partitions(&self.partitions);
+        let new = state.new_partitions(&self.partitions, self.are_pinned);
         let topics = Arc::make_mut(&mut state.image.topics);
         let mut topic = topics.remove(self.topic);
         Arc::make_mut(&mut topic).partitions.extend(new);

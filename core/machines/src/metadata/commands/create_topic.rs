@@ -10,6 +10,7 @@ use kauri_base::{
 
 use super::MetadataOutcome;
 use crate::metadata::{
+    partition::{decode_node_ids, encode_node_ids},
     refusal::Refusal,
     state::MetadataState,
     topic::{Topic, TopicName},
@@ -25,7 +26,16 @@ pub struct CreateTopic {
     pub machine: MachineKind,
     /// The nodes of each partition's replicas, the preferred leader first.
     pub partitions: Vec<Vec<NodeId>>,
+    pub chosen: Chosen,
     pub configs: Vec<(String, String)>,
+}
+
+/// What the creator of a topic said about its replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Chosen {
+    Nothing = 0,
+    Factor = 1,
+    Nodes = 2,
 }
 
 impl CreateTopic {
@@ -34,6 +44,7 @@ impl CreateTopic {
         out.put_uuid(self.topic.0);
         out.put_u8(self.machine.0);
         encode_nodes(&self.partitions, out);
+        out.put_u8(self.chosen as u8);
         out.put_count(self.configs.len());
         for (name, value) in &self.configs {
             out.put_text(name);
@@ -46,8 +57,10 @@ impl CreateTopic {
         let topic = TopicId(from.uuid()?);
         let machine = MachineKind(from.u8()?);
         let partitions = decode_nodes(from)?;
+        let chosen = [Chosen::Nothing, Chosen::Factor, Chosen::Nodes].get(usize::from(from.u8()?)).copied();
+        let chosen = chosen.ok_or(CodecError::Value("the choice of replicas"))?;
         let configs = from.list(4, |from| Ok((from.text()?.to_owned(), from.text()?.to_owned())))?;
-        Ok(Self { name, topic, machine, partitions, configs })
+        Ok(Self { name, topic, machine, partitions, chosen, configs })
     }
 
     /// Everything that the state of the cluster says about this command, in Kafka's order: the name, then the
@@ -81,9 +94,17 @@ impl CreateTopic {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         let (name, mut configs) = self.check(state)?;
         configs.inherit(&state.image.dynamic_configs.topic_defaults());
-        let partitions = state.new_partitions(&self.partitions);
-        let topic =
-            Topic { id: self.topic, name, machine: self.machine, configs_version: version, configs, partitions };
+        let partitions = state.new_partitions(&self.partitions, self.chosen == Chosen::Nodes);
+        let has_default_factor = self.chosen == Chosen::Nothing;
+        let topic = Topic {
+            id: self.topic,
+            name,
+            machine: self.machine,
+            configs_version: version,
+            configs,
+            has_default_factor,
+            partitions,
+        };
         state.insert_topic(Arc::new(topic));
         state.image.version = version;
         Ok(MetadataOutcome::TopicCreated(self.topic))
@@ -93,14 +114,9 @@ impl CreateTopic {
 /// The nodes of each partition.
 pub(super) fn encode_nodes(partitions: &[Vec<NodeId>], out: &mut Vec<u8>) {
     out.put_count(partitions.len());
-    for nodes in partitions {
-        out.put_count(nodes.len());
-        for node in nodes {
-            out.put_i32(node.0);
-        }
-    }
+    partitions.iter().for_each(|nodes| encode_node_ids(nodes, out));
 }
 
 pub(super) fn decode_nodes(from: &mut Decoder<'_>) -> Result<Vec<Vec<NodeId>>, CodecError> {
-    from.list(4, |from| from.list(4, |from| Ok(NodeId(from.i32()?))))
+    from.list(4, decode_node_ids)
 }

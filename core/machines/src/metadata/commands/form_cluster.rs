@@ -12,12 +12,7 @@ use kauri_base::{
 };
 
 use super::MetadataOutcome;
-use crate::metadata::{
-    creation::GroupMember,
-    node::{Node, NodeIntent},
-    refusal::Refusal,
-    state::MetadataState,
-};
+use crate::metadata::{creation::GroupMember, node::Node, refusal::Refusal, state::MetadataState};
 
 /// Proposed by the first leader of group 0, from the record its formation left. Proposed again by a leader that does
 /// not know whether it was; only the first one counts, and the same one again is a success.
@@ -52,19 +47,7 @@ impl FormCluster {
         if !self.is_consistent() {
             return Err(Refusal::InvalidMembers);
         }
-        let nodes = self.members.iter().map(|member| {
-            let node = Node {
-                id: member.node,
-                voter: member.voter,
-                directory: member.directory,
-                replaced: Vec::new(),
-                metadata_replica: member.replica,
-                registration: None,
-                up: false,
-                intent: NodeIntent::Active,
-            };
-            (member.node, Arc::new(node))
-        });
+        let nodes = self.members.iter().map(|member| (member.node, Arc::new(Node::new(*member))));
         state.image.nodes = Arc::new(nodes.collect::<BTreeMap<_, _>>());
         state.image.cluster = Some(self.cluster);
         state.image.version = version;

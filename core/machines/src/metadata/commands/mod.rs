@@ -11,9 +11,15 @@ mod alter_topic_configs;
 mod create_topic;
 mod delete_topic;
 mod form_cluster;
+mod join_node;
+mod reassign;
 mod register_node;
+mod remove_node;
 mod replace_node;
+mod report_moves;
+mod set_node_intent;
 mod set_node_liveness;
+mod set_voters;
 
 pub use add_partitions::AddPartitions;
 pub use allocate_producer_ids::AllocateProducerIds;
@@ -21,16 +27,22 @@ pub use alter_broker_configs::AlterBrokerConfigs;
 pub use alter_security::AlterSecurity;
 pub use alter_topic_configs::AlterTopicConfigs;
 use bytes::Bytes;
-pub use create_topic::CreateTopic;
+pub use create_topic::{Chosen, CreateTopic};
 pub use delete_topic::DeleteTopic;
 pub use form_cluster::FormCluster;
+pub use join_node::JoinNode;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
     ids::{ImageVersion, ProducerId, ReplicaId, TopicId},
 };
+pub use reassign::{Change, Reassign, Reassignment};
 pub use register_node::RegisterNode;
+pub use remove_node::RemoveNode;
 pub use replace_node::ReplaceNode;
+pub use report_moves::{MoveReport, ReportMoves};
+pub use set_node_intent::SetNodeIntent;
 pub use set_node_liveness::SetNodeLiveness;
+pub use set_voters::SetVoters;
 
 use super::{refusal::Refusal, state::MetadataState};
 use crate::metadata::creation::GroupMember;
@@ -48,6 +60,12 @@ pub enum MetadataCommand {
     AlterTopicConfigs(AlterTopicConfigs),
     AddPartitions(AddPartitions),
     AlterSecurity(AlterSecurity),
+    JoinNode(JoinNode),
+    SetNodeIntent(SetNodeIntent),
+    SetVoters(SetVoters),
+    RemoveNode(RemoveNode),
+    Reassign(Reassign),
+    ReportMoves(ReportMoves),
 }
 
 /// What a command did.
@@ -71,6 +89,10 @@ pub enum MetadataOutcome {
     LivenessSet,
     ConfigsAltered,
     PartitionsAdded(TopicId),
+    NodesChanged,
+    /// The partitions that were refused, each by its position in the command. All others have their new target.
+    Reassigned(Vec<(u32, Refusal)>),
+    MovesReported,
 }
 
 /// The answer to a command. Whoever forwarded it to another node waits until its own image is at least `version`
@@ -95,6 +117,12 @@ mod kind {
     pub(super) const ADD_PARTITIONS: u8 = 9;
     pub(super) const ALTER_BROKER_CONFIGS: u8 = 10;
     pub(super) const ALTER_SECURITY: u8 = 11;
+    pub(super) const JOIN_NODE: u8 = 12;
+    pub(super) const SET_NODE_INTENT: u8 = 13;
+    pub(super) const SET_VOTERS: u8 = 14;
+    pub(super) const REMOVE_NODE: u8 = 15;
+    pub(super) const REASSIGN: u8 = 16;
+    pub(super) const REPORT_MOVES: u8 = 17;
 }
 
 impl MetadataCommand {
@@ -112,6 +140,12 @@ impl MetadataCommand {
             Self::AlterTopicConfigs(_) => kind::ALTER_TOPIC_CONFIGS,
             Self::AddPartitions(_) => kind::ADD_PARTITIONS,
             Self::AlterSecurity(_) => kind::ALTER_SECURITY,
+            Self::JoinNode(_) => kind::JOIN_NODE,
+            Self::SetNodeIntent(_) => kind::SET_NODE_INTENT,
+            Self::SetVoters(_) => kind::SET_VOTERS,
+            Self::RemoveNode(_) => kind::REMOVE_NODE,
+            Self::Reassign(_) => kind::REASSIGN,
+            Self::ReportMoves(_) => kind::REPORT_MOVES,
         }
     }
 
@@ -130,6 +164,12 @@ impl MetadataCommand {
             Self::AlterTopicConfigs(command) => command.encode(&mut out),
             Self::AddPartitions(command) => command.encode(&mut out),
             Self::AlterSecurity(command) => command.encode(&mut out),
+            Self::JoinNode(command) => command.0.encode(&mut out),
+            Self::SetNodeIntent(command) => command.encode(&mut out),
+            Self::SetVoters(command) => command.encode(&mut out),
+            Self::RemoveNode(command) => command.encode(&mut out),
+            Self::Reassign(command) => command.encode(&mut out),
+            Self::ReportMoves(command) => command.encode(&mut out),
         }
         Bytes::from(out)
     }
@@ -150,6 +190,12 @@ impl MetadataCommand {
             kind::ALTER_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from)?),
             kind::ADD_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from)?),
             kind::ALTER_SECURITY => Self::AlterSecurity(AlterSecurity::decode(&mut from)?),
+            kind::JOIN_NODE => Self::JoinNode(JoinNode(RegisterNode::decode(&mut from)?)),
+            kind::SET_NODE_INTENT => Self::SetNodeIntent(SetNodeIntent::decode(&mut from)?),
+            kind::SET_VOTERS => Self::SetVoters(SetVoters::decode(&mut from)?),
+            kind::REMOVE_NODE => Self::RemoveNode(RemoveNode::decode(&mut from)?),
+            kind::REASSIGN => Self::Reassign(Reassign::decode(&mut from)?),
+            kind::REPORT_MOVES => Self::ReportMoves(ReportMoves::decode(&mut from)?),
             _ => return Err(CodecError::Value("the kind of a metadata command")),
         };
         from.finish()?;
@@ -169,6 +215,12 @@ impl MetadataCommand {
             Self::AlterTopicConfigs(command) => command.apply(state, version),
             Self::AddPartitions(command) => command.apply(state, version),
             Self::AlterSecurity(command) => command.apply(state, version),
+            Self::JoinNode(command) => command.apply(state, version),
+            Self::SetNodeIntent(command) => command.apply(state, version),
+            Self::SetVoters(command) => command.apply(state, version),
+            Self::RemoveNode(command) => command.apply(state, version),
+            Self::Reassign(command) => Ok(command.apply(state, version)),
+            Self::ReportMoves(command) => Ok(command.apply(state, version)),
         }
     }
 }
@@ -210,6 +262,16 @@ impl MetadataResponse {
                 out.put_u8(8);
                 out.put_uuid(topic.0);
             }
+            Ok(MetadataOutcome::NodesChanged) => out.put_u8(9),
+            Ok(MetadataOutcome::Reassigned(refused)) => {
+                out.put_u8(10);
+                out.put_count(refused.len());
+                for (position, refusal) in refused {
+                    out.put_u32(*position);
+                    refusal.encode(&mut out);
+                }
+            }
+            Ok(MetadataOutcome::MovesReported) => out.put_u8(11),
         }
         out
     }
@@ -231,6 +293,9 @@ impl MetadataResponse {
             6 => Ok(MetadataOutcome::LivenessSet),
             7 => Ok(MetadataOutcome::ConfigsAltered),
             8 => Ok(MetadataOutcome::PartitionsAdded(TopicId(from.uuid()?))),
+            9 => Ok(MetadataOutcome::NodesChanged),
+            10 => Ok(MetadataOutcome::Reassigned(from.list(5, |from| Ok((from.u32()?, Refusal::decode(from)?)))?)),
+            11 => Ok(MetadataOutcome::MovesReported),
             _ => return Err(CodecError::Value("the outcome of a metadata command")),
         };
         from.finish()?;

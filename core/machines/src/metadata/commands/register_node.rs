@@ -34,6 +34,9 @@ impl RegisterNode {
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         let Self { node, directory, registration } = self;
+        if state.image.removed.contains_key(&directory) {
+            return Err(Refusal::NodeRemoved(node));
+        }
         let known = state.member(node)?;
         if known.replaced.contains(&directory) {
             return Err(Refusal::ReplacedDirectory { node, registered: known.directory, offered: directory });
@@ -45,10 +48,7 @@ impl RegisterNode {
         state.check_boot(node, registration.boot)?;
         let unchanged = known.up && known.registration.as_ref() == Some(&registration);
         if !unchanged {
-            state.change_node(node, version, |node| {
-                node.registration = Some(registration);
-                node.up = true;
-            });
+            state.change_node(node, version, |node| node.register(registration));
             state.finalize_features();
         }
         Ok(state.registered(node))

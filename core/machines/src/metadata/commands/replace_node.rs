@@ -1,20 +1,19 @@
 //! A node came back with another data directory: its disk was wiped or replaced.
 
-use std::sync::Arc;
-
 use kauri_base::{
     codec::{CodecError, Decoder},
-    ids::{ImageVersion, NodeId, ReplicaId},
+    ids::{AssignmentNumber, ImageVersion, NodeId},
     limits::NODE_REPLACEMENTS_MAX,
 };
 
-use super::{MetadataOutcome, RegisterNode};
-use crate::metadata::{refusal::Refusal, state::MetadataState, topic::Replica};
+use super::{JoinNode, MetadataOutcome, RegisterNode};
+use crate::metadata::{Partition, Replica, refusal::Refusal, state::MetadataState};
 
 /// Sent instead of [`RegisterNode`] by a node whose directory is not one of those that the cluster was formed with. The
 /// directory takes the place of the registered one, if that is not in use: every replica of the node gets a new id, the
 /// one of the metadata group too, because the old ones are gone and their ids voted and acknowledged. A directory that
-/// was replaced is remembered and never comes back. The same command again registers the node as usual.
+/// was replaced is remembered and never comes back. The same command again registers the node as usual. A node
+/// that is no member joins.
 ///
 /// Fields and bytes are those of [`RegisterNode`]; that one keeps its meaning, which logs rely on: it replaces nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +31,8 @@ impl ReplaceNode {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         let Self(command) = self;
         let (node, directory) = (command.node, command.directory);
-        let known = state.member(node)?;
-        if known.directory == directory {
+        let Some(known) = state.image.node(node) else { return JoinNode(command).apply(state, version) };
+        if known.directory == directory || state.image.removed.contains_key(&directory) {
             return command.apply(state, version);
         }
         if known.replaced.contains(&directory) {
@@ -47,39 +46,39 @@ impl ReplaceNode {
         }
         state.check_registration(&command.registration)?;
         let metadata_replica =
-            if planted!(WipedKeepsReplicaIds) { known.metadata_replica } else { take_replica(state) };
+            if planted!(WipedKeepsReplicaIds) { known.metadata_replica } else { state.take_replica_id() };
         state.change_node(node, version, |node| {
             node.replaced.push(std::mem::replace(&mut node.directory, directory));
             node.metadata_replica = metadata_replica;
-            node.registration = Some(command.registration);
-            node.up = true;
+            node.registration = None;
+            node.register(command.registration);
         });
         state.finalize_features();
-        replace_replicas(state, node, |id| Replica { id, node, directory });
+        replace_replicas(state, node, version);
+        state.reassign_metadata(version);
         Ok(state.registered(node))
     }
 }
 
-fn take_replica(state: &mut MetadataState) -> ReplicaId {
-    let id = ReplicaId(state.next_replica);
-    state.next_replica += 1;
-    id
-}
-
-/// Every partition with a replica on the node gets a new one there, in the order of topic ids and partitions.
-fn replace_replicas(state: &mut MetadataState, node: NodeId, replica: impl Fn(ReplicaId) -> Replica) {
-    let is_there = |topic: &crate::metadata::Topic| topic.partitions.iter().any(|partition| partition.is_on(node));
-    if !state.image.topics.by_id.values().any(|topic| is_there(topic)) {
-        return;
+/// Every target with a replica on the node gets a new one there, in the order of topic ids and partitions. A replica that was
+/// leaving the node is gone.
+fn replace_replicas(state: &mut MetadataState, node: NodeId, version: ImageVersion) {
+    let partitions = state.image.topics.by_id.values().flat_map(|topic| &topic.partitions);
+    let on_node = |partition: &Partition| {
+        Some((partition.group, partition.all_replicas().find(|replica| replica.node == node)?.id))
+    };
+    let lost: Vec<_> = partitions.filter_map(on_node).collect();
+    let replaced: Vec<_> = lost.into_iter().map(|(group, old)| (group, old, state.new_replica(node))).collect();
+    // The caller takes this number.
+    let assignment = AssignmentNumber(state.next_replica);
+    for (group, old, new) in replaced {
+        state.change_topic(group, version, |topic, index| {
+            let partition = &mut topic.partitions[index];
+            if let Some(moving) = &mut partition.moving {
+                moving.leaving.retain(|replica| replica.node != node);
+            }
+            partition.replace(if planted!(WipedKeepsReplicaIds) { Replica { id: old, ..new } } else { new });
+            partition.assignment = assignment;
+        });
     }
-    let mut next = state.next_replica;
-    for topic in Arc::make_mut(&mut state.image.topics).by_id.values_mut().filter(|topic| is_there(topic)) {
-        for partition in Arc::make_mut(topic).partitions.iter_mut().filter(|partition| partition.is_on(node)) {
-            let old = partition.replicas.iter().find(|replica| replica.node == node);
-            let kept = old.filter(|_| planted!(WipedKeepsReplicaIds)).map(|replica| replica.id);
-            partition.replace(replica(kept.unwrap_or(ReplicaId(next))));
-            next += 1;
-        }
-    }
-    state.next_replica = next;
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{ImageVersion, LogIndex, NodeId, ReplicaId, Term},
+    ids::{AssignmentNumber, LogIndex, NodeId, ReplicaId, Term},
     rng::Stream,
 };
 use prost::Message as _;
@@ -249,7 +249,7 @@ impl World {
             }
         }
         let proposed =
-            self.members.get_mut(&leader).unwrap().group().propose_membership(&steps, ImageVersion(0)).is_ok();
+            self.members.get_mut(&leader).unwrap().group().propose_membership(&steps, AssignmentNumber(0)).is_ok();
         if let (false, Some(MembershipStep::AddLearner(id))) = (proposed, steps.first()) {
             self.destroyed.insert(id.0);
             self.members.get_mut(&id.0).unwrap().group = None;

@@ -2,7 +2,7 @@
 
 use MembershipStep::{AddLearner, Promote, Remove};
 use kauri_base::{
-    ids::{ImageVersion, ReplicaId},
+    ids::{AssignmentNumber, ReplicaId},
     limits,
 };
 use raft::prelude::MessageType;
@@ -22,12 +22,12 @@ impl Cluster {
     fn add_learner(&mut self, leader: u64, id: u64) {
         let others: Vec<u64> = self.members.keys().copied().collect();
         self.members.insert(id, Member::newcomer(id, others, 1));
-        self.group(leader).propose_membership(&[AddLearner(ReplicaId(id))], ImageVersion(0)).unwrap();
+        self.group(leader).propose_membership(&[AddLearner(ReplicaId(id))], AssignmentNumber(0)).unwrap();
         self.tick(4 * limits::HEARTBEAT_TICKS);
     }
 
     fn change(&mut self, leader: u64, steps: &[MembershipStep]) {
-        self.group(leader).propose_membership(steps, ImageVersion(0)).unwrap();
+        self.group(leader).propose_membership(steps, AssignmentNumber(0)).unwrap();
         self.tick(4 * limits::HEARTBEAT_TICKS);
     }
 
@@ -85,7 +85,7 @@ fn p9_a_leader_that_was_removed_steps_down() {
     cluster.elect(1);
     // 1 proposes to remove 2; before that is committed, 2 becomes leader with the entry in its log and commits it.
     cluster.lost.insert(MessageType::MsgAppendResponse);
-    cluster.group(1).propose_membership(&[Remove(ReplicaId(2))], ImageVersion(0)).unwrap();
+    cluster.group(1).propose_membership(&[Remove(ReplicaId(2))], AssignmentNumber(0)).unwrap();
     cluster.settle();
     cluster.heal();
     cluster.slow_disks.insert(2);
@@ -113,7 +113,7 @@ fn rule_20_what_is_no_safe_change_is_not_proposed() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let refuse = |cluster: &mut Cluster, steps: &[MembershipStep], because| {
-        assert_eq!(cluster.group(1).propose_membership(steps, ImageVersion(0)), Err(because));
+        assert_eq!(cluster.group(1).propose_membership(steps, AssignmentNumber(0)), Err(because));
     };
     refuse(&mut cluster, &[], MembershipError::Empty);
     refuse(&mut cluster, &[Remove(ReplicaId(1))], MembershipError::RemovesLeader);
@@ -127,14 +127,14 @@ fn rule_20_what_is_no_safe_change_is_not_proposed() {
     // One at a time: the second waits until the first is applied.
     cluster.members.insert(4, Member::newcomer(4, [1, 2, 3], 1));
     cluster.transfers = false;
-    cluster.group(1).propose_membership(&[AddLearner(ReplicaId(4))], ImageVersion(0)).unwrap();
+    cluster.group(1).propose_membership(&[AddLearner(ReplicaId(4))], AssignmentNumber(0)).unwrap();
     refuse(&mut cluster, &[Remove(ReplicaId(2))], MembershipError::InProgress);
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
     refuse(&mut cluster, &[Promote(ReplicaId(4))], MembershipError::NotCaughtUp(ReplicaId(4)));
     cluster.change(1, &[Remove(ReplicaId(4))]);
     refuse(&mut cluster, &[AddLearner(ReplicaId(4))], MembershipError::Reused(ReplicaId(4)));
 
-    let refused = cluster.group(2).propose_membership(&[Remove(ReplicaId(3))], ImageVersion(0));
+    let refused = cluster.group(2).propose_membership(&[Remove(ReplicaId(3))], AssignmentNumber(0));
     assert_eq!(refused, Err(MembershipError::NotLeader { leader: Some(ReplicaId(1)) }));
 }
 
@@ -150,7 +150,7 @@ fn ids_of_removed_replicas_do_not_come_back_after_a_restart() {
     cluster.member(1).start();
     cluster.elect(1);
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
-    let refused = cluster.group(1).propose_membership(&[AddLearner(ReplicaId(3))], ImageVersion(0));
+    let refused = cluster.group(1).propose_membership(&[AddLearner(ReplicaId(3))], AssignmentNumber(0));
     assert_eq!(refused, Err(MembershipError::Reused(ReplicaId(3))));
     cluster.group(1).introduce(ReplicaId(3));
     assert!(!cluster.group(1).known.contains(&ReplicaId(3)), "nor is it listened to");
@@ -164,7 +164,7 @@ fn rule_21_a_joint_membership_is_left_by_the_next_leader() {
     cluster.add_learner(1, 4);
     // The joint change is committed and applied by the followers; its proposer vanishes before it can leave it.
     cluster.member(1).holds_apply = true;
-    cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(3))], ImageVersion(0)).unwrap();
+    cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(3))], AssignmentNumber(0)).unwrap();
     cluster.settle();
     cluster.group(1).beat();
     cluster.settle();
@@ -184,7 +184,7 @@ fn a_leader_that_the_joint_change_removes_hands_over_before_it_ends() {
     cluster.add_learner(1, 4);
     // 1 proposes the swap of 2 for 4; 2 becomes leader before it is committed.
     cluster.lost.insert(MessageType::MsgAppendResponse);
-    cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(2))], ImageVersion(0)).unwrap();
+    cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(2))], AssignmentNumber(0)).unwrap();
     cluster.settle();
     cluster.heal();
     cluster.ignore_leases(true);
@@ -221,9 +221,9 @@ fn a_membership_keeps_the_assignment_of_its_last_change() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.add_learner(1, 4);
-    cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(3))], ImageVersion(9)).unwrap();
+    cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(3))], AssignmentNumber(9)).unwrap();
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
-    let expected = Membership { assignment: ImageVersion(9), ..Membership::new(ids(&[1, 2, 4]), []) };
+    let expected = Membership { assignment: AssignmentNumber(9), ..Membership::new(ids(&[1, 2, 4]), []) };
     for member in [1, 2, 4] {
         assert_eq!(cluster.membership(member), expected, "also after the joint configuration");
     }

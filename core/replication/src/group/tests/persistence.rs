@@ -1,7 +1,7 @@
 //! What may be sent, committed and applied before which write is durable.
 
 use kauri_base::{
-    ids::{FileSequence, ImageVersion, LogIndex, ReplicaId, Term},
+    ids::{AssignmentNumber, FileSequence, LogIndex, ReplicaId, Term},
     limits,
 };
 use kauri_log::record::{EntryFile, EntryKind, EntryLocation, WalRecord};
@@ -76,7 +76,7 @@ fn p3_the_last_voter_waits_for_its_disk_before_it_campaigns() {
     cluster.elect(1);
     // 1 proposes to remove 2, which has the entry but does not hear that it is committed; then 2 leads and commits it.
     cluster.lost.insert(MessageType::MsgAppendResponse);
-    cluster.group(1).propose_membership(&[MembershipStep::Remove(ReplicaId(2))], ImageVersion(0)).unwrap();
+    cluster.group(1).propose_membership(&[MembershipStep::Remove(ReplicaId(2))], AssignmentNumber(0)).unwrap();
     cluster.settle();
     cluster.heal();
     cluster.member(1).crash(0);

@@ -1,7 +1,7 @@
 //! State transfer as the group sees it.
 
 use kauri_base::{
-    ids::{ImageVersion, LogIndex, ReplicaId, Term},
+    ids::{AssignmentNumber, LogIndex, ReplicaId, Term},
     limits,
 };
 use raft::prelude::MessageType;
@@ -120,7 +120,7 @@ fn a_snapshot_names_its_receiver() {
     assert_eq!(refused, Err(SnapshotError::NotLeader { leader: Some(ReplicaId(1)) }));
 
     cluster.members.insert(3, Member::newcomer(3, [1, 2], 1));
-    cluster.group(1).propose_membership(&[MembershipStep::AddLearner(ReplicaId(3))], ImageVersion(0)).unwrap();
+    cluster.group(1).propose_membership(&[MembershipStep::AddLearner(ReplicaId(3))], AssignmentNumber(0)).unwrap();
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "one was enough");
     assert!(cluster.group(3).membership().contains(ReplicaId(3)));

@@ -310,10 +310,10 @@ impl World {
     fn carry_out(&mut self, id: NodeId, effects: Effects) {
         let boot = self.nodes[&id].identity.boot;
         for dial in effects.peer_dials {
-            assert_eq!(dial.address, format!("node-{}:9192", dial.node));
+            let to = dial.node.expect("no node of this world has seeds");
+            assert_eq!(dial.address, format!("node-{to}:9192"));
             self.counter += 1;
-            let connection =
-                Connection { from: id, from_boot: boot, to: dial.node, link: dial.link, accepted: None, open: true };
+            let connection = Connection { from: id, from_boot: boot, to, link: dial.link, accepted: None, open: true };
             self.connections.insert(self.counter, connection);
             self.node(id).dials += 1;
             self.schedule(self.counter, Happening::Knock);

@@ -1,24 +1,23 @@
-//! What nodes say and do about each other's data directories.
+//! Follows the nodes of the cluster: which there are, their addresses and their data directories.
 //!
-//! A node with a new directory for a registered node id asks the metadata group to be taken in, and starts its replica of
-//! that group empty, under the id that the answer names. Nodes tell each other where the replicas of the metadata group
-//! are by the newest metadata they know, because a node that is behind could not tell a new one from a stranger otherwise.
-//! A node that hears from a directory which was replaced tells it so.
+//! A node that joins, or has a new directory, asks the metadata group to be taken in. It starts its replica of that group
+//! empty, under the id that the response names. Nodes tell each other the members of the metadata group by the newest metadata
+//! they know, because a node that is behind could not find a new leader otherwise. A node that hears from a directory which
+//! was replaced or removed tells it so.
 //!
-//! Invariant: a directory that was replaced does not run: it ends when its own metadata, or a node that saw newer ones,
-//! say so.
+//! Invariant: such a directory does not run: it ends when its own metadata, or a node that saw newer metadata, says so.
 
 use slog::{info, warn};
 
 use super::{
     Broker,
-    controller_client::joining::{MEMBERS, REPLACED, decode_replaced, encode_replaced},
+    controller_client::joining::{Addresses, MEMBERS, REPLACED, decode_replaced, encode_replaced},
     replica_assignment::ReplicaAssignment,
 };
 use crate::{
-    ids::{DirectoryId, GroupId, ImageVersion, NodeId, ReplicaId},
+    ids::{AssignmentNumber, DirectoryId, GroupId, ImageVersion, NodeId, ReplicaId},
     io::Exit,
-    metadata::GroupMember,
+    metadata::{GroupMember, Refusal},
     time::Now,
 };
 
@@ -30,19 +29,25 @@ impl Broker {
             self.end_replaced();
             return;
         }
+        if self.image.removed_directories().contains_key(&self.identity.directory) {
+            self.exit.get_or_insert(Exit::Refused(Refusal::NodeRemoved(own).to_string()));
+            return;
+        }
+        if self.image.cluster().is_none() {
+            return;
+        }
+        let registered = self.image.nodes().filter_map(|node| Some((node.id, node.registration.as_ref()?)));
+        let addresses = registered.map(|(node, known)| (node, known.peer_address.clone())).collect();
+        let before = (self.joining.members().to_vec(), self.joining.member_addresses());
+        self.joining.set_members(self.image.version(), self.image.metadata_members(), addresses);
+        self.place_metadata_members(now);
+        self.peers.set_removed(self.image.removed_directories().keys().copied());
         let others = self.image.nodes().filter(|node| node.id != own);
         self.peers.set_directories(
             now,
             others.map(|node| (node.id, node.directory, node.replaced.iter().copied().collect())),
         );
-        let has_moved = self.image.nodes().any(|node| !node.replaced.is_empty());
-        if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
-            replica.has_moved = has_moved;
-        }
-        if self.image.cluster().is_some() {
-            self.learn_metadata_members(self.image.version(), self.image.metadata_members());
-        }
-        if has_moved {
+        if before.0 != self.joining.members() || before.1 != self.joining.member_addresses() {
             let others: Vec<NodeId> = self.other_nodes().collect();
             for node in others {
                 self.tell_metadata_members(now, node);
@@ -50,16 +55,11 @@ impl Broker {
         }
     }
 
-    /// Where the replicas of the metadata group are by metadata of this version.
-    fn learn_metadata_members(&mut self, version: ImageVersion, members: Vec<GroupMember>) {
-        if self.joining.set_members(version, members) {
-            self.place_metadata_members();
-        }
-    }
-
-    fn place_metadata_members(&mut self) {
+    fn place_metadata_members(&mut self, now: Now) {
+        self.peers.set_peers(now, &self.joining.member_addresses());
         if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
-            replica.place(ReplicaAssignment::of_members(self.joining.members()), replica.has_moved);
+            let has_moved = self.image.metadata_assignment() != AssignmentNumber(0);
+            replica.place(ReplicaAssignment::of_members(self.joining.members()), has_moved);
         }
     }
 
@@ -69,9 +69,9 @@ impl Broker {
         }
     }
 
-    pub(super) fn heard_metadata_members(&mut self, from: NodeId, bytes: &[u8]) {
+    pub(super) fn heard_metadata_members(&mut self, now: Now, from: NodeId, bytes: &[u8]) {
         if self.joining.on_members(from, bytes) {
-            self.place_metadata_members();
+            self.place_metadata_members(now);
         }
     }
 
@@ -88,14 +88,12 @@ impl Broker {
         }
         let Some(creation) = self.joining.creation() else { return };
         sometimes!(DirectoryReplaced);
-        info!(self.logger, "this directory replaces a lost one: copying its replicas from other nodes";
+        info!(self.logger, "the cluster has admitted this data directory: copying the metadata from other nodes";
             "metadata_replica" => own.0);
         self.create_group(now, creation, own);
         self.keeper.forget_before();
-        self.learn_metadata_members(version, members);
-        if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
-            replica.place(ReplicaAssignment::of_members(self.joining.members()), true);
-        }
+        self.joining.set_members(version, members, Addresses::new());
+        self.place_metadata_members(now);
     }
 
     /// A node speaks from a directory that was replaced: it cannot hear that from anybody else.
@@ -117,8 +115,8 @@ impl Broker {
 
     fn end_replaced(&mut self) {
         self.exit.get_or_insert(Exit::Refused(format!(
-            "data directory {} of node {} was replaced by another one, which has its place in the cluster for good; \
-             remove this directory, or start the node with the one that replaced it",
+            "data directory {} of node {} was replaced by another one, or the node was removed from the cluster; \
+             stop the node, or start it with its current directory or an empty one",
             self.identity.directory, self.config.node
         )));
     }

@@ -1,0 +1,201 @@
+//! The cluster as it will be after the moves under way and those planned so far.
+//!
+//! Invariant: the counts and bytes of nodes match the nodes of the partitions. Does not decide what moves.
+
+use std::collections::BTreeMap;
+
+use kauri_base::ids::NodeId;
+
+use super::{Facts, Obstacle, Plan, PlannedMove};
+use crate::metadata::{MetadataImage, MoveCause, Node, NodeIntent, Partition, Topic};
+
+/// A node by its position in [`Draft::nodes`].
+pub(super) type Slot = usize;
+
+pub(super) struct Draft<'a> {
+    pub(super) image: &'a MetadataImage,
+    pub(super) facts: &'a Facts<'a>,
+    pub(super) nodes: Vec<DraftNode<'a>>,
+    pub(super) partitions: Vec<DraftPartition<'a>>,
+    /// For each topic: its replicas and its preferred leaders on each node.
+    of_topics: Vec<[Vec<u32>; 2]>,
+    of_all: [Vec<u32>; 2],
+    /// Partitions in the order of their first change.
+    changed: Vec<usize>,
+    blocked: Vec<(usize, Slot, Obstacle)>,
+}
+
+pub(super) struct DraftNode<'a> {
+    pub(super) node: &'a Node,
+    /// Nodes that name no rack are racks of their own.
+    rack: usize,
+    /// It may get replicas.
+    pub(super) is_open: bool,
+    /// Bytes on their way to it, and bytes that will leave it.
+    incoming: u64,
+    outgoing: u64,
+}
+
+pub(super) struct DraftPartition<'a> {
+    pub(super) topic: &'a Topic,
+    topic_number: usize,
+    pub(super) partition: &'a Partition,
+    pub(super) slots: Vec<Slot>,
+    pub(super) bytes: u64,
+    pub(super) cause: Option<MoveCause>,
+}
+
+/// What is counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Count {
+    Replicas = 0,
+    Leaders = 1,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(image: &'a MetadataImage, facts: &'a Facts<'a>) -> Self {
+        let mut racks = BTreeMap::new();
+        let nodes = image.nodes().enumerate().map(|(slot, node)| {
+            let takes_replicas = node.intent == NodeIntent::Active || planted!(TwoLeavingNodesSwap);
+            DraftNode {
+                node,
+                rack: node.rack().map_or(slot, |rack| *racks.entry(rack).or_insert(slot)),
+                is_open: takes_replicas && node.is_live() && !facts.node(node.id).was_full,
+                incoming: 0,
+                outgoing: 0,
+            }
+        });
+        let nodes: Vec<DraftNode<'_>> = nodes.collect();
+        let zeros = [vec![0; nodes.len()], vec![0; nodes.len()]];
+        let mut draft = Self {
+            image,
+            facts,
+            nodes,
+            partitions: Vec::with_capacity(image.partition_count()),
+            of_topics: vec![zeros.clone(); image.topics().len()],
+            of_all: zeros,
+            changed: Vec::new(),
+            blocked: Vec::new(),
+        };
+        for (topic_number, topic) in image.topics().enumerate() {
+            topic.partitions.iter().for_each(|partition| draft.add(topic, topic_number, partition));
+        }
+        draft
+    }
+
+    fn add(&mut self, topic: &'a Topic, topic_number: usize, partition: &'a Partition) {
+        let bytes = self.facts.bytes_of(partition);
+        for node in partition.adding().filter(|_| !planted!(DiskBookedTwice)) {
+            let slot = self.slot(node);
+            self.nodes[slot].incoming += self.facts.bytes_left(partition, node);
+        }
+        for replica in partition.leaving() {
+            let slot = self.slot(replica.node);
+            self.nodes[slot].outgoing += self.facts.node(replica.node).bytes_of(partition.group);
+        }
+        let slots = match &partition.moving {
+            Some(moving) if planted!(BalanceForgetsMovesUnderWay) => self.slots(&moving.from),
+            Some(_) | None => partition.replicas.iter().map(|replica| self.slot(replica.node)).collect(),
+        };
+        self.partitions.push(DraftPartition { topic, topic_number, partition, slots, bytes, cause: None });
+        self.tally(self.partitions.len() - 1, |count| *count += 1);
+    }
+
+    fn slot(&self, node: NodeId) -> Slot {
+        self.nodes.binary_search_by_key(&node, |known| known.node.id).expect("a node with a replica is a member")
+    }
+
+    /// Leaves out nodes that are no members.
+    pub(super) fn slots(&self, nodes: &[NodeId]) -> Vec<Slot> {
+        nodes.iter().filter(|node| self.image.node(**node).is_some()).map(|node| self.slot(*node)).collect()
+    }
+
+    fn tally(&mut self, number: usize, change: fn(&mut u32)) {
+        let DraftPartition { topic_number, ref slots, .. } = self.partitions[number];
+        for [replicas, leaders] in [&mut self.of_topics[topic_number], &mut self.of_all] {
+            slots.iter().for_each(|slot| change(&mut replicas[*slot]));
+            change(&mut leaders[slots[0]]);
+        }
+    }
+
+    /// Gives a partition these nodes. Its first cause stays.
+    pub(super) fn assign(&mut self, number: usize, slots: Vec<Slot>, cause: MoveCause) {
+        self.tally(number, |count| *count -= 1);
+        let partition = &mut self.partitions[number];
+        for (slot, node) in self.nodes.iter_mut().enumerate() {
+            match (partition.slots.contains(&slot), slots.contains(&slot)) {
+                (false, true) if !planted!(DiskBookedTwice) => node.incoming += partition.bytes,
+                (true, false) => node.outgoing += partition.bytes,
+                _ => {}
+            }
+        }
+        partition.slots = slots;
+        if partition.cause.is_none() {
+            partition.cause = Some(cause);
+            self.changed.push(number);
+        }
+        self.tally(number, |count| *count += 1);
+    }
+
+    pub(super) fn move_replica(&mut self, number: usize, from: Slot, to: Slot, cause: MoveCause) {
+        let slots = self.partitions[number].slots.iter().map(|slot| if *slot == from { to } else { *slot });
+        self.assign(number, slots.collect(), cause);
+    }
+
+    pub(super) fn block(&mut self, number: usize, slot: Slot, obstacle: Obstacle) {
+        self.blocked.push((number, slot, obstacle));
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    /// The counts of each node: in the partition's topic, and in all topics.
+    pub(super) fn counts(&self, number: usize, count: Count) -> (&[u32], &[u32]) {
+        (&self.of_topics[self.partitions[number].topic_number][count as usize], &self.of_all[count as usize])
+    }
+
+    /// The replicas of a partition in the rack of `slot`, not counting the one at `without`.
+    pub(super) fn in_rack(&self, number: usize, slot: Slot, without: Option<Slot>) -> usize {
+        let others = self.partitions[number].slots.iter().filter(|other| Some(**other) != without);
+        others.filter(|other| self.nodes[**other].rack == self.nodes[slot].rack).count()
+    }
+
+    /// Nodes that may get a replica of the partition, whatever its size.
+    pub(super) fn open_slots(&self, number: usize) -> impl Iterator<Item = Slot> {
+        (0..self.nodes.len())
+            .filter(move |slot| self.nodes[*slot].is_open && !self.partitions[number].slots.contains(slot))
+    }
+
+    /// The partition grows while it is copied, so it needs a fifth more than it has.
+    pub(super) fn has_room(&self, number: usize, slot: Slot) -> bool {
+        let (node, bytes) = (&self.nodes[slot], self.partitions[number].bytes);
+        let disk = self.facts.node(node.node.id).disk;
+        disk.is_none_or(|disk| disk.free_bytes.saturating_sub(node.incoming) >= bytes.saturating_add(bytes / 5))
+    }
+
+    /// How full the node's disk will be with so many more bytes, in thousandths. `None`: its size is unknown.
+    pub(super) fn fill(&self, slot: Slot, more: u64) -> Option<u64> {
+        let node = &self.nodes[slot];
+        let disk = self.facts.node(node.node.id).disk?;
+        let used =
+            u128::from(disk.total_bytes.saturating_sub(disk.free_bytes)) + u128::from(node.incoming) + u128::from(more);
+        let fill = (used.saturating_sub(node.outgoing.into()) * 1000).checked_div(disk.total_bytes.into())?;
+        Some(u64::try_from(fill).unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn finish(self) -> Plan {
+        let id = |slot: &Slot| self.nodes[*slot].node.id;
+        let moves = self.changed.iter().map(|number| &self.partitions[*number]).filter_map(|draft| {
+            let to: Vec<NodeId> = draft.slots.iter().map(id).collect();
+            (to != draft.partition.nodes()).then_some(PlannedMove {
+                group: draft.partition.group,
+                to,
+                cause: draft.cause?,
+            })
+        });
+        let blocked = self.blocked.iter();
+        let blocked = blocked.map(|(number, slot, why)| (self.partitions[*number].partition.group, id(slot), *why));
+        Plan { moves: moves.collect(), blocked: blocked.collect() }
+    }
+}

@@ -1,0 +1,262 @@
+//! The goals of the balancer, in the order of their urgency.
+//!
+//! Invariant: a later goal does not undo an earlier one. docs/design/elasticity.md has the thresholds.
+
+use std::time::Duration;
+
+use kauri_base::config::BalanceMode;
+
+use super::{
+    Obstacle,
+    draft::{Count, Draft, Slot},
+};
+use crate::metadata::{MoveCause, NodeIntent};
+
+/// A move to a node whose disk is full for this long is cancelled.
+const FULL_MAX: Duration = Duration::from_secs(60);
+/// A partition moves to relieve a disk at most once in so many milliseconds.
+const DISK_MOVE_PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
+/// In thousandths of a disk: the absolute limit, and the limit above the mean.
+const DISK_BEGINS: (u64, u64) = (800, 100);
+const DISK_ENDS: (u64, u64) = (750, 50);
+/// Disks that differ by no more are equally full, as are those of nodes that share one.
+const DISK_TOLERANCE: u64 = 10;
+
+pub(super) fn pursue(draft: &mut Draft<'_>) {
+    cancel_stuck_moves(draft);
+    let is_on = draft.facts.mode != BalanceMode::Off;
+    // If a third of the nodes is away, the network is the likelier cause.
+    let away = draft.nodes.iter().filter(|node| !node.node.is_live()).count();
+    if is_on && 3 * away < draft.nodes.len() {
+        let facts = draft.facts;
+        let is_dead = |id, intent| intent != NodeIntent::Leaving && facts.node(id).down_for >= facts.replace_down_after;
+        evacuate(draft, MoveCause::Repair, |id, intent| intent != NodeIntent::Maintenance && is_dead(id, intent));
+    }
+    evacuate(draft, MoveCause::Removal, |_, intent| intent == NodeIntent::Leaving);
+    if !is_on {
+        return;
+    }
+    let movable: Vec<usize> = (0..draft.partitions.len()).filter(|number| is_movable(draft, *number)).collect();
+    for number in &movable {
+        raise_factor(draft, *number);
+        spread_racks(draft, *number);
+    }
+    relieve_disks(draft, &movable);
+    even_out(draft, &movable, Count::Replicas);
+    // Moves change the preferred leaders, and each change of a leader costs its clients a retry.
+    let is_own_move = |cause| !matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
+    let is_moving = draft
+        .image
+        .partitions()
+        .filter_map(|partition| partition.moving.as_ref())
+        .any(|moving| is_own_move(moving.cause));
+    if !draft.has_changes() && !is_moving {
+        even_out(draft, &movable, Count::Leaders);
+    }
+}
+
+/// The next plan chooses another node. An operator's move waits.
+fn cancel_stuck_moves(draft: &mut Draft<'_>) {
+    let facts = draft.facts;
+    let is_stuck =
+        |node| facts.node(node).down_for >= facts.replace_down_after / 3 || facts.node(node).full_for >= FULL_MAX;
+    for number in 0..draft.partitions.len() {
+        let partition = draft.partitions[number].partition;
+        if let Some(moving) = partition.moving.as_ref().filter(|moving| moving.cause != MoveCause::Operator)
+            && partition.adding().any(is_stuck)
+            && moving.from.iter().all(|node| draft.image.node(*node).is_some())
+        {
+            draft.assign(number, draft.slots(&moving.from), MoveCause::Cancellation);
+        }
+    }
+}
+
+fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(kauri_base::ids::NodeId, NodeIntent) -> bool) {
+    let goes: Vec<bool> = draft.nodes.iter().map(|known| must_go(known.node.id, known.node.intent)).collect();
+    let staying = draft.image.staying_nodes().count();
+    for number in 0..draft.partitions.len() {
+        let partition = &draft.partitions[number];
+        if partition.cause == Some(MoveCause::Cancellation) {
+            continue;
+        }
+        let group = partition.partition.group;
+        for from in partition.slots.iter().copied().filter(|slot| goes[*slot]).collect::<Vec<_>>() {
+            let slots = &draft.partitions[number].slots;
+            let staying_here =
+                slots.iter().filter(|slot| draft.nodes[**slot].node.intent != NodeIntent::Leaving).count();
+            if !(draft.facts.has_leader)(group) {
+                draft.block(number, from, Obstacle::NoLeader);
+            } else if let Some(to) = best_slot(draft, number, Some(from), |_| true) {
+                draft.move_replica(number, from, to, cause);
+            } else if cause == MoveCause::Removal && slots.len() > staying && staying_here == staying {
+                // The operator has accepted this: see `SetNodeIntent::lowers_replicas`.
+                draft.assign(number, slots.iter().copied().filter(|slot| *slot != from).collect(), cause);
+            } else {
+                let has_nodes = draft.open_slots(number).next().is_some();
+                draft.block(number, from, if has_nodes { Obstacle::NoRoom } else { Obstacle::NoNode });
+            }
+        }
+    }
+}
+
+/// Whether the partition may move for balance.
+fn is_movable(draft: &Draft<'_>, number: usize) -> bool {
+    let partition = &draft.partitions[number];
+    partition.cause.is_none()
+        && partition.partition.moving.is_none()
+        && !partition.partition.is_pinned
+        && partition.slots.iter().all(|slot| draft.nodes[*slot].node.is_live())
+        && (draft.facts.has_leader)(partition.partition.group)
+}
+
+/// The best node with room for a further replica of the partition, or for the one at `from`.
+fn best_slot(draft: &Draft<'_>, number: usize, from: Option<Slot>, is_allowed: impl Fn(Slot) -> bool) -> Option<Slot> {
+    let (of_topic, of_all) = draft.counts(number, Count::Replicas);
+    let slots = draft.open_slots(number).filter(|slot| is_allowed(*slot) && draft.has_room(number, *slot));
+    slots.min_by_key(|slot| {
+        let is_crowded = draft.fill(*slot, draft.partitions[number].bytes).is_some_and(|fill| fill > DISK_BEGINS.0);
+        (draft.in_rack(number, *slot, from), is_crowded, of_topic[*slot], of_all[*slot])
+    })
+}
+
+fn raise_factor(draft: &mut Draft<'_>, number: usize) {
+    while draft.image.has_resized()
+        && draft.partitions[number].topic.has_default_factor
+        && draft.partitions[number].slots.len() < draft.facts.default_factor
+        && let Some(to) = best_slot(draft, number, None, |_| true)
+    {
+        let slots = draft.partitions[number].slots.iter().copied().chain([to]).collect();
+        draft.assign(number, slots, MoveCause::Factor);
+    }
+}
+
+fn spread_racks(draft: &mut Draft<'_>, number: usize) {
+    loop {
+        let shared =
+            draft.partitions[number].slots.iter().copied().filter(|slot| draft.in_rack(number, *slot, None) > 1);
+        let (of_topic, of_all) = draft.counts(number, Count::Replicas);
+        let Some(from) = shared.max_by_key(|slot| (of_topic[*slot], of_all[*slot])) else { return };
+        let Some(to) = best_slot(draft, number, Some(from), |slot| draft.in_rack(number, slot, None) == 0) else {
+            return;
+        };
+        draft.move_replica(number, from, to, MoveCause::Racks);
+    }
+}
+
+fn keeps_racks(draft: &Draft<'_>, number: usize, from: Slot, to: Slot) -> bool {
+    draft.in_rack(number, to, Some(from)) <= draft.in_rack(number, from, Some(from))
+}
+
+/// The lower one of an absolute limit and a limit above the mean of the open nodes.
+fn disk_limit(draft: &Draft<'_>, (absolute, above_mean): (u64, u64)) -> u64 {
+    let fills =
+        || (0..draft.nodes.len()).filter(|slot| draft.nodes[*slot].is_open).filter_map(|slot| draft.fill(slot, 0));
+    let mean = fills().fold(0, u64::saturating_add).checked_div(fills().count() as u64);
+    mean.map_or(absolute, |mean| absolute.min(mean.saturating_add(above_mean)))
+}
+
+fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
+    let (begins, ends) = (disk_limit(draft, DISK_BEGINS), disk_limit(draft, DISK_ENDS));
+    let is_above = |draft: &Draft<'_>, slot, limit| draft.fill(slot, 0).is_some_and(|fill| fill > limit);
+    for from in 0..draft.nodes.len() {
+        let id = draft.nodes[from].node.id;
+        let has_begun = || {
+            let moves = draft.image.partitions().filter_map(|partition| partition.moving.as_ref());
+            moves
+                .filter(|moving| moving.cause == MoveCause::Disk)
+                .any(|moving| moving.leaving.iter().any(|old| old.node == id))
+        };
+        if !(is_above(draft, from, begins) || is_above(draft, from, ends) && has_begun()) {
+            continue;
+        }
+        // A partition that frees less than a thousandth of the disk is not worth a move.
+        let least = draft.facts.node(id).disk.map_or(0, |disk| disk.total_bytes / 1000).max(1);
+        let is_candidate = |number: &usize| {
+            let partition = &draft.partitions[*number];
+            let has_rested = |at: kauri_base::time::Wall| draft.facts.now.0.saturating_sub(at.0) >= DISK_MOVE_PAUSE_MS;
+            partition.slots.contains(&from)
+                && partition.bytes >= least
+                && partition.partition.moved_for_disk.is_none_or(has_rested)
+        };
+        let mut candidates: Vec<usize> = movable.iter().copied().filter(is_candidate).collect();
+        candidates.sort_by_key(|number| std::cmp::Reverse(draft.partitions[*number].bytes));
+        for number in candidates {
+            let fits = |to| {
+                keeps_racks(draft, number, from, to)
+                    && draft.fill(to, draft.partitions[number].bytes).is_some_and(|fill| fill <= ends)
+            };
+            if is_above(draft, from, ends)
+                && let Some(to) = best_slot(draft, number, Some(from), fits)
+            {
+                draft.move_replica(number, from, to, MoveCause::Disk);
+            }
+        }
+    }
+}
+
+/// Which counts one pass evens out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Topic,
+    /// The sum over all topics, where that makes no topic less even.
+    Cluster,
+}
+
+fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count) {
+    let disk_ends = disk_limit(draft, DISK_ENDS);
+    for scope in [Scope::Topic, Scope::Cluster] {
+        // The first pass moves only from above the mean to below it, so that no node gives away what it has to get back.
+        for crosses_mean in [true, false] {
+            for number in movable.iter().copied() {
+                while let Some((from, to)) = evening_move(draft, number, count, (scope, crosses_mean), disk_ends) {
+                    match count {
+                        Count::Replicas => draft.move_replica(number, from, to, MoveCause::Replicas),
+                        Count::Leaders => {
+                            let others = draft.partitions[number].slots.iter().copied().filter(|slot| *slot != to);
+                            draft.assign(number, [to].into_iter().chain(others).collect(), MoveCause::Leaders);
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Nodes from which and to which a replica or the preferred leader of this partition should go.
+fn evening_move(
+    draft: &Draft<'_>,
+    number: usize,
+    count: Count,
+    (scope, crosses_mean): (Scope, bool),
+    disk_ends: u64,
+) -> Option<(Slot, Slot)> {
+    let (of_topic, of_all) = draft.counts(number, count);
+    let counted = if scope == Scope::Topic { of_topic } else { of_all };
+    let open = || (0..draft.nodes.len()).filter(|slot| draft.nodes[*slot].is_open).map(|slot| counted[slot]);
+    if open().max()? <= open().min()? + 1 {
+        return None;
+    }
+    let (sum, nodes) = (open().sum::<u32>() as usize, open().count());
+    let evens = |from: Slot, to: Slot| {
+        draft.nodes[from].is_open
+            && counted[from] > counted[to] + 1
+            && of_topic[from] > of_topic[to]
+            && (!crosses_mean || counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum)
+    };
+    let partition = &draft.partitions[number];
+    let load = |slot: Slot| (counted[slot], of_all[slot]);
+    if count == Count::Leaders {
+        let from = partition.slots[0];
+        let others = partition.slots.iter().copied().filter(|to| draft.nodes[*to].is_open && evens(from, *to));
+        return others.min_by_key(|to| load(*to)).map(|to| (from, to));
+    }
+    let is_allowed = |&(from, to): &(Slot, Slot)| {
+        let limit = disk_ends.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
+        evens(from, to)
+            && keeps_racks(draft, number, from, to)
+            && draft.has_room(number, to)
+            && draft.fill(to, partition.bytes).is_none_or(|fill| fill <= limit)
+    };
+    let pairs = partition.slots.iter().flat_map(|from| draft.open_slots(number).map(|to| (*from, to)));
+    pairs.filter(is_allowed).min_by_key(|(from, to)| (load(*to), std::cmp::Reverse(load(*from))))
+}

@@ -1,0 +1,184 @@
+//! Which partitions move where: off nodes that leave or are dead, and towards an even cluster.
+//!
+//! A pure function of the image and of what nodes report, so a new controller continues without any state. Invariants: moves
+//! under way count as done; a move never lowers the number of a partition's racks for balance; every move for replica or
+//! leader counts lowers a sum of squares, so moving ends; a partition without a leader is left alone.
+//!
+//! Does not move anything, and does not place new topics ([`super::placement`]).
+
+mod draft;
+mod goals;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kauri_base::{
+    config::BalanceMode,
+    ids::{GroupId, NodeId},
+    io::DiskSpace,
+    limits::REASSIGNMENTS_MAX,
+    time::Wall,
+};
+
+use self::draft::Draft;
+use super::{
+    MetadataImage, MoveCause, Partition,
+    commands::{Change, Reassignment},
+};
+
+/// Moves that may copy to or from one node at a time.
+const MOVES_MAX: usize = 32;
+/// Of those, moves of at least [`LARGE_BYTES`]: for balance, and for repairs and removals.
+const LARGE_MOVES_MAX: usize = 2;
+const LARGE_URGENT_MOVES_MAX: usize = 8;
+const LARGE_BYTES: u64 = 16 << 20;
+
+/// What the controller knows beside the image.
+pub struct Facts<'a> {
+    pub now: Wall,
+    pub mode: BalanceMode,
+    /// See [`NodeConfig::replace_down_after`](kauri_base::config::NodeConfig::replace_down_after).
+    pub replace_down_after: Duration,
+    pub default_factor: usize,
+    pub nodes: BTreeMap<NodeId, NodeFacts<'a>>,
+    pub has_leader: &'a dyn Fn(GroupId) -> bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NodeFacts<'a> {
+    /// Zero while it is up.
+    pub down_for: Duration,
+    /// Zero while its disk has room.
+    pub full_for: Duration,
+    /// Its disk is full, or was a short while ago.
+    pub was_full: bool,
+    pub disk: Option<DiskSpace>,
+    /// The bytes of its replicas, in the order of their groups.
+    pub replicas: &'a [(GroupId, u64)],
+}
+
+/// Everything that should move, the most urgent first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    pub moves: Vec<PlannedMove>,
+    /// Replicas that should leave their node and cannot.
+    pub blocked: Vec<(GroupId, NodeId, Obstacle)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedMove {
+    pub group: GroupId,
+    pub to: Vec<NodeId>,
+    pub cause: MoveCause,
+}
+
+/// Why a move cannot begin or continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("the partition has no leader: start the nodes of its replicas")]
+    NoLeader,
+    #[error("every other node has a replica already, is down or is not active: add, start or activate a node")]
+    NoNode,
+    #[error("no other node has enough free space: add a node or free some space")]
+    NoRoom,
+    #[error("node {0} is down: start it, or cancel the move")]
+    NodeDown(NodeId),
+    #[error("the disk of node {0} is full: free some space, or cancel the move")]
+    DiskFull(NodeId),
+}
+
+impl Facts<'_> {
+    pub fn node(&self, node: NodeId) -> NodeFacts<'_> {
+        self.nodes.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The size of the partition's largest replica.
+    pub fn bytes_of(&self, partition: &Partition) -> u64 {
+        partition.all_replicas().map(|replica| self.node(replica.node).bytes_of(partition.group)).max().unwrap_or(0)
+    }
+
+    /// What the move under way has yet to copy to this node.
+    pub fn bytes_left(&self, partition: &Partition, node: NodeId) -> u64 {
+        self.bytes_of(partition).saturating_sub(self.node(node).bytes_of(partition.group))
+    }
+
+    /// Why the move under way does not advance, if the controller can tell.
+    pub fn obstacle(&self, image: &MetadataImage, partition: &Partition) -> Option<Obstacle> {
+        if !(self.has_leader)(partition.group) {
+            return Some(Obstacle::NoLeader);
+        }
+        let live = partition.replicas.iter().filter(|replica| image.is_live(replica.node)).count();
+        let needed =
+            partition.adding().chain(partition.nodes().into_iter().filter(|_| 2 * live <= partition.replicas.len()));
+        let down = needed.into_iter().find(|node| !image.is_live(*node)).map(Obstacle::NodeDown);
+        down.or_else(|| partition.adding().find(|node| !self.node(*node).full_for.is_zero()).map(Obstacle::DiskFull))
+    }
+}
+
+impl NodeFacts<'_> {
+    fn bytes_of(&self, group: GroupId) -> u64 {
+        self.replicas.binary_search_by_key(&group, |(group, _)| *group).map_or(0, |found| self.replicas[found].1)
+    }
+}
+
+/// Takes time in proportion to the replicas of the cluster, and to the nodes for each partition of an uneven topic.
+pub fn plan(image: &MetadataImage, facts: &Facts<'_>) -> Plan {
+    let mut draft = Draft::new(image, facts);
+    goals::pursue(&mut draft);
+    draft.finish()
+}
+
+impl Plan {
+    /// The moves that may start beside those under way.
+    pub fn next(&self, image: &MetadataImage, facts: &Facts<'_>) -> Vec<Reassignment> {
+        // All moves of a node, and its large ones.
+        let mut running: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
+        let count = |running: &mut BTreeMap<NodeId, (usize, usize)>, node, is_large| {
+            let (all, large) = running.entry(node).or_default();
+            (*all, *large) = (*all + 1, *large + usize::from(is_large));
+        };
+        // A move that is stuck takes no bandwidth, and must not hold up the others.
+        let moving = image.partitions().filter(|partition| partition.moving.is_some());
+        for partition in moving.filter(|partition| facts.obstacle(image, partition).is_none()) {
+            let is_large = facts.bytes_of(partition) >= LARGE_BYTES;
+            let leaving = partition.leaving().iter().map(|replica| replica.node);
+            partition.adding().chain(leaving).for_each(|node| count(&mut running, node, is_large));
+        }
+        // Later moves were planned on the result of earlier ones, so none overtakes a move that waits for one of its nodes.
+        let mut waiting = BTreeSet::new();
+        let mut next = Vec::new();
+        for planned in &self.moves {
+            let PlannedMove { group, ref to, cause } = *planned;
+            let is_required = matches!(cause, MoveCause::Removal | MoveCause::Cancellation);
+            if facts.mode != BalanceMode::Auto && !is_required || next.len() == REASSIGNMENTS_MAX {
+                continue;
+            }
+            let partition = image.partition_of_group(group).expect("the plan is of this image");
+            let from = partition.nodes();
+            let change = if cause == MoveCause::Cancellation {
+                Change::Cancel
+            } else {
+                let is_large = facts.bytes_of(partition) >= LARGE_BYTES;
+                let large_max = if cause <= MoveCause::Removal { LARGE_URGENT_MOVES_MAX } else { LARGE_MOVES_MAX };
+                let nodes = || to.iter().chain(&from).copied().filter(|node| to.contains(node) != from.contains(node));
+                let is_busy = |node: NodeId| {
+                    let (all, large) = running.get(&node).copied().unwrap_or_default();
+                    waiting.contains(&node) || all >= MOVES_MAX || is_large && large >= large_max
+                };
+                if nodes().any(is_busy) {
+                    waiting.extend(nodes());
+                    continue;
+                }
+                nodes().for_each(|node| count(&mut running, node, is_large));
+                Change::To(to.clone(), cause)
+            };
+            next.push(Reassignment { group, change, planned_from: Some(partition.assignment) });
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! Partitions get new targets, from an operator (KIP-455) or from the balancer.
+
+use std::collections::BTreeSet;
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{AssignmentNumber, GroupId, ImageVersion, NodeId},
+    limits::REPLICAS_MAX,
+    time::Wall,
+};
+
+use super::MetadataOutcome;
+use crate::metadata::{
+    MetadataImage, Move, MoveCause, NodeIntent, Partition,
+    partition::{decode_node_ids, encode_node_ids},
+    refusal::Refusal,
+    state::MetadataState,
+};
+
+/// Each partition succeeds or is refused on its own. At most [`REASSIGNMENTS_MAX`](kauri_base::limits::REASSIGNMENTS_MAX).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reassign {
+    pub at: Wall,
+    pub partitions: Vec<Reassignment>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reassignment {
+    pub group: GroupId,
+    pub change: Change,
+    /// The target that the change was planned from. If the partition has another one, the change is refused.
+    pub planned_from: Option<AssignmentNumber>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// The new target, the preferred leader first. It replaces that of a move under way. [`MoveCause::Operator`] pins the
+    /// partition.
+    To(Vec<NodeId>, MoveCause),
+    /// The partition returns to its settled nodes.
+    Cancel,
+    /// The balancer may move the partition again.
+    Unpin,
+}
+
+impl Reassign {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.at.0);
+        out.put_count(self.partitions.len());
+        for partition in &self.partitions {
+            out.put_u64(partition.group.0);
+            out.put_bool(partition.planned_from.is_some());
+            if let Some(number) = partition.planned_from {
+                out.put_u64(number.0);
+            }
+            match &partition.change {
+                Change::To(nodes, cause) => {
+                    out.put_u8(0);
+                    encode_node_ids(nodes, out);
+                    out.put_u8(*cause as u8);
+                }
+                Change::Cancel => out.put_u8(1),
+                Change::Unpin => out.put_u8(2),
+            }
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let at = Wall(from.i64()?);
+        let partitions = from.list(10, |from| {
+            let group = GroupId(from.u64()?);
+            let planned_from = if from.bool()? { Some(AssignmentNumber(from.u64()?)) } else { None };
+            let change = match from.u8()? {
+                0 => Change::To(decode_node_ids(from)?, MoveCause::decode(from)?),
+                1 => Change::Cancel,
+                2 => Change::Unpin,
+                _ => return Err(CodecError::Value("the change of a reassignment")),
+            };
+            Ok(Reassignment { group, change, planned_from })
+        })?;
+        Ok(Self { at, partitions })
+    }
+
+    pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> MetadataOutcome {
+        let results = self.partitions.iter().map(|partition| partition.apply(state, self.at, version));
+        MetadataOutcome::Reassigned(
+            (0..).zip(results).filter_map(|(place, result)| Some((place, result.err()?))).collect(),
+        )
+    }
+}
+
+impl Reassignment {
+    /// The partition, and its nodes after the change.
+    pub fn check<'a>(&self, image: &'a MetadataImage) -> Result<(&'a Partition, Vec<NodeId>), Refusal> {
+        let partition = image.partition_of_group(self.group).ok_or(Refusal::UnknownPartition)?;
+        if self.planned_from.is_some_and(|number| number != partition.assignment) {
+            return Err(Refusal::OutdatedPlan);
+        }
+        let settled = partition.moving.as_ref().map(|moving| moving.from.as_slice());
+        let nodes = match &self.change {
+            Change::To(nodes, _) => nodes.clone(),
+            Change::Cancel => settled.ok_or(Refusal::NoReassignment)?.to_vec(),
+            Change::Unpin => partition.nodes(),
+        };
+        if !(1..=REPLICAS_MAX).contains(&nodes.len()) || nodes.iter().collect::<BTreeSet<_>>().len() < nodes.len() {
+            return Err(Refusal::InvalidReplicaAssignment);
+        }
+        for id in &nodes {
+            let node = image.node(*id).ok_or(Refusal::InvalidReplicaAssignment)?;
+            let has_replica = partition.is_on(*id) || settled.is_some_and(|settled| settled.contains(id));
+            if node.intent != NodeIntent::Active && !has_replica && !planted!(TwoLeavingNodesSwap) {
+                return Err(Refusal::NodeNotActive(*id));
+            }
+        }
+        Ok((partition, nodes))
+    }
+
+    fn apply(&self, state: &mut MetadataState, at: Wall, version: ImageVersion) -> Result<(), Refusal> {
+        let (partition, nodes) = self.check(&state.image)?;
+        let mut partition = partition.clone();
+        let before = partition.nodes();
+        let was_pinned = partition.is_pinned;
+        let (cause, is_pinned) = match self.change {
+            Change::To(_, cause) => (cause, was_pinned || cause == MoveCause::Operator),
+            Change::Cancel => (MoveCause::Cancellation, partition.moving.as_ref().is_some_and(|old| old.was_pinned)),
+            Change::Unpin => (MoveCause::Operator, false),
+        };
+        partition.is_pinned = is_pinned;
+        if cause == MoveCause::Disk {
+            partition.moved_for_disk = Some(at);
+        }
+        let changes_factor = cause == MoveCause::Operator && nodes.len() != before.len();
+        if nodes.len() != before.len() || nodes.iter().any(|node| !before.contains(node)) {
+            let new = || Box::new(Move { cause, from: before, was_pinned, leaving: Vec::new(), since: at });
+            partition.moving.get_or_insert_with(new).cause = cause;
+        }
+        // A replica that is leaving keeps its data if the group has not removed it yet. Otherwise its leader reports that.
+        let replica = |node: NodeId| {
+            let known = partition.all_replicas().find(|replica| replica.node == node);
+            known.copied().unwrap_or_else(|| state.new_replica(node))
+        };
+        let replicas = nodes.into_iter().map(replica).collect();
+        partition.assign(replicas);
+        partition.assignment = state.take_assignment_number();
+        state.change_topic(self.group, version, |topic, index| {
+            topic.has_default_factor &= !changes_factor;
+            topic.partitions[index] = partition;
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,67 @@
+//! An operator cordons a node, begins its maintenance or its removal, or makes it active again.
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{ImageVersion, NodeId},
+};
+
+use super::MetadataOutcome;
+use crate::metadata::{
+    MetadataImage, NodeIntent,
+    partition::{decode_node_ids, encode_node_ids},
+    refusal::Refusal,
+    state::MetadataState,
+};
+
+/// All nodes or none get the intent, so that no replica moves from one leaving node to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetNodeIntent {
+    pub nodes: Vec<NodeId>,
+    pub intent: NodeIntent,
+    /// Nodes may leave although partitions have more replicas than nodes stay. Those partitions lose replicas.
+    pub lowers_replicas: bool,
+}
+
+impl SetNodeIntent {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        encode_node_ids(&self.nodes, out);
+        out.put_u8(self.intent as u8);
+        out.put_bool(self.lowers_replicas);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self { nodes: decode_node_ids(from)?, intent: NodeIntent::decode(from)?, lowers_replicas: from.bool()? })
+    }
+
+    /// Also for a dry run.
+    pub fn check(&self, image: &MetadataImage) -> Result<(), Refusal> {
+        if let Some(unknown) = self.nodes.iter().find(|node| image.node(**node).is_none()) {
+            return Err(Refusal::UnknownNode(*unknown));
+        }
+        if self.intent != NodeIntent::Leaving {
+            return Ok(());
+        }
+        let staying = image.staying_nodes().filter(|node| !self.nodes.contains(&node.id)).count();
+        if staying == 0 {
+            return Err(Refusal::LastNode);
+        }
+        let factors = image.topics().filter_map(|topic| {
+            Some((topic.partitions.iter().map(|partition| partition.replicas.len()).max()?, &topic.name))
+        });
+        match factors.max_by_key(|(replicas, _)| *replicas) {
+            Some((replicas, topic)) if replicas > staying && !self.lowers_replicas => {
+                let small = |number| u8::try_from(number).expect("a partition has few replicas");
+                Err(Refusal::TooFewNodes { topic: topic.to_string(), replicas: small(replicas), nodes: small(staying) })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
+        self.check(&state.image)?;
+        for node in self.nodes {
+            state.change_node(node, version, |node| node.intent = self.intent);
+        }
+        Ok(MetadataOutcome::NodesChanged)
+    }
+}

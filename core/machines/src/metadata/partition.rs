@@ -1,0 +1,250 @@
+//! The replica assignment of a partition, and the move from one assignment to the next.
+//!
+//! Invariants: a node has at most one replica in `replicas` and `leaving` together. A replica drops out of both only if it is
+//! lost with its disk, or if the group's leader has reported that the group will never need it again. Does not know the group's
+//! membership.
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{AssignmentNumber, DirectoryId, GroupId, NodeId, ReplicaId, Term},
+    time::Wall,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Partition {
+    pub group: GroupId,
+    /// See [`GroupCreation`](super::GroupCreation).
+    pub first_term: Term,
+    /// The target: where its replicas shall be. The first one is the preferred leader.
+    pub replicas: Vec<Replica>,
+    /// The number of the target.
+    pub assignment: AssignmentNumber,
+    /// The number of the last target that a move has reached.
+    pub settled: AssignmentNumber,
+    /// The replicas that the group was created with, if the target has changed since; empty otherwise.
+    pub created: Vec<Replica>,
+    pub moving: Option<Box<Move>>,
+    /// An operator chose its nodes. The balancer moves it only off nodes that leave or are dead.
+    pub is_pinned: bool,
+    /// When the balancer last moved it to relieve a disk.
+    pub moved_for_disk: Option<Wall>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Replica {
+    pub id: ReplicaId,
+    pub node: NodeId,
+    pub directory: DirectoryId,
+}
+
+/// A change of nodes that the group has not finished.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Move {
+    pub cause: MoveCause,
+    /// The settled nodes. A cancellation makes them the target again.
+    pub from: Vec<NodeId>,
+    /// Whether the partition was pinned to them.
+    pub was_pinned: bool,
+    /// Replicas of earlier targets that the group may still have.
+    pub leaving: Vec<Replica>,
+    pub since: Wall,
+}
+
+/// Why a partition moves, the most urgent cause first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MoveCause {
+    /// A node has been down for too long.
+    Repair = 0,
+    /// A node leaves the cluster.
+    Removal = 1,
+    Operator = 2,
+    /// It returns to its settled nodes.
+    Cancellation = 3,
+    /// The topic follows the default replication factor.
+    Factor = 4,
+    Racks = 5,
+    Disk = 6,
+    /// Nodes have different numbers of replicas.
+    Replicas = 7,
+    /// Nodes have different numbers of preferred leaders. No data moves.
+    Leaders = 8,
+}
+
+impl MoveCause {
+    pub const ALL: [Self; 9] = [
+        Self::Repair,
+        Self::Removal,
+        Self::Operator,
+        Self::Cancellation,
+        Self::Factor,
+        Self::Racks,
+        Self::Disk,
+        Self::Replicas,
+        Self::Leaders,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Repair => "repair",
+            Self::Removal => "removal",
+            Self::Operator => "operator",
+            Self::Cancellation => "cancellation",
+            Self::Factor => "factor",
+            Self::Racks => "racks",
+            Self::Disk => "disk",
+            Self::Replicas => "replicas",
+            Self::Leaders => "leaders",
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Self::ALL.get(usize::from(from.u8()?)).copied().ok_or(CodecError::Value("the cause of a move"))
+    }
+}
+
+impl Partition {
+    pub(super) const BYTES_MIN: usize = 43;
+
+    pub(super) fn new(group: GroupId, first_term: Term, replicas: Vec<Replica>, is_pinned: bool) -> Self {
+        let (assignment, settled, created, moving, moved_for_disk) = Default::default();
+        Self { group, first_term, replicas, assignment, settled, created, moving, is_pinned, moved_for_disk }
+    }
+
+    /// The replicas that the group was created with: they, and nobody else, start with that membership.
+    pub fn created_with(&self) -> &[Replica] {
+        if self.created.is_empty() { &self.replicas } else { &self.created }
+    }
+
+    /// The target has changed since the creation.
+    pub fn has_moved(&self) -> bool {
+        !self.created.is_empty()
+    }
+
+    /// The nodes of the target.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.replicas.iter().map(|replica| replica.node).collect()
+    }
+
+    pub fn leaving(&self) -> &[Replica] {
+        self.moving.as_ref().map_or(&[], |moving| &moving.leaving)
+    }
+
+    /// The nodes of the target that the move under way has to fill.
+    pub fn adding(&self) -> impl Iterator<Item = NodeId> {
+        let is_new = |node: &NodeId| self.moving.as_ref().is_some_and(|moving| !moving.from.contains(node));
+        self.replicas.iter().map(|replica| replica.node).filter(is_new)
+    }
+
+    /// Every replica that may belong to the group: the target, then those that leave.
+    pub fn all_replicas(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().chain(self.leaving())
+    }
+
+    /// Whether the target names the node.
+    pub fn is_on(&self, node: NodeId) -> bool {
+        self.replicas.iter().any(|replica| replica.node == node)
+    }
+
+    /// The replica that a node with this data directory has of it.
+    pub fn replica_in(&self, node: NodeId, directory: DirectoryId) -> Option<ReplicaId> {
+        let here = |replica: &&Replica| (replica.node, replica.directory) == (node, directory);
+        self.all_replicas().find(here).map(|replica| replica.id)
+    }
+
+    /// Proof that the group will never need this replica again. An image from before the replica's creation proves nothing.
+    pub fn has_retired(&self, replica: Replica) -> bool {
+        if planted!(DeletedBeforeSettled) && self.leaving().contains(&replica) {
+            return true;
+        }
+        match self.replica_in(replica.node, replica.directory) {
+            Some(assigned) => assigned > replica.id,
+            None => replica.id.0 < self.settled.0,
+        }
+    }
+
+    /// Sets the target. The caller gives it a number.
+    pub(super) fn assign(&mut self, replicas: Vec<Replica>) {
+        if self.created.is_empty() {
+            self.created = self.replicas.clone();
+        }
+        let before = std::mem::replace(&mut self.replicas, replicas);
+        if let Some(moving) = &mut self.moving {
+            moving.leaving.extend(before);
+            moving.leaving.retain(|old| self.replicas.iter().all(|new| new.node != old.node));
+        }
+    }
+
+    /// A new replica takes the place of the one that the target has on its node.
+    pub(super) fn replace(&mut self, new: Replica) {
+        self.assign(self.replicas.iter().map(|old| if old.node == new.node { new } else { *old }).collect());
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        for number in [self.group.0, self.first_term.0, self.assignment.0, self.settled.0] {
+            out.put_u64(number);
+        }
+        encode_replicas(&self.replicas, out);
+        encode_replicas(&self.created, out);
+        out.put_bool(self.is_pinned);
+        out.put_bool(self.moved_for_disk.is_some());
+        if let Some(at) = self.moved_for_disk {
+            out.put_i64(at.0);
+        }
+        out.put_bool(self.moving.is_some());
+        if let Some(moving) = &self.moving {
+            out.put_u8(moving.cause as u8);
+            encode_node_ids(&moving.from, out);
+            out.put_bool(moving.was_pinned);
+            encode_replicas(&moving.leaving, out);
+            out.put_i64(moving.since.0);
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            group: GroupId(from.u64()?),
+            first_term: Term(from.u64()?),
+            assignment: AssignmentNumber(from.u64()?),
+            settled: AssignmentNumber(from.u64()?),
+            replicas: decode_replicas(from)?,
+            created: decode_replicas(from)?,
+            is_pinned: from.bool()?,
+            moved_for_disk: if from.bool()? { Some(Wall(from.i64()?)) } else { None },
+            moving: if from.bool()? {
+                Some(Box::new(Move {
+                    cause: MoveCause::decode(from)?,
+                    from: decode_node_ids(from)?,
+                    was_pinned: from.bool()?,
+                    leaving: decode_replicas(from)?,
+                    since: Wall(from.i64()?),
+                }))
+            } else {
+                None
+            },
+        })
+    }
+}
+
+fn encode_replicas(replicas: &[Replica], out: &mut Vec<u8>) {
+    out.put_count(replicas.len());
+    for replica in replicas {
+        out.put_u64(replica.id.0);
+        out.put_i32(replica.node.0);
+        out.put_uuid(replica.directory.0);
+    }
+}
+
+fn decode_replicas(from: &mut Decoder<'_>) -> Result<Vec<Replica>, CodecError> {
+    from.list(28, |from| {
+        Ok(Replica { id: ReplicaId(from.u64()?), node: NodeId(from.i32()?), directory: DirectoryId(from.uuid()?) })
+    })
+}
+
+pub(super) fn encode_node_ids(nodes: &[NodeId], out: &mut Vec<u8>) {
+    out.put_count(nodes.len());
+    nodes.iter().for_each(|node| out.put_i32(node.0));
+}
+
+pub(super) fn decode_node_ids(from: &mut Decoder<'_>) -> Result<Vec<NodeId>, CodecError> {
+    from.list(4, |from| Ok(NodeId(from.i32()?)))
+}

@@ -1,0 +1,42 @@
+//! Which nodes vote in the metadata group.
+//!
+//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay. Does not change the
+//! group's membership: its leader follows the image.
+
+use kauri_base::ids::NodeId;
+
+use super::{MetadataImage, Node, NodeIntent};
+
+/// The voters that the group should have, in the order of their ids. `is_dead`: the node has been down for long.
+///
+/// A cluster that has changed its size gets one voter for up to two nodes, three for up to six, and five beyond. Until then
+/// it keeps the configured number.
+pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    let staying = image.staying_nodes().count();
+    let current = image.nodes().filter(|node| node.voter).count();
+    let mut left: Vec<&Node> =
+        image.nodes().filter(|node| node.voter || node.is_live() && node.intent != NodeIntent::Leaving).collect();
+    let wanted = if image.has_resized() || staying < image.nodes().len() {
+        let by_size = match staying {
+            0..=2 => 1,
+            3..=6 => 3,
+            _ => 5,
+        };
+        let possible = by_size.max(current.min(staying)).min(left.len());
+        possible - usize::from(possible.is_multiple_of(2))
+    } else {
+        current
+    };
+    let mut voters: Vec<&Node> = Vec::new();
+    while voters.len() < wanted {
+        let rank = |node: &Node| {
+            let in_rack = voters.iter().filter(|voter| voter.rack().is_some() && voter.rack() == node.rack()).count();
+            (node.intent == NodeIntent::Leaving, is_dead(node.id), !node.voter, !node.is_live(), in_rack, node.id)
+        };
+        let best = (0..left.len()).min_by_key(|position| rank(left[*position]));
+        voters.push(left.swap_remove(best.expect("no more are wanted than there are")));
+    }
+    let mut voters: Vec<NodeId> = voters.iter().map(|node| node.id).collect();
+    voters.sort_unstable();
+    voters
+}

@@ -1,0 +1,89 @@
+//! Links with nodes that the metadata of this node does not name: one that joins, or one that joined while this node was away.
+//!
+//! Such a *guest* tells its address in its hello, and is dialled like a member. A node that joins knows addresses and no
+//! node ids. It dials these *seeds* with a negative receiver; the receiver admits it as a guest and closes that link.
+//!
+//! Invariants: the number of guests is bounded, and one that is down is forgotten. A guest counts for no majority. Does not
+//! authenticate anybody: the driver's TLS does.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kauri_base::{
+    ids::NodeId,
+    limits::{NODE_TEXT_BYTES_MAX, PEER_GUESTS_MAX},
+    time::{Monotonic, Now},
+};
+
+use super::{Hello, Peer, Peers, Rejection};
+
+/// A guest that is down is forgotten this long after its last hello.
+const GUEST_PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Member,
+    Guest { until: Monotonic },
+    Seed,
+}
+
+impl Peers {
+    /// Admits guests from now on, if this node belongs to a cluster or has seeds. `configured` overrides other addresses.
+    pub fn admit_guests(&mut self, configured: BTreeMap<NodeId, String>) {
+        self.configured = Some(configured);
+    }
+
+    /// Introduces this node at these addresses, again and again, until the next call.
+    pub fn set_seeds(&mut self, now: Now, addresses: &[String]) {
+        self.remove_peers(now.monotonic, |_, peer| peer.standing == Standing::Seed);
+        for (address, number) in addresses.iter().zip(1..) {
+            self.peers.insert(NodeId(-number), Peer::new(now.monotonic, address.clone(), Standing::Seed));
+            self.rest = None;
+        }
+    }
+
+    pub(super) fn configured_address(&self, node: NodeId) -> Option<&String> {
+        self.configured.as_ref()?.get(&node)
+    }
+
+    /// Makes the sender of a hello a peer, if it is none yet.
+    pub(super) fn admit(&mut self, now: Monotonic, node: NodeId, hello: &Hello) -> Result<(), Rejection> {
+        let guest = Standing::Guest { until: now + GUEST_PATIENCE };
+        if let Some(peer) = self.peers.get_mut(&node) {
+            if peer.standing != Standing::Member {
+                peer.standing = guest;
+            }
+            return Ok(());
+        }
+        let has_seeds = self.peers.values().any(|peer| peer.standing == Standing::Seed);
+        let guests = self.peers.values().filter(|peer| matches!(peer.standing, Standing::Guest { .. })).count();
+        let is_open = self.configured.is_some() && (self.own.cluster.is_some() || has_seeds);
+        if !is_open || guests >= PEER_GUESTS_MAX || !is_address(&hello.address) {
+            return Err(Rejection::UnknownNode(node));
+        }
+        let address = self.configured_address(node).unwrap_or(&hello.address).clone();
+        self.peers.insert(node, Peer::new(now, address, guest));
+        self.peers_changed(now);
+        Ok(())
+    }
+
+    /// A node that restarted with another address can register that only after this node has dialled it there.
+    pub(super) fn learn_address(&mut self, now: Monotonic, node: NodeId, hello: &Hello) {
+        if self.configured.as_ref().is_some_and(|configured| !configured.contains_key(&node))
+            && is_address(&hello.address)
+        {
+            self.peers.get_mut(&node).expect("it was admitted").has_told_address = true;
+            self.set_address(now, node, hello.address.clone());
+        }
+    }
+
+    pub(super) fn expire_guests(&mut self, now: Monotonic) {
+        let is_over = |peer: &Peer| matches!(peer.standing, Standing::Guest { until } if until <= now);
+        let over = self.peers.iter().filter(|(node, peer)| is_over(peer) && !self.detector.is_up(**node));
+        let over: Vec<NodeId> = over.map(|(node, _)| *node).collect();
+        self.remove_peers(now, |node, _| over.contains(&node));
+    }
+}
+
+fn is_address(text: &str) -> bool {
+    (1..=NODE_TEXT_BYTES_MAX + ":65535".len()).contains(&text.len())
+}

@@ -1,0 +1,152 @@
+//! The steps of a leader, for memberships and targets.
+
+use MembershipStep::{AddLearner, Confirm, Demote, Promote, Remove};
+use proptest::prelude::*;
+
+use super::*;
+
+fn ids<T: FromIterator<ReplicaId>>(ids: &[u64]) -> T {
+    ids.iter().map(|id| ReplicaId(*id)).collect()
+}
+
+/// What replica 1 sees as the leader. The target has number 20.
+#[derive(Clone, Default)]
+struct Case {
+    target: Target,
+    membership: Membership,
+    removed: BTreeSet<ReplicaId>,
+    behind: BTreeSet<ReplicaId>,
+}
+
+fn case(target: &[u64], voters: &[u64], learners: &[u64]) -> Case {
+    let target = Target { number: AssignmentNumber(20), voters: ids(target), learners: Vec::new(), is_move: true };
+    Case { target, membership: Membership::new(ids::<Vec<_>>(voters), ids::<Vec<_>>(learners)), ..Case::default() }
+}
+
+impl Case {
+    fn behind(self, behind: &[u64]) -> Self {
+        Self { behind: ids(behind), ..self }
+    }
+
+    fn removed(self, removed: &[u64]) -> Self {
+        Self { removed: ids(removed), ..self }
+    }
+
+    fn at(self, assignment: u64) -> Self {
+        Self { membership: Membership { assignment: AssignmentNumber(assignment), ..self.membership }, ..self }
+    }
+
+    fn next_of(&self, own: ReplicaId) -> Option<Next> {
+        let keeps_up = |replica| !self.behind.contains(&replica);
+        let (membership, removed) = (&self.membership, &self.removed);
+        self.target.next(GroupView { own, membership, removed, has_caught_up: &keeps_up, is_in_sync: &keeps_up })
+    }
+
+    fn next(&self) -> Option<Next> {
+        self.next_of(ReplicaId(1))
+    }
+
+    fn steps(&self) -> Vec<MembershipStep> {
+        match self.next() {
+            Some(Next::Change(steps)) => steps,
+            None => Vec::new(),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_replica_learns_before_it_takes_the_place_of_another() {
+    let target = &[1, 2, 9];
+    assert_eq!(case(target, &[1, 2, 3], &[]).steps(), [AddLearner(ReplicaId(9))]);
+    assert_eq!(case(target, &[1, 2, 3], &[9]).behind(&[9]).steps(), []);
+    assert_eq!(case(target, &[1, 2, 3], &[9]).steps(), [Promote(ReplicaId(9)), Remove(ReplicaId(3))]);
+    let mut joint = case(target, target, &[]);
+    joint.membership.voters_outgoing = ids(&[1, 2, 3]);
+    assert_eq!(joint.next(), None);
+    assert_eq!(case(target, target, &[]).at(20).next(), Some(Next::Report(MoveReport::Reached(AssignmentNumber(20)))));
+}
+
+#[test]
+fn an_older_target_changes_nothing() {
+    assert_eq!(case(&[1, 2, 3], &[1, 2, 9], &[]).removed(&[3]).at(21).next(), None);
+    assert_eq!(case(&[1, 2, 3], &[1, 2, 3], &[9]).at(21).next(), None);
+}
+
+#[test]
+fn a_cancelled_move_is_recorded_in_the_group_before_it_is_reported() {
+    assert_eq!(case(&[1, 2, 3], &[1, 2, 3], &[9]).at(10).steps(), [Remove(ReplicaId(9))]);
+    assert_eq!(case(&[1, 2, 3], &[1, 2, 3], &[]).steps(), [Confirm]);
+    let swapped = case(&[1, 2, 3], &[1, 2, 9], &[]).removed(&[3]).at(10);
+    assert_eq!(swapped.next(), Some(Next::Report(MoveReport::Spent(ReplicaId(3)))));
+}
+
+#[test]
+fn a_leader_that_leaves_hands_over_first() {
+    assert_eq!(case(&[9, 2, 3], &[1, 2, 3], &[9]).next(), Some(Next::HandOver(ReplicaId(2))));
+    assert_eq!(case(&[9], &[1], &[9]).steps(), [Promote(ReplicaId(9))]);
+    assert_eq!(case(&[9], &[1, 9], &[]).next(), Some(Next::HandOver(ReplicaId(9))));
+}
+
+#[test]
+fn no_change_costs_the_group_its_majority() {
+    assert_eq!(case(&[1, 2], &[1, 2, 3], &[]).behind(&[2]).next(), None);
+    let one_down = case(&[1, 9, 10], &[1, 2, 3], &[9, 10]).behind(&[3, 10]);
+    assert_eq!(one_down.steps(), [Promote(ReplicaId(9)), Remove(ReplicaId(3))], "the voter that is down goes first");
+}
+
+#[test]
+fn a_group_that_lost_all_others_takes_in_those_that_are_replaced() {
+    let recovered = |target: &[u64], voters: &[u64], learners: &[u64]| {
+        let mut case = case(target, voters, learners).removed(&[2, 3]);
+        case.target.is_move = false;
+        case.steps()
+    };
+    assert_eq!(recovered(&[1, 2, 3], &[1], &[]), [], "replicas that are gone are not asked for");
+    assert_eq!(recovered(&[1, 3, 9], &[1], &[]), [AddLearner(ReplicaId(9))]);
+    assert_eq!(recovered(&[1, 3, 9], &[1], &[9]), [Promote(ReplicaId(9))]);
+}
+
+#[test]
+fn a_voter_of_the_metadata_group_becomes_a_learner() {
+    let mut case = case(&[1, 2, 9], &[1, 2, 3], &[9]);
+    case.target.learners = ids(&[3]);
+    assert_eq!(case.steps(), [Promote(ReplicaId(9)), Demote(ReplicaId(3))]);
+}
+
+proptest! {
+    /// Learners catch up in any order.
+    #[test]
+    fn every_move_ends_and_keeps_enough_voters(
+        from in proptest::collection::btree_set(1u64..12, 1..=REPLICAS_MAX),
+        to in proptest::collection::btree_set(1u64..12, 1..=REPLICAS_MAX),
+        mut lag: u64,
+    ) {
+        let (from, to): (Vec<u64>, Vec<u64>) = (from.into_iter().collect(), to.into_iter().collect());
+        let (mut case, mut own) = (case(&to, &from, &[]), ReplicaId(from[0]));
+        for _ in 0..100 {
+            case.behind = case.membership.learners.iter().copied().filter(|id| lag >> id.0 & 1 == 1).collect();
+            lag >>= 3;
+            match case.next_of(own) {
+                None => {}
+                Some(Next::Report(_)) => return Ok(()),
+                Some(Next::HandOver(successor)) => own = successor,
+                Some(Next::Change(steps)) => {
+                    let Membership { voters, learners, assignment, .. } = &mut case.membership;
+                    *assignment = case.target.number;
+                    for step in steps {
+                        prop_assert!(match step {
+                            AddLearner(replica) => learners.insert(replica),
+                            Promote(replica) => learners.remove(&replica) && voters.insert(replica),
+                            Remove(replica) => replica != own && voters.remove(&replica),
+                            Demote(_) => false,
+                            Confirm => true,
+                        }, "{:?}", step);
+                    }
+                    prop_assert!((from.len().min(to.len())..=REPLICAS_MAX).contains(&voters.len()));
+                }
+            }
+        }
+        prop_assert!(false, "it does not end: {:?}", case.membership);
+    }
+}

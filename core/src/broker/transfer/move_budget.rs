@@ -1,0 +1,121 @@
+//! How fast this node fetches the replicas of all moves together.
+//!
+//! The rate grows while moves use it and the node's WAL writes stay fast, and halves when they slow down. Invariant: it never
+//! falls below a floor, so a removal ends; only an operator's limit can be lower.
+
+use std::time::Duration;
+
+use crate::{
+    limits::{MOVE_RATE_FIRST, MOVE_RATE_MIN, TRANSFER_RATE_MAX},
+    metrics::Histogram,
+    time::Monotonic,
+};
+
+const WINDOW: Duration = Duration::from_secs(5);
+const RATE_STEP: u64 = 8 << 20;
+/// WAL writes count as slow from one and a half times their usual time plus this.
+const WRITE_SLACK: Duration = Duration::from_millis(5);
+
+#[derive(Debug)]
+pub(in crate::broker) struct MoveBudget {
+    /// Bytes per second.
+    rate: u64,
+    /// What was fetched so far is paid for from here on.
+    paid_at: Monotonic,
+    window_start: Monotonic,
+    window_bytes: u64,
+    /// Count and time of all WAL writes at the start of the window.
+    writes: (u64, Duration),
+    /// The mean time of a WAL write in windows without moves.
+    usual_write: Duration,
+    pub(in crate::broker) total_bytes: u64,
+}
+
+impl Default for MoveBudget {
+    fn default() -> Self {
+        let (paid_at, window_start, window_bytes, writes, usual_write, total_bytes) = Default::default();
+        Self { rate: MOVE_RATE_FIRST, paid_at, window_start, window_bytes, writes, usual_write, total_bytes }
+    }
+}
+
+impl MoveBudget {
+    pub(super) fn ready_at(&self) -> Monotonic {
+        self.paid_at
+    }
+
+    /// `limit`: the operator's, in bytes per second.
+    pub(in crate::broker) fn rate(&self, limit: Option<u64>) -> u64 {
+        limit.map_or(self.rate, |limit| self.rate.min(limit).max(1))
+    }
+
+    pub(super) fn fetched(&mut self, now: Monotonic, bytes: usize, limit: Option<u64>) {
+        let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate(limit));
+        self.paid_at =
+            self.paid_at.max(now) + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX).min(1 << 56));
+        self.window_bytes += bytes as u64;
+        self.total_bytes += bytes as u64;
+    }
+
+    /// The operator's limit has changed: what was fetched under the old one no longer delays anything.
+    pub(in crate::broker) fn forgive(&mut self) {
+        self.paid_at = Monotonic(0);
+    }
+
+    /// Called periodically with the times of all WAL writes.
+    pub(in crate::broker) fn adapt(&mut self, now: Monotonic, writes: &Histogram) {
+        if now.since(self.window_start) < WINDOW {
+            return;
+        }
+        let (count, time) = (writes.count() - self.writes.0, writes.sum() - self.writes.1);
+        let mean = u32::try_from(count).ok().and_then(|count| time.checked_div(count));
+        if self.window_bytes == 0 {
+            self.usual_write = mean.map_or(self.usual_write, |mean| (self.usual_write + mean) / 2);
+            self.rate = (self.rate / 2).max(MOVE_RATE_FIRST);
+        } else if mean.is_some_and(|mean| mean > self.usual_write * 3 / 2 + WRITE_SLACK) {
+            self.rate = (self.rate / 2).max(MOVE_RATE_MIN);
+        } else if 2 * self.window_bytes >= self.rate * WINDOW.as_secs() {
+            self.rate = (self.rate + RATE_STEP).min(TRANSFER_RATE_MAX);
+        }
+        (self.window_start, self.window_bytes, self.writes) = (now, 0, (writes.count(), writes.sum()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Fetches as much as is allowed while a WAL write takes `write`; the MiB fetched.
+    fn fetch(
+        budget: &mut MoveBudget,
+        writes: &mut Histogram,
+        seconds: u64,
+        write: Duration,
+        limit: Option<u64>,
+    ) -> u64 {
+        let (mut now, before) = (budget.ready_at(), budget.total_bytes);
+        let end = now + Duration::from_secs(seconds);
+        while now < end {
+            budget.fetched(now, MIB as usize, limit);
+            writes.record(write);
+            budget.adapt(now, writes);
+            now = budget.ready_at();
+        }
+        (budget.total_bytes - before) / MIB
+    }
+
+    #[test]
+    fn the_rate_grows_while_writes_are_fast_and_keeps_a_floor_when_they_are_slow() {
+        let (mut budget, mut writes) = (MoveBudget::default(), Histogram::default());
+        assert!(fetch(&mut budget, &mut writes, 120, Duration::from_millis(1), None) > 10 << 10);
+        fetch(&mut budget, &mut writes, 60, Duration::from_millis(50), None);
+        assert_eq!(fetch(&mut budget, &mut writes, 100, Duration::from_millis(50), None), 400);
+    }
+
+    #[test]
+    fn the_limit_of_an_operator_holds_even_below_the_floor() {
+        let (mut budget, mut writes) = (MoveBudget::default(), Histogram::default());
+        assert_eq!(fetch(&mut budget, &mut writes, 100, Duration::from_millis(1), Some(MIB / 2)), 50);
+    }
+}
