@@ -225,6 +225,11 @@ impl Broker {
         self.mark(GroupId::METADATA);
     }
 
+    #[cfg(test)]
+    pub(crate) fn propose_in_test(&mut self, command: MetadataCommand) {
+        self.propose_metadata(command, ProposalOrigin::Nobody);
+    }
+
     /// The state of the metadata group as this node applied it.
     pub(super) fn metadata_image(&self) -> Option<&crate::metadata::MetadataImage> {
         // One that could not apply an entry has no state until it is made again; this node goes on with the image it has.

@@ -14,6 +14,7 @@ mod disk;
 mod distrust;
 mod dynamic_configs;
 mod early;
+mod elastic;
 mod first_records;
 mod groups;
 mod hibernation;

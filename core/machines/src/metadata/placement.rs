@@ -239,7 +239,11 @@ impl Plan {
             let best = free.min_by_key(|&place| {
                 let shared = chosen.iter().filter(|other| self.racks[**other] == self.racks[place]).count();
                 let load = self.replicas[place];
-                (shared, load.topic, load.total, self.tie(number, place))
+                // Each partition gets one node that should lead. The others go to nodes that lead much, so that the next
+                // topic finds room for replicas on those that lead little.
+                let leads = self.leaders[place].total;
+                let by_leaders = if chosen.is_empty() { leads } else { usize::MAX - leads };
+                (shared, load.topic, load.total, by_leaders, self.tie(number, place))
             });
             chosen.push(best.expect("there are at least as many nodes as replicas"));
         }

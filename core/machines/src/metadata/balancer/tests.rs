@@ -1,1 +1,305 @@
+//! Plans for small clusters, and what comes of carrying them out.
 
+use kauri_base::{
+    config::Endpoint,
+    ids::{BootNumber, ClusterId, DirectoryId, ImageVersion, MachineKind, ReplicaId, TopicId, Uuid},
+};
+use proptest::prelude::*;
+
+use super::*;
+use crate::metadata::{
+    GroupMember, MetadataCommand, MetadataOutcome, MetadataState, NodeIntent, Refusal, Registration,
+    commands::{
+        Chosen, CreateTopic, FormCluster, JoinNode, MoveReport, Reassign, RegisterNode, RemoveNode, ReportMoves,
+        SetNodeIntent, SetNodeLiveness,
+    },
+    placement::{Demand, place},
+    voters::choose_voters,
+};
+
+const GIB: u64 = 1 << 30;
+const HOUR: Duration = Duration::from_secs(3600);
+
+struct Cluster {
+    state: MetadataState,
+    mode: BalanceMode,
+    /// Of every partition, and of every disk.
+    partition_bytes: u64,
+    disks: BTreeMap<NodeId, u64>,
+    down_for: Duration,
+    /// Replicas that moves have created.
+    copies: usize,
+}
+
+fn registration(node: i32, rack: &str) -> RegisterNode {
+    let advertised = Endpoint { host: "host".to_owned(), port: 1 };
+    let rack = (!rack.is_empty()).then(|| rack.to_owned());
+    let registration = Registration::new(BootNumber(1), advertised, rack, &format!("n{node}:1"));
+    RegisterNode { node: NodeId(node), directory: DirectoryId(Uuid([node as u8; 16])), registration }
+}
+
+fn ids(nodes: &[i32]) -> Vec<NodeId> {
+    nodes.iter().map(|node| NodeId(*node)).collect()
+}
+
+impl Cluster {
+    /// Node 1 forms it, and the others join.
+    fn new(racks: &[&str]) -> Self {
+        let (state, mode, partition_bytes, disks, down_for, copies) = Default::default();
+        let mut cluster = Self { state, mode, partition_bytes, disks, down_for, copies };
+        let first = registration(1, racks[0]);
+        let member = GroupMember { replica: ReplicaId(1), node: first.node, directory: first.directory, voter: true };
+        let form = FormCluster { cluster: ClusterId(Uuid([9; 16])), members: vec![member] };
+        cluster.apply(MetadataCommand::FormCluster(form)).unwrap();
+        cluster.apply(MetadataCommand::RegisterNode(first)).unwrap();
+        racks[1..].iter().for_each(|rack| cluster.join(rack));
+        cluster
+    }
+
+    fn image(&self) -> &MetadataImage {
+        self.state.image()
+    }
+
+    fn apply(&mut self, command: MetadataCommand) -> Result<MetadataOutcome, Refusal> {
+        let version = ImageVersion(self.image().version().0 + 1);
+        command.apply(&mut self.state, version)
+    }
+
+    fn join(&mut self, rack: &str) {
+        let node = self.image().nodes().len() as i32 + 1;
+        self.apply(MetadataCommand::JoinNode(JoinNode(registration(node, rack)))).unwrap();
+    }
+
+    fn create(&mut self, demand: &Demand) {
+        let number = self.image().topics().len() as u16 + 1;
+        let mut id = [1; 16];
+        id[..2].copy_from_slice(&number.to_be_bytes());
+        let command = CreateTopic {
+            name: format!("t{number}"),
+            topic: TopicId(Uuid(id)),
+            machine: MachineKind::PARTITION,
+            partitions: place(self.image(), demand, number.into()).unwrap(),
+            chosen: demand.chosen(),
+            configs: Vec::new(),
+        };
+        self.apply(MetadataCommand::CreateTopic(command)).unwrap();
+    }
+
+    fn set_intent(&mut self, nodes: &[i32], intent: NodeIntent, lowers_replicas: bool) -> Result<MetadataOutcome, Refusal> {
+        self.apply(MetadataCommand::SetNodeIntent(SetNodeIntent { nodes: ids(nodes), intent, lowers_replicas }))
+    }
+
+    fn stop(&mut self, node: i32) {
+        let down = SetNodeLiveness { node: NodeId(node), boot: BootNumber(1), up: false };
+        self.apply(MetadataCommand::SetNodeLiveness(down)).unwrap();
+    }
+
+    fn with_facts<T>(&self, work: impl FnOnce(&Facts<'_>) -> T) -> T {
+        let stored = |node: NodeId| {
+            let is_here = |partition: &&Partition| match &partition.moving {
+                Some(moving) => moving.from.contains(&node),
+                None => partition.is_on(node),
+            };
+            let here = self.image().partitions().filter(is_here).map(|partition| (partition.group, self.partition_bytes));
+            (node, here.collect::<BTreeMap<_, _>>().into_iter().collect::<Vec<_>>())
+        };
+        let stored: Vec<_> = self.image().nodes().map(|node| stored(node.id)).collect();
+        let nodes = stored.iter().map(|(node, replicas)| {
+            let used = replicas.len() as u64 * self.partition_bytes;
+            let disk = self.disks.get(node).map(|total| DiskSpace { total_bytes: *total, free_bytes: total - used });
+            let down_for = if self.image().is_live(*node) { Duration::ZERO } else { self.down_for };
+            (*node, NodeFacts { down_for, disk, replicas, ..NodeFacts::default() })
+        });
+        let (nodes, has_leader) = (nodes.collect(), &|_| true);
+        work(&Facts { now: Wall(0), mode: self.mode, replace_down_after: HOUR, default_factor: 3, nodes, has_leader })
+    }
+
+    fn plan(&self) -> Plan {
+        self.with_facts(|facts| plan(self.image(), facts))
+    }
+
+    /// How many moves have started.
+    fn start_moves(&mut self) -> usize {
+        let partitions = self.with_facts(|facts| plan(self.image(), facts).next(self.image(), facts));
+        let count = partitions.len();
+        let outcome = self.apply(MetadataCommand::Reassign(Reassign { at: Wall(0), partitions }));
+        assert_eq!(outcome, Ok(MetadataOutcome::Reassigned(Vec::new())));
+        count
+    }
+
+    /// Ends half of the moves at a time, so that plans meet moves under way.
+    fn settle(&mut self) {
+        for _ in 0..1000 {
+            let started = self.start_moves();
+            let moving: Vec<&Partition> = self.image().partitions().filter(|partition| partition.moving.is_some()).collect();
+            if started == 0 && moving.is_empty() {
+                return;
+            }
+            let ending = || moving.iter().step_by(2);
+            let copies: usize = ending().map(|partition| partition.adding().count()).sum();
+            let reports = ending().map(|partition| (partition.group, MoveReport::Reached(partition.assignment))).collect();
+            self.copies += copies;
+            self.apply(MetadataCommand::ReportMoves(ReportMoves(reports))).unwrap();
+        }
+        panic!("moving does not end");
+    }
+
+    fn replicas(&self) -> Vec<usize> {
+        self.image().nodes().map(|node| self.image().replicas_on(node.id)).collect()
+    }
+
+    fn leaders(&self) -> Vec<usize> {
+        let led = |node| self.image().partitions().filter(|partition| partition.replicas[0].node == node).count();
+        self.image().nodes().map(|node| led(node.id)).collect()
+    }
+}
+
+#[test]
+fn new_nodes_get_their_share_and_nothing_is_copied_twice() {
+    for (topics, partitions) in [(1, 300), (300, 1), (20, 15)] {
+        let mut cluster = Cluster::new(&[""; 3]);
+        (0..topics).for_each(|_| cluster.create(&Demand::numbers(partitions, 3)));
+        assert_eq!(cluster.plan(), Plan::default());
+        cluster.join("");
+        cluster.settle();
+        assert_eq!((cluster.replicas(), cluster.leaders(), cluster.copies), (vec![225; 4], vec![75; 4], 225));
+        cluster.join("");
+        cluster.join("");
+        cluster.settle();
+        assert_eq!(cluster.replicas(), [150; 6]);
+        assert!(cluster.copies - 225 <= 300 * 105 / 100, "{} copies", cluster.copies - 225);
+    }
+}
+
+#[test]
+fn suggestions_start_nothing_but_a_removal_does() {
+    let mut cluster = Cluster::new(&[""; 3]);
+    cluster.create(&Demand::numbers(8, 3));
+    cluster.join("");
+    cluster.mode = BalanceMode::Suggest;
+    assert_eq!((cluster.plan().moves.len(), cluster.start_moves()), (6, 0));
+    cluster.mode = BalanceMode::Off;
+    assert_eq!(cluster.plan(), Plan::default());
+    cluster.set_intent(&[2], NodeIntent::Leaving, false).unwrap();
+    assert_eq!(cluster.apply(MetadataCommand::RemoveNode(RemoveNode(NodeId(2)))), Err(Refusal::NodeNotEmpty(NodeId(2))));
+    cluster.settle();
+    assert_eq!(cluster.replicas(), [8, 0, 8, 8]);
+    cluster.apply(MetadataCommand::RemoveNode(RemoveNode(NodeId(2)))).unwrap();
+    let again = MetadataCommand::JoinNode(JoinNode(registration(2, "")));
+    assert_eq!(cluster.apply(again), Err(Refusal::NodeRemoved(NodeId(2))));
+}
+
+#[test]
+fn a_partition_loses_replicas_only_with_consent() {
+    let mut cluster = Cluster::new(&[""; 4]);
+    cluster.create(&Demand::numbers(8, 3));
+    let refused = Refusal::TooFewNodes { topic: "t1".to_owned(), replicas: 3, nodes: 1 };
+    assert_eq!(cluster.set_intent(&[1, 2, 3], NodeIntent::Leaving, false), Err(refused));
+    cluster.set_intent(&[4], NodeIntent::Cordoned, false).unwrap();
+    cluster.set_intent(&[1], NodeIntent::Leaving, false).unwrap();
+    cluster.settle();
+    assert!(cluster.image().partitions().all(|partition| partition.replicas.len() == 3));
+    assert!(matches!(cluster.plan().blocked[..], [(_, NodeId(1), Obstacle::NoNode), ..]));
+    cluster.set_intent(&[4], NodeIntent::Active, false).unwrap();
+    cluster.set_intent(&[1, 2, 3], NodeIntent::Leaving, true).unwrap();
+    cluster.settle();
+    assert_eq!(cluster.replicas(), [0, 0, 0, 8]);
+    assert_eq!(choose_voters(cluster.image(), |_| false), ids(&[4]));
+}
+
+#[test]
+fn only_topics_without_a_factor_grow_and_pinned_ones_stay() {
+    let mut cluster = Cluster::new(&[""]);
+    for demand in [Demand::default_factor(3, 1), Demand::numbers(3, 1), Demand::assigned([&[1][..], &[1], &[1]])] {
+        cluster.create(&demand);
+    }
+    assert_eq!(cluster.image().topics().map(|topic| topic.partitions[0].is_pinned).collect::<Vec<_>>(), [false, false, true]);
+    assert_eq!(Demand::default_factor(3, 1).chosen(), Chosen::Nothing);
+    cluster.join("");
+    assert_eq!(choose_voters(cluster.image(), |_| false), ids(&[1]));
+    cluster.join("");
+    assert_eq!(choose_voters(cluster.image(), |_| false), ids(&[1, 2, 3]));
+    cluster.settle();
+    let nodes = |topic| cluster.image().topic_by_name(topic).unwrap().partitions.iter().flat_map(Partition::nodes);
+    assert_eq!((nodes("t1").count(), nodes("t2").collect::<BTreeSet<_>>().len()), (9, 3));
+    assert_eq!(nodes("t3").collect::<Vec<_>>(), ids(&[1, 1, 1]));
+}
+
+#[test]
+fn a_dead_node_is_replaced_unless_many_are_away_or_it_is_in_maintenance() {
+    let repairs = |prepare: fn(&mut Cluster), down_for| {
+        let mut cluster = Cluster::new(&[""; 5]);
+        cluster.create(&Demand::numbers(10, 3));
+        cluster.stop(5);
+        prepare(&mut cluster);
+        cluster.down_for = down_for;
+        cluster.plan().moves.iter().filter(|planned| planned.cause == MoveCause::Repair).count()
+    };
+    assert_eq!((repairs(|_| {}, HOUR), repairs(|_| {}, HOUR / 2)), (6, 0));
+    assert_eq!(repairs(|cluster| cluster.stop(4), HOUR), 0);
+    assert_eq!(repairs(|cluster| drop(cluster.set_intent(&[5], NodeIntent::Maintenance, false)), HOUR), 0);
+}
+
+#[test]
+fn a_move_to_a_node_that_stays_down_is_cancelled() {
+    let mut cluster = Cluster::new(&[""; 3]);
+    cluster.create(&Demand::numbers(4, 3));
+    cluster.join("");
+    assert_eq!(cluster.start_moves(), 3);
+    cluster.stop(4);
+    assert_eq!(cluster.start_moves(), 0);
+    cluster.down_for = HOUR / 3;
+    cluster.settle();
+    assert_eq!(cluster.replicas(), [4, 4, 4, 0]);
+}
+
+#[test]
+fn no_node_is_planned_beyond_its_disk_and_few_large_moves_run_at_once() {
+    let mut cluster = Cluster::new(&[""; 3]);
+    cluster.create(&Demand::numbers(20, 3));
+    cluster.join("");
+    cluster.partition_bytes = GIB;
+    cluster.disks = ids(&[1, 2, 3]).into_iter().map(|node| (node, 100 * GIB)).chain([(NodeId(4), 12 * GIB)]).collect();
+    assert_eq!((cluster.start_moves(), cluster.start_moves()), (LARGE_MOVES_MAX, 0));
+    cluster.set_intent(&[1], NodeIntent::Leaving, false).unwrap();
+    cluster.settle();
+    assert_eq!(cluster.replicas()[3], 11);
+    assert!(matches!(cluster.plan().blocked[..], [(_, NodeId(1), Obstacle::NoRoom), ..]));
+}
+
+#[test]
+fn a_small_disk_is_relieved_and_counts_do_not_fill_it_again() {
+    let mut cluster = Cluster::new(&[""; 3]);
+    cluster.create(&Demand::numbers(90, 1));
+    cluster.partition_bytes = GIB;
+    cluster.disks = [(1, 33), (2, 100), (3, 100)].map(|(node, size)| (NodeId(node), size * GIB)).into();
+    cluster.settle();
+    let fills: Vec<u64> = cluster.replicas().iter().zip(cluster.disks.values()).map(|(count, disk)| *count as u64 * GIB * 100 / disk).collect();
+    assert!(fills[0] <= fills.iter().sum::<u64>() / 3 + 10, "{fills:?}");
+    assert_eq!(cluster.copies, 30 - cluster.replicas()[0]);
+}
+
+proptest! {
+    #[test]
+    fn any_growth_ends_even_and_spread_over_racks(
+        racks in 0usize..4,
+        (before, after) in (1usize..6, 1usize..6),
+        topics in proptest::collection::vec((1i32..12, 1i16..4), 1..8),
+    ) {
+        let rack = |node: usize| if racks == 0 { "" } else { ["a", "b", "c"][node * node % 5 % racks] };
+        let mut cluster = Cluster::new(&(0..before).map(rack).collect::<Vec<_>>());
+        for (partitions, factor) in topics {
+            cluster.create(&Demand::numbers(partitions, factor.min(before as i16)));
+        }
+        (before..before + after).for_each(|node| cluster.join(rack(node)));
+        cluster.settle();
+        let image = cluster.image();
+        let racks_of = |nodes: Vec<NodeId>| nodes.iter().map(|node| image.node(*node).unwrap().rack()).collect::<BTreeSet<_>>().len();
+        let all_racks = racks_of(image.nodes().map(|node| node.id).collect());
+        for partition in image.partitions() {
+            prop_assert_eq!(racks_of(partition.nodes()), all_racks.min(partition.replicas.len()));
+        }
+        let replicas = cluster.replicas();
+        prop_assert!(racks > 0 || replicas.iter().max().unwrap() - replicas.iter().min().unwrap() <= 1, "{:?}", replicas);
+    }
+}

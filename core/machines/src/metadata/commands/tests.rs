@@ -6,7 +6,10 @@ use kauri_base::{
 };
 use proptest::prelude::*;
 
+use kauri_base::{ids::{AssignmentNumber, GroupId}, time::Wall};
+
 use super::*;
+use crate::metadata::{MoveCause, NodeIntent};
 use crate::metadata::{
     config_change::{ConfigChange, ConfigOperation},
     creation::GroupMember,
@@ -66,6 +69,7 @@ fn golden_bytes() {
             name: "t".to_owned(),
             topic: TopicId(Uuid([5; 16])),
             partitions: vec![vec![NodeId(2), NodeId(1)]],
+            chosen: Chosen::Nodes,
             configs: vec![("retention.ms".to_owned(), "-1".to_owned())],
         }),
         3,
@@ -79,6 +83,7 @@ fn golden_bytes() {
             &[0, 0, 0, 2],
             &[0, 0, 0, 2],
             &[0, 0, 0, 1],
+            &[2],
             &[0, 0, 0, 1],
             &[0, 12],
             b"retention.ms",
@@ -131,9 +136,36 @@ fn golden_bytes() {
             topic: TopicId(Uuid([5; 16])),
             to: 3,
             partitions: vec![vec![NodeId(2), NodeId(1)]],
+            are_pinned: true,
         }),
         9,
-        &[&[1], &[5; 16], &[0, 0, 0, 3], &[0, 0, 0, 1], &[0, 0, 0, 2], &[0, 0, 0, 2], &[0, 0, 0, 1]],
+        &[&[1], &[5; 16], &[0, 0, 0, 3], &[0, 0, 0, 1], &[0, 0, 0, 2], &[0, 0, 0, 2], &[0, 0, 0, 1], &[1]],
+    );
+}
+
+#[test]
+fn golden_bytes_of_nodes_and_moves() {
+    let (one_node, group): (&[u8], &[u8]) = (&[0, 0, 0, 1, 0, 0, 0, 4], &[0, 0, 0, 0, 0, 0, 0, 7]);
+    let intent = SetNodeIntent { nodes: vec![NodeId(4)], intent: NodeIntent::Leaving, lowers_replicas: true };
+    check(MetadataCommand::SetNodeIntent(intent), 13, &[&[1], one_node, &[3, 1]]);
+    check(MetadataCommand::SetVoters(SetVoters(vec![NodeId(4)])), 14, &[&[1], one_node]);
+    check(MetadataCommand::RemoveNode(RemoveNode(NodeId(4))), 15, &[&[1], &[0, 0, 0, 4]]);
+    let change = |change, planned_from| Reassignment { group: GroupId(7), change, planned_from };
+    let partitions = vec![
+        change(Change::To(vec![NodeId(4)], MoveCause::Disk), Some(AssignmentNumber(7))),
+        change(Change::Cancel, None),
+        change(Change::Unpin, None),
+    ];
+    check(
+        MetadataCommand::Reassign(Reassign { at: Wall(7), partitions }),
+        16,
+        &[&[1], group, &[0, 0, 0, 3], group, &[1], group, &[0], one_node, &[6], group, &[0, 1], group, &[0, 2]],
+    );
+    let reports = [MoveReport::Reached(AssignmentNumber(7)), MoveReport::Spent(ReplicaId(7))];
+    check(
+        MetadataCommand::ReportMoves(ReportMoves(reports.map(|report| (GroupId(7), report)).into())),
+        17,
+        &[&[1], &[0, 0, 0, 2], group, &[1], group, group, &[0], group],
     );
 }
 
@@ -151,6 +183,9 @@ fn every_answer_survives_the_way_between_nodes() {
         Ok(MetadataOutcome::LivenessSet),
         Ok(MetadataOutcome::ConfigsAltered),
         Ok(MetadataOutcome::PartitionsAdded(topic)),
+        Ok(MetadataOutcome::NodesChanged),
+        Ok(MetadataOutcome::Reassigned(vec![(3, Refusal::NoReassignment)])),
+        Ok(MetadataOutcome::MovesReported),
         Err(Refusal::UnknownTopic(topic)),
     ];
     for result in results {

@@ -10,8 +10,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::metadata::{
-    node::{NodeIntent, Registration},
-    topic::{Partition, Replica, Topic, TopicName},
+    Registration, Replica, Topic, TopicName,
 };
 
 /// A cluster of live nodes 1, 2, ... in these racks; no rack for the empty name.
@@ -44,7 +43,7 @@ fn add_topic(image: &mut MetadataImage, number: u8, assignment: &[Vec<NodeId>]) 
     let partition = |(nodes, group): (&Vec<NodeId>, u64)| {
         let replica = |node: &NodeId| Replica { id: ReplicaId(1), node: *node, directory: DirectoryId::default() };
         let replicas = nodes.iter().map(replica).collect();
-        Partition { group: GroupId(group), first_term: Term::default(), replicas, created: Vec::new() }
+        Partition::new(GroupId(group), Term::default(), replicas, false)
     };
     let topic = Topic {
         machine: MachineKind::PARTITION,
@@ -52,6 +51,7 @@ fn add_topic(image: &mut MetadataImage, number: u8, assignment: &[Vec<NodeId>]) 
         name: TopicName::new(&format!("topic-{number}")).unwrap(),
         configs_version: Default::default(),
         configs: Default::default(),
+        has_default_factor: false,
         partitions: assignment.iter().zip(first..).map(partition).collect(),
     };
     Arc::make_mut(&mut image.topics).insert(Arc::new(topic));
@@ -216,6 +216,23 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
         }
     }
     Ok(())
+}
+
+#[test]
+#[ignore]
+fn experiment() {
+    let mut rng = kauri_base::rng::Stream::new(1, NodeId(1), "x", 1);
+    let mut failures = 0;
+    for _ in 0..60_000 {
+        let (nodes, racks) = (5 + rng.below(7) as usize, rng.below(5) as usize);
+        let most = [3, 6, 15, 39][rng.below(4) as usize];
+        let topics: Vec<_> = (0..5).map(|_| (1 + rng.below(most) as i32, 2 + rng.below(4) as i16, rng.next_u64())).collect();
+        if let Err(error) = check_even(nodes, racks, topics.clone()) {
+            failures += 1;
+            if failures < 6 { println!("{nodes} {racks} {topics:?} {error}"); }
+        }
+    }
+    assert_eq!(failures, 0);
 }
 
 /// Here no replica could go from the fullest node to the emptiest one: each partition of one had the other, too, or the

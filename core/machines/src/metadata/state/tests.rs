@@ -12,7 +12,7 @@ use super::{super::image::MetadataDelta, *};
 use crate::metadata::{
     GroupCreation,
     commands::{
-        AddPartitions, AllocateProducerIds, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome, RegisterNode,
+        AddPartitions, AllocateProducerIds, Chosen, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome, RegisterNode,
         ReplaceNode, SetNodeLiveness,
     },
     creation::GroupMember,
@@ -61,6 +61,7 @@ fn create(name: &str, id: u8, partitions: &[&[i32]]) -> MetadataCommand {
         name: name.to_owned(),
         topic: topic_id(id),
         partitions: partitions.iter().map(|nodes| nodes.iter().map(|node| NodeId(*node)).collect()).collect(),
+        chosen: Chosen::Factor,
         configs: Vec::new(),
     })
 }
@@ -69,7 +70,7 @@ fn add(id: u8, to: u32, partitions: &[&[i32]]) -> MetadataCommand {
     let MetadataCommand::CreateTopic(CreateTopic { partitions, .. }) = create("", 0, partitions) else {
         unreachable!()
     };
-    MetadataCommand::AddPartitions(AddPartitions { topic: topic_id(id), to, partitions })
+    MetadataCommand::AddPartitions(AddPartitions { topic: topic_id(id), to, partitions, are_pinned: false })
 }
 
 fn delete(id: u8) -> MetadataCommand {

@@ -33,6 +33,7 @@ fn header() -> Header {
 
 fn hello() -> Hello {
     Hello {
+        address: "p:1".to_owned(),
         directory: DirectoryId(Uuid([0xd1; 16])),
         link: LinkId(1 << 63 | 1),
         configuration: 0xfeed,
@@ -351,6 +352,7 @@ fn any_section() -> impl Strategy<Value = Section> {
         (option::of(".{0,20}"), any::<bool>(), option::of((any::<[u8; 16]>(), any::<u64>()))),
     )
         .prop_map(|((directory, link, configuration, host, port), (rack, empty, seen))| Hello {
+            address: format!("{host}:1"),
             directory: DirectoryId(Uuid(directory)),
             link: LinkId(link),
             configuration,

@@ -93,6 +93,7 @@ fn header(number: u64) -> Header {
 fn hello(link: u64) -> Hello {
     let identity = identity(B, 5);
     Hello {
+        address: "p:1".to_owned(),
         directory: identity.directory,
         link: LinkId(link),
         configuration: identity.configuration,

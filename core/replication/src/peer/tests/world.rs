@@ -101,6 +101,7 @@ pub(super) fn at(milliseconds: u64) -> Monotonic {
 
 pub(super) fn identity(node: NodeId, boot: u64) -> Identity {
     Identity {
+        address: format!("node-{node}:9192"),
         node,
         boot: BootNumber(boot),
         directory: DirectoryId(Uuid([node.0 as u8; 16])),

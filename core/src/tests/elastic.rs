@@ -1,0 +1,230 @@
+//! Nodes join and leave, and partitions move.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kauri_protocol::error::ErrorCode;
+
+use super::{client::*, world::World};
+use crate::{
+    config::BalanceMode,
+    ids::{GroupId, NodeId},
+    io::Exit,
+    metadata::{
+        MetadataCommand, MetadataImage, MoveCause, NodeIntent,
+        commands::{Change, Reassign, Reassignment, SetNodeIntent},
+    },
+    shard::Shard,
+};
+
+fn ids(nodes: &[i32]) -> Vec<NodeId> {
+    nodes.iter().map(|node| NodeId(*node)).collect()
+}
+
+impl World {
+    fn unbalanced(nodes: i32) -> Self {
+        Self::formed_with(nodes, |config| config.balance = BalanceMode::Off)
+    }
+
+    /// The newest one.
+    fn image(&self) -> MetadataImage {
+        let images = self.nodes.values().filter_map(|node| node.shard.as_ref().and_then(Shard::broker));
+        images.map(|broker| broker.image().clone()).max_by_key(MetadataImage::version).unwrap()
+    }
+
+    fn command(&mut self, command: MetadataCommand) {
+        let (controller, before) = (self.run_until_led(GroupId::METADATA), self.image().version());
+        self.nodes.get_mut(&controller).unwrap().shard.as_mut().unwrap().broker_mut().unwrap().propose_in_test(command);
+        self.catch("the command is applied", |world| world.image().version() > before);
+    }
+
+    fn reassign(&mut self, change: Change) {
+        let partitions = vec![Reassignment { group: GROUP, change, planned_from: None }];
+        self.command(MetadataCommand::Reassign(Reassign { at: self.clocks().wall, partitions }));
+    }
+
+    fn move_to(&mut self, nodes: &[i32]) {
+        self.reassign(Change::To(ids(nodes), MoveCause::Operator));
+    }
+
+    fn set_intent(&mut self, nodes: &[i32], intent: NodeIntent) {
+        self.command(MetadataCommand::SetNodeIntent(SetNodeIntent { nodes: ids(nodes), intent, lowers_replicas: true }));
+    }
+
+    fn hosts(&self, group: GroupId) -> BTreeSet<NodeId> {
+        self.nodes.keys().copied().filter(|node| self.groups(*node).contains_key(&group)).collect()
+    }
+
+    /// The partition is on exactly these nodes, and so are its files.
+    fn run_until_on(&mut self, nodes: &[i32]) {
+        let expected: BTreeSet<NodeId> = ids(nodes).into_iter().collect();
+        self.run_until("the move ends", |world| {
+            world.image().partition_of_group(GROUP).unwrap().moving.is_none() && world.hosts(GROUP) == expected
+        });
+        self.run_until_refilled(GROUP, nodes.len());
+        for (id, node) in self.nodes.iter().filter(|(id, node)| !expected.contains(id) && node.shard.is_some()) {
+            let mut files = node.disk.files.keys();
+            assert!(files.all(|file| file.directory() != crate::io::Directory::Group(GROUP)), "node {id} has files");
+        }
+    }
+
+    fn write(&mut self, value: &str) {
+        self.run_for(Duration::from_secs(3));
+        let leader = self.run_until_led(GROUP);
+        let connection = self.connect(leader);
+        assert_eq!(self.produce(connection, batch(&[value])).error_code, ErrorCode::None);
+        self.close(connection);
+    }
+
+    fn restart_all(&mut self) {
+        let running: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.shard.is_some()).map(|(id, _)| *id).collect();
+        running.iter().for_each(|node| self.kill(*node));
+        running.iter().for_each(|node| self.start(*node));
+    }
+
+    fn run_until_removed(&mut self, nodes: &[i32]) {
+        self.run_until("the nodes end", |world| {
+            ids(nodes).iter().all(|node| matches!(&world.nodes[node].exit, Some(Exit::Refused(why)) if why.contains("removed")))
+        });
+    }
+
+    fn metadata_voters(&mut self) -> usize {
+        let controller = self.run_until_led(GroupId::METADATA);
+        self.groups(controller)[&GroupId::METADATA].membership.as_ref().unwrap().voters.len()
+    }
+}
+
+#[test]
+fn a_partition_moves_to_other_nodes_and_back_and_survives_restarts() {
+    let mut world = World::unbalanced(5);
+    world.create_topic(3);
+    let mut written = Vec::new();
+    for nodes in [&[1, 2, 3][..], &[4, 5], &[1], &[2], &[5, 4, 3, 2, 1], &[1, 2, 3]] {
+        written.push(format!("{nodes:?}"));
+        world.write(written.last().unwrap());
+        world.move_to(nodes);
+        world.run_until_on(nodes);
+        world.restart_all();
+        assert_eq!(world.read_all(), written);
+    }
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_move_that_is_cancelled_after_the_swap_moves_back() {
+    let mut world = World::unbalanced(4);
+    world.create_topic(3);
+    world.move_to(&[1, 2, 3]);
+    world.run_until_on(&[1, 2, 3]);
+    world.write("a");
+    let old = world.groups(NodeId(3))[&GROUP].replica;
+    world.move_to(&[1, 2, 4]);
+    world.catch("the group has removed the old replica", |world| {
+        let group = world.groups(NodeId(1)).remove(&GROUP).unwrap();
+        !group.membership.unwrap().contains(old)
+    });
+    world.reassign(Change::Cancel);
+    world.run_until_on(&[1, 2, 3]);
+    assert!(world.groups(NodeId(3))[&GROUP].replica > old);
+    world.restart_all();
+    assert_eq!(world.read_all(), ["a"]);
+}
+
+#[test]
+fn a_node_that_missed_its_move_deletes_its_replica_when_it_returns() {
+    let mut world = World::unbalanced(4);
+    world.create_topic(3);
+    world.move_to(&[1, 2, 3]);
+    world.run_until_on(&[1, 2, 3]);
+    world.write("a");
+    world.kill(NodeId(3));
+    world.move_to(&[1, 2, 4]);
+    world.run_until_on(&[1, 2, 4]);
+    world.start(NodeId(3));
+    world.run_for(Duration::from_secs(5));
+    world.run_until_on(&[1, 2, 4]);
+}
+
+#[test]
+fn a_move_to_a_node_that_is_down_costs_nothing_and_can_be_cancelled() {
+    let mut world = World::unbalanced(4);
+    world.create_topic(3);
+    world.move_to(&[1, 2, 3]);
+    world.run_until_on(&[1, 2, 3]);
+    world.kill(NodeId(4));
+    world.move_to(&[4]);
+    world.write("a");
+    assert_eq!(world.metadata(NodeId(1), &[TOPIC]).topics[0].partitions[0].replica_nodes, [4, 1, 2, 3]);
+    world.reassign(Change::Cancel);
+    world.run_until_on(&[1, 2, 3]);
+    assert_eq!(world.read_all(), ["a"]);
+}
+
+#[test]
+fn one_node_grows_to_three_and_shrinks_to_another_one() {
+    let mut world = World::formed(1);
+    world.create_topic(-1);
+    world.write("a");
+    world.join(NodeId(2));
+    world.join(NodeId(3));
+    world.run_until("all have a replica", |world| world.hosts(GROUP).len() == 3);
+    world.run_until_on(&[1, 2, 3]);
+    world.run_until_refilled(GroupId::METADATA, 3);
+    world.kill(NodeId(1));
+    world.write("b");
+    world.start(NodeId(1));
+    world.set_intent(&[1, 2], NodeIntent::Leaving);
+    world.run_until_removed(&[1, 2]);
+    assert_eq!(world.metadata_voters(), 1);
+    world.restart_all();
+    world.write("c");
+    assert_eq!(world.read_all(), ["a", "b", "c"]);
+    world.start(NodeId(2));
+    world.run_until_removed(&[2]);
+    world.wipe(NodeId(2));
+    world.run_until("an empty directory joins under the same id", |world| world.image().is_live(NodeId(2)));
+}
+
+#[test]
+fn a_node_that_was_away_finds_a_controller_that_joined_meanwhile() {
+    let mut world = World::unbalanced(5);
+    world.kill(NodeId(5));
+    (6..=9).for_each(|node| world.join(NodeId(node)));
+    world.run_until("all have joined", |world| world.image().nodes().filter(|node| node.is_live()).count() == 8);
+    world.set_intent(&[1, 2, 3, 4], NodeIntent::Leaving);
+    world.run_until_removed(&[1, 2, 3, 4]);
+    world.start(NodeId(5));
+    world.run_until("it is registered", |world| world.image().is_live(NodeId(5)));
+    world.run_until_refilled(GroupId::METADATA, 5);
+}
+
+#[test]
+fn a_node_that_is_down_can_be_removed_and_its_directory_is_refused() {
+    let mut world = World::formed(3);
+    world.create_topic(3);
+    world.write("a");
+    world.kill(NodeId(3));
+    world.join(NodeId(4));
+    world.run_until("it has joined", |world| world.image().is_live(NodeId(4)));
+    world.set_intent(&[3], NodeIntent::Leaving);
+    world.run_until("it is removed", |world| world.image().node(NodeId(3)).is_none());
+    world.run_until_on(&[1, 2, 4]);
+    assert_eq!(world.metadata_voters(), 3);
+    world.start(NodeId(3));
+    world.run_until_removed(&[3]);
+    assert_eq!(world.read_all(), ["a"]);
+}
+
+#[test]
+fn a_node_in_maintenance_leads_nothing_until_its_next_start() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    world.run_for(Duration::from_secs(30));
+    world.set_intent(&[leader.0], NodeIntent::Maintenance);
+    let leads = |world: &World| [GROUP, GroupId::METADATA].iter().any(|group| world.leader(*group).is_none_or(|node| node == leader));
+    assert!(world.run_until("it leads nothing", |world| !leads(world)) < Duration::from_secs(2));
+    world.run_for(Duration::from_secs(30));
+    assert!(!leads(&world));
+    world.kill(leader);
+    world.start(leader);
+    world.run_until("it leads again", |world| world.leader(GROUP) == Some(leader));
+}
