@@ -27,7 +27,7 @@ use crate::{
     coordinator::kind_for_topic,
     ids::{MachineKind, NodeId, TopicId, Waiter},
     limits::AUTO_CREATED_TOPICS_MAX,
-    metadata::{Topic, TopicName, placement::Placer, Partition},
+    metadata::{Partition, Topic, TopicName, placement::Placer},
     time::Now,
 };
 

@@ -47,7 +47,11 @@ impl World {
     }
 
     fn set_intent(&mut self, nodes: &[i32], intent: NodeIntent) {
-        self.command(MetadataCommand::SetNodeIntent(SetNodeIntent { nodes: ids(nodes), intent, lowers_replicas: true }));
+        self.command(MetadataCommand::SetNodeIntent(SetNodeIntent {
+            nodes: ids(nodes),
+            intent,
+            lowers_replicas: true,
+        }));
     }
 
     fn hosts(&self, group: GroupId) -> BTreeSet<NodeId> {
@@ -62,12 +66,12 @@ impl World {
         });
         self.run_until_refilled(GROUP, nodes.len());
         for (id, node) in self.nodes.iter().filter(|(id, node)| !expected.contains(id) && node.shard.is_some()) {
-            let mut files = node.disk.files.keys();
+            let mut files = node.disk.files();
             assert!(files.all(|file| file.directory() != crate::io::Directory::Group(GROUP)), "node {id} has files");
         }
     }
 
-    fn write(&mut self, value: &str) {
+    fn append(&mut self, value: &str) {
         self.run_for(Duration::from_secs(3));
         let leader = self.run_until_led(GROUP);
         let connection = self.connect(leader);
@@ -75,15 +79,18 @@ impl World {
         self.close(connection);
     }
 
-    fn restart_all(&mut self) {
-        let running: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.shard.is_some()).map(|(id, _)| *id).collect();
+    fn restart_running(&mut self) {
+        let running: Vec<NodeId> =
+            self.nodes.iter().filter(|(_, node)| node.shard.is_some()).map(|(id, _)| *id).collect();
         running.iter().for_each(|node| self.kill(*node));
         running.iter().for_each(|node| self.start(*node));
     }
 
     fn run_until_removed(&mut self, nodes: &[i32]) {
         self.run_until("the nodes end", |world| {
-            ids(nodes).iter().all(|node| matches!(&world.nodes[node].exit, Some(Exit::Refused(why)) if why.contains("removed")))
+            ids(nodes)
+                .iter()
+                .all(|node| matches!(&world.nodes[node].exit, Some(Exit::Refused(why)) if why.contains("removed")))
         });
     }
 
@@ -100,10 +107,10 @@ fn a_partition_moves_to_other_nodes_and_back_and_survives_restarts() {
     let mut written = Vec::new();
     for nodes in [&[1, 2, 3][..], &[4, 5], &[1], &[2], &[5, 4, 3, 2, 1], &[1, 2, 3]] {
         written.push(format!("{nodes:?}"));
-        world.write(written.last().unwrap());
+        world.append(written.last().unwrap());
         world.move_to(nodes);
         world.run_until_on(nodes);
-        world.restart_all();
+        world.restart_running();
         assert_eq!(world.read_all(), written);
     }
     world.assert_nothing_waits();
@@ -115,7 +122,7 @@ fn a_move_that_is_cancelled_after_the_swap_moves_back() {
     world.create_topic(3);
     world.move_to(&[1, 2, 3]);
     world.run_until_on(&[1, 2, 3]);
-    world.write("a");
+    world.append("a");
     let old = world.groups(NodeId(3))[&GROUP].replica;
     world.move_to(&[1, 2, 4]);
     world.catch("the group has removed the old replica", |world| {
@@ -125,7 +132,7 @@ fn a_move_that_is_cancelled_after_the_swap_moves_back() {
     world.reassign(Change::Cancel);
     world.run_until_on(&[1, 2, 3]);
     assert!(world.groups(NodeId(3))[&GROUP].replica > old);
-    world.restart_all();
+    world.restart_running();
     assert_eq!(world.read_all(), ["a"]);
 }
 
@@ -135,7 +142,7 @@ fn a_node_that_missed_its_move_deletes_its_replica_when_it_returns() {
     world.create_topic(3);
     world.move_to(&[1, 2, 3]);
     world.run_until_on(&[1, 2, 3]);
-    world.write("a");
+    world.append("a");
     world.kill(NodeId(3));
     world.move_to(&[1, 2, 4]);
     world.run_until_on(&[1, 2, 4]);
@@ -152,7 +159,7 @@ fn a_move_to_a_node_that_is_down_costs_nothing_and_can_be_cancelled() {
     world.run_until_on(&[1, 2, 3]);
     world.kill(NodeId(4));
     world.move_to(&[4]);
-    world.write("a");
+    world.append("a");
     assert_eq!(world.metadata(NodeId(1), &[TOPIC]).topics[0].partitions[0].replica_nodes, [4, 1, 2, 3]);
     world.reassign(Change::Cancel);
     world.run_until_on(&[1, 2, 3]);
@@ -163,20 +170,20 @@ fn a_move_to_a_node_that_is_down_costs_nothing_and_can_be_cancelled() {
 fn one_node_grows_to_three_and_shrinks_to_another_one() {
     let mut world = World::formed(1);
     world.create_topic(-1);
-    world.write("a");
+    world.append("a");
     world.join(NodeId(2));
     world.join(NodeId(3));
     world.run_until("all have a replica", |world| world.hosts(GROUP).len() == 3);
     world.run_until_on(&[1, 2, 3]);
     world.run_until_refilled(GroupId::METADATA, 3);
     world.kill(NodeId(1));
-    world.write("b");
+    world.append("b");
     world.start(NodeId(1));
     world.set_intent(&[1, 2], NodeIntent::Leaving);
     world.run_until_removed(&[1, 2]);
     assert_eq!(world.metadata_voters(), 1);
-    world.restart_all();
-    world.write("c");
+    world.restart_running();
+    world.append("c");
     assert_eq!(world.read_all(), ["a", "b", "c"]);
     world.start(NodeId(2));
     world.run_until_removed(&[2]);
@@ -201,7 +208,7 @@ fn a_node_that_was_away_finds_a_controller_that_joined_meanwhile() {
 fn a_node_that_is_down_can_be_removed_and_its_directory_is_refused() {
     let mut world = World::formed(3);
     world.create_topic(3);
-    world.write("a");
+    world.append("a");
     world.kill(NodeId(3));
     world.join(NodeId(4));
     world.run_until("it has joined", |world| world.image().is_live(NodeId(4)));
@@ -220,7 +227,9 @@ fn a_node_in_maintenance_leads_nothing_until_its_next_start() {
     let leader = world.create_topic(3);
     world.run_for(Duration::from_secs(30));
     world.set_intent(&[leader.0], NodeIntent::Maintenance);
-    let leads = |world: &World| [GROUP, GroupId::METADATA].iter().any(|group| world.leader(*group).is_none_or(|node| node == leader));
+    let leads = |world: &World| {
+        [GROUP, GroupId::METADATA].iter().any(|group| world.leader(*group).is_none_or(|node| node == leader))
+    };
     assert!(world.run_until("it leads nothing", |world| !leads(world)) < Duration::from_secs(2));
     world.run_for(Duration::from_secs(30));
     assert!(!leads(&world));

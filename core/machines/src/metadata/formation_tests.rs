@@ -17,7 +17,6 @@ struct Node {
     config: NodeConfig,
     /// Being made durable.
     pending: Option<FormationRecord>,
-    refused: Option<String>,
 }
 
 struct World {
@@ -64,7 +63,7 @@ impl World {
             let config = config(id, nodes);
             let identity = identity(id, id as u8);
             let formation = start(&config, &identity, now);
-            (NodeId(id), Node { formation, identity, config, pending: None, refused: None })
+            (NodeId(id), Node { formation, identity, config, pending: None })
         };
         Self {
             nodes: nodes.iter().map(node).collect(),
@@ -81,7 +80,6 @@ impl World {
             match step {
                 Step::MakeDurable(record) => node.pending = Some(record),
                 Step::Send { to, bytes } => self.network.push_back((NodeId(id), to, bytes)),
-                Step::Refuse(sentence) => node.refused = Some(sentence),
                 Step::Warn(_) | Step::StillWaiting => {}
             }
         }
@@ -111,7 +109,6 @@ impl World {
         self.wiped += 1;
         let node = self.nodes.get_mut(&NodeId(id)).unwrap();
         node.identity = identity(id, self.wiped);
-        node.refused = None;
         self.crash(id);
     }
 
@@ -263,12 +260,12 @@ fn a_wiped_node_joins_the_cluster_that_there_is_and_forms_none() {
         world.settle();
         assert_eq!(world.clusters(), before);
         let node = &world.nodes[&NodeId(id)];
-        assert_eq!((node.refused.as_ref(), node.identity.cluster.is_some()), (None, true));
-        assert!(node.formation.is_replacement());
+        assert!(node.identity.cluster.is_some());
+        assert!(node.formation.came_later());
     }
-    assert!(!world.nodes[&NodeId(2)].formation.is_replacement());
+    assert!(!world.nodes[&NodeId(2)].formation.came_later());
     world.crash(1);
-    assert!(world.nodes[&NodeId(1)].formation.is_replacement(), "it still is after a restart");
+    assert!(world.nodes[&NodeId(1)].formation.came_later(), "it still is after a restart");
 }
 
 /// The record reached one node only; another one has promised itself to the wiped minter's new directory.

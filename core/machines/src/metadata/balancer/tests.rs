@@ -85,7 +85,12 @@ impl Cluster {
         self.apply(MetadataCommand::CreateTopic(command)).unwrap();
     }
 
-    fn set_intent(&mut self, nodes: &[i32], intent: NodeIntent, lowers_replicas: bool) -> Result<MetadataOutcome, Refusal> {
+    fn set_intent(
+        &mut self,
+        nodes: &[i32],
+        intent: NodeIntent,
+        lowers_replicas: bool,
+    ) -> Result<MetadataOutcome, Refusal> {
         self.apply(MetadataCommand::SetNodeIntent(SetNodeIntent { nodes: ids(nodes), intent, lowers_replicas }))
     }
 
@@ -100,7 +105,8 @@ impl Cluster {
                 Some(moving) => moving.from.contains(&node),
                 None => partition.is_on(node),
             };
-            let here = self.image().partitions().filter(is_here).map(|partition| (partition.group, self.partition_bytes));
+            let here =
+                self.image().partitions().filter(is_here).map(|partition| (partition.group, self.partition_bytes));
             (node, here.collect::<BTreeMap<_, _>>().into_iter().collect::<Vec<_>>())
         };
         let stored: Vec<_> = self.image().nodes().map(|node| stored(node.id)).collect();
@@ -131,13 +137,15 @@ impl Cluster {
     fn settle(&mut self) {
         for _ in 0..1000 {
             let started = self.start_moves();
-            let moving: Vec<&Partition> = self.image().partitions().filter(|partition| partition.moving.is_some()).collect();
+            let moving: Vec<&Partition> =
+                self.image().partitions().filter(|partition| partition.moving.is_some()).collect();
             if started == 0 && moving.is_empty() {
                 return;
             }
             let ending = || moving.iter().step_by(2);
             let copies: usize = ending().map(|partition| partition.adding().count()).sum();
-            let reports = ending().map(|partition| (partition.group, MoveReport::Reached(partition.assignment))).collect();
+            let reports =
+                ending().map(|partition| (partition.group, MoveReport::Reached(partition.assignment))).collect();
             self.copies += copies;
             self.apply(MetadataCommand::ReportMoves(ReportMoves(reports))).unwrap();
         }
@@ -181,7 +189,10 @@ fn suggestions_start_nothing_but_a_removal_does() {
     cluster.mode = BalanceMode::Off;
     assert_eq!(cluster.plan(), Plan::default());
     cluster.set_intent(&[2], NodeIntent::Leaving, false).unwrap();
-    assert_eq!(cluster.apply(MetadataCommand::RemoveNode(RemoveNode(NodeId(2)))), Err(Refusal::NodeNotEmpty(NodeId(2))));
+    assert_eq!(
+        cluster.apply(MetadataCommand::RemoveNode(RemoveNode(NodeId(2)))),
+        Err(Refusal::NodeNotEmpty(NodeId(2)))
+    );
     cluster.settle();
     assert_eq!(cluster.replicas(), [8, 0, 8, 8]);
     cluster.apply(MetadataCommand::RemoveNode(RemoveNode(NodeId(2)))).unwrap();
@@ -213,7 +224,10 @@ fn only_topics_without_a_factor_grow_and_pinned_ones_stay() {
     for demand in [Demand::default_factor(3, 1), Demand::numbers(3, 1), Demand::assigned([&[1][..], &[1], &[1]])] {
         cluster.create(&demand);
     }
-    assert_eq!(cluster.image().topics().map(|topic| topic.partitions[0].is_pinned).collect::<Vec<_>>(), [false, false, true]);
+    assert_eq!(
+        cluster.image().topics().map(|topic| topic.partitions[0].is_pinned).collect::<Vec<_>>(),
+        [false, false, true]
+    );
     assert_eq!(Demand::default_factor(3, 1).chosen(), Chosen::Nothing);
     cluster.join("");
     assert_eq!(choose_voters(cluster.image(), |_| false), ids(&[1]));
@@ -274,7 +288,12 @@ fn a_small_disk_is_relieved_and_counts_do_not_fill_it_again() {
     cluster.partition_bytes = GIB;
     cluster.disks = [(1, 33), (2, 100), (3, 100)].map(|(node, size)| (NodeId(node), size * GIB)).into();
     cluster.settle();
-    let fills: Vec<u64> = cluster.replicas().iter().zip(cluster.disks.values()).map(|(count, disk)| *count as u64 * GIB * 100 / disk).collect();
+    let fills: Vec<u64> = cluster
+        .replicas()
+        .iter()
+        .zip(cluster.disks.values())
+        .map(|(count, disk)| *count as u64 * GIB * 100 / disk)
+        .collect();
     assert!(fills[0] <= fills.iter().sum::<u64>() / 3 + 10, "{fills:?}");
     assert_eq!(cluster.copies, 30 - cluster.replicas()[0]);
 }

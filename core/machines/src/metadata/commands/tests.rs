@@ -6,7 +6,10 @@ use kauri_base::{
 };
 use proptest::prelude::*;
 
-use kauri_base::{ids::{AssignmentNumber, GroupId}, time::Wall};
+use kauri_base::{
+    ids::{AssignmentNumber, GroupId},
+    time::Wall,
+};
 
 use super::*;
 use crate::metadata::{MoveCause, NodeIntent};

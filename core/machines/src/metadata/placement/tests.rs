@@ -9,9 +9,7 @@ use kauri_base::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::metadata::{
-    Registration, Replica, Topic, TopicName,
-};
+use crate::metadata::{Registration, Replica, Topic, TopicName};
 
 /// A cluster of live nodes 1, 2, ... in these racks; no rack for the empty name.
 fn cluster(racks: &[&str]) -> MetadataImage {
@@ -226,10 +224,13 @@ fn experiment() {
     for _ in 0..60_000 {
         let (nodes, racks) = (5 + rng.below(7) as usize, rng.below(5) as usize);
         let most = [3, 6, 15, 39][rng.below(4) as usize];
-        let topics: Vec<_> = (0..5).map(|_| (1 + rng.below(most) as i32, 2 + rng.below(4) as i16, rng.next_u64())).collect();
+        let topics: Vec<_> =
+            (0..5).map(|_| (1 + rng.below(most) as i32, 2 + rng.below(4) as i16, rng.next_u64())).collect();
         if let Err(error) = check_even(nodes, racks, topics.clone()) {
             failures += 1;
-            if failures < 6 { println!("{nodes} {racks} {topics:?} {error}"); }
+            if failures < 6 {
+                println!("{nodes} {racks} {topics:?} {error}");
+            }
         }
     }
     assert_eq!(failures, 0);

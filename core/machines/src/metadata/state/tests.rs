@@ -12,8 +12,8 @@ use super::{super::image::MetadataDelta, *};
 use crate::metadata::{
     GroupCreation,
     commands::{
-        AddPartitions, AllocateProducerIds, Chosen, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome, RegisterNode,
-        ReplaceNode, SetNodeLiveness,
+        AddPartitions, AllocateProducerIds, Chosen, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome,
+        RegisterNode, ReplaceNode, SetNodeLiveness,
     },
     creation::GroupMember,
     node::Registration,
@@ -214,7 +214,7 @@ fn a_wiped_node_gets_new_replicas_and_its_old_directory_never_comes_back() {
     assert_eq!(image.node(NodeId(2)).unwrap().directory, directory(12));
 
     let delta = image.changes_since(&before);
-    let ids = |replicas: &[super::super::topic::Replica]| replicas.iter().map(|r| r.id.0).collect::<Vec<_>>();
+    let ids = |replicas: &[crate::metadata::Replica]| replicas.iter().map(|r| r.id.0).collect::<Vec<_>>();
     let partitions = &delta.changed[0].partitions;
     assert_eq!(partitions.iter().map(|p| ids(&p.replicas)).collect::<Vec<_>>(), [[4, 11], [12, 7], [8, 9]]);
     assert_eq!(partitions.iter().map(|p| ids(p.created_with())).collect::<Vec<_>>(), [[4, 5], [6, 7], [8, 9]]);
