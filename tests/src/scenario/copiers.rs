@@ -26,6 +26,9 @@ const OUTPUT: &str = "output";
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Between two input records.
 const PAUSE: Duration = Duration::from_millis(2);
+/// The same behind the proxy. It closes a connection in most transactions, which costs a client up to a second, and copiers
+/// take at most 500 records per transaction.
+const PAUSE_WITH_PROXY: Duration = Duration::from_millis(20);
 /// A program that counts does so by the record's number modulo this.
 const COUNTERS: u64 = 7;
 
@@ -60,7 +63,9 @@ pub(super) fn run(copies: usize, rounds: usize, has_proxy: bool, command: &[&str
     let mut writer = writer.stdin(Stdio::piped()).spawn().expect("kauri can be run");
     let writer = thread::spawn(move || {
         let (mut input, mut written) = (writer.stdin.take().expect("it is piped"), 0);
-        while stopped.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
+        while stopped.recv_timeout(if has_proxy { PAUSE_WITH_PROXY } else { PAUSE })
+            == Err(mpsc::RecvTimeoutError::Timeout)
+        {
             writeln!(input, "{written} {written}").expect("the writer runs");
             written += 1;
         }

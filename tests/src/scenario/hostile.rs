@@ -409,7 +409,12 @@ fn flood(target: &Target, scale: usize) {
                     .bind("127.0.0.2:0".parse().expect("it is an address"))
                     .expect("all of 127.0.0.0/8 is this machine");
                 let address = target.address.parse().expect("a node has an address");
-                open.push(socket.connect(address).await.expect("a listener takes connections"));
+                match socket.connect(address).await {
+                    // The node has closed a connection too many before this side saw it established.
+                    Err(error)
+                        if error.kind() == io::ErrorKind::ConnectionReset && open.len() >= CONNECTIONS_PER_ADDRESS => {}
+                    result => open.push(result.expect("a listener takes connections")),
+                }
             }
             // The node may see connections in another order than they were made in.
             let reads = open.into_iter().map(|mut stream| async move { stream.read(&mut [0]).await });

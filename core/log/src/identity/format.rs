@@ -14,7 +14,7 @@ use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
 /// Stands for the whole directory: a start reads this file first.
-const VERSION: u16 = 5;
+const VERSION: u16 = 6;
 /// Magic, version, zero, CRC.
 const PREFIX_BYTES: usize = 16;
 /// A copy takes whole blocks.

@@ -211,9 +211,9 @@ fn the_format_is_what_it_was() {
         boot: BootNumber(2),
     };
     let identity = Identity { trust: DirectoryState::AcksLost, is_needed: true, before: Some(before), ..identity };
-    let mut copy = golden(include_str!("identity-v5.hex"));
+    let mut copy = golden(include_str!("identity-v6.hex"));
     copy.resize(4096, 0);
     let file = [&copy[..], &copy].concat();
-    assert_eq!(identity.encode(), file, "the format of version 5 never changes");
+    assert_eq!(identity.encode(), file, "the format of version 6 never changes");
     assert_eq!(Identity::decode(&file.into()).unwrap(), identity);
 }

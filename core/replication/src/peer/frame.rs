@@ -202,7 +202,8 @@ impl Frame {
             if flags & !(FLAG_CLUSTER | FLAG_ECHO) != 0 {
                 return Some(Err(FrameError::Flags(flags)));
             }
-            if let Some(node) = [from, to].into_iter().find(|node| node.0 < 0) {
+            // A negative receiver stands for any node: see `guests`.
+            if let node @ NodeId(..0) = from {
                 return Some(Err(FrameError::Node(node.0)));
             }
             Some(Ok(Header {

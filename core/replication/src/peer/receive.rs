@@ -181,7 +181,7 @@ impl Peers {
         if header.to != self.own.node && !is_introduction {
             return Err(Rejection::WrongReceiver(header.to));
         }
-        if header.from.0 < 0 || header.from == self.own.node && !is_introduction {
+        if header.from == self.own.node && !is_introduction {
             return Err(Rejection::UnknownNode(header.from));
         }
         if let (Some(ours), Some(theirs)) = (self.own.cluster, header.cluster)

@@ -225,7 +225,7 @@ fn experiment() {
         let (nodes, racks) = (5 + rng.below(7) as usize, rng.below(5) as usize);
         let most = [3, 6, 15, 39][rng.below(4) as usize];
         let topics: Vec<_> =
-            (0..5).map(|_| (1 + rng.below(most) as i32, 2 + rng.below(4) as i16, rng.next_u64())).collect();
+            (0..11).map(|_| (1 + rng.below(most) as i32, 2 + rng.below(4) as i16, rng.next_u64())).collect();
         if let Err(error) = check_even(nodes, racks, topics.clone()) {
             failures += 1;
             if failures < 6 {
@@ -234,6 +234,19 @@ fn experiment() {
         }
     }
     assert_eq!(failures, 0);
+}
+
+/// Here the small topics went to nodes that led much already, and one node led three partitions more than another.
+#[test]
+fn small_topics_reach_the_nodes_that_lead_least() {
+    let topics = vec![
+        (37, 2, 4_665_479_416_681_311_760),
+        (12, 5, 918_547_692_550_141_739),
+        (3, 5, 5_769_268_953_455_987_556),
+        (4, 3, 14_277_865_178_690_924_295),
+        (4, 2, 14_065_237_189_814_631_760),
+    ];
+    check_even(11, 0, topics).unwrap();
 }
 
 /// Here no replica could go from the fullest node to the emptiest one: each partition of one had the other, too, or the

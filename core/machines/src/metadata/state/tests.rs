@@ -10,10 +10,10 @@ use proptest::prelude::*;
 
 use super::{super::image::MetadataDelta, *};
 use crate::metadata::{
-    GroupCreation,
+    GroupCreation, MoveCause,
     commands::{
-        AddPartitions, AllocateProducerIds, Chosen, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome,
-        RegisterNode, ReplaceNode, SetNodeLiveness,
+        AddPartitions, AllocateProducerIds, Change, Chosen, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome,
+        MoveReport, Reassign, Reassignment, RegisterNode, ReplaceNode, ReportMoves, SetNodeLiveness,
     },
     creation::GroupMember,
     node::Registration,
@@ -240,10 +240,28 @@ fn a_wiped_node_gets_new_replicas_and_its_old_directory_never_comes_back() {
     replica.apply(down(2, 1)).unwrap();
     replica.apply(replace(2, 22)).unwrap();
     let partition = replica.image().topic(topic_id(1)).unwrap().partitions[0].clone();
-    assert_eq!((ids(&partition.replicas), ids(&partition.created)), (vec![4, 14], vec![4, 5]));
+    assert_eq!((ids(&partition.replicas), ids(&partition.created)), (vec![4, 15], vec![4, 5]));
     let mut image = Vec::new();
     replica.state.encode_image(&mut image);
     assert_eq!(MetadataState::restore_image(&image), Ok(replica.state));
+}
+
+#[test]
+fn a_node_that_joins_takes_the_place_of_a_member_only_at_its_address() {
+    let mut replica = Replica::formed(3);
+    replica.apply(register(2, 1)).unwrap();
+    replica.apply(down(2, 1)).unwrap();
+    let join = |node, address: &str| {
+        let MetadataCommand::ReplaceNode(ReplaceNode(mut command)) = replace(node, 10 + node) else { unreachable!() };
+        command.registration.peer_address = address.to_owned();
+        MetadataCommand::JoinNode(crate::metadata::commands::JoinNode(command))
+    };
+    assert_eq!(replica.apply(join(2, "elsewhere:1")), Err(Refusal::NodeIdTaken(NodeId(2))));
+    replica.apply(join(2, "p:1")).unwrap();
+    assert_eq!(replica.image().node(NodeId(2)).unwrap().replaced, [directory(2)]);
+    let joined = replica.apply(join(4, "new:1")).unwrap();
+    assert_eq!(replica.apply(join(4, "new:1")), Ok(joined));
+    assert!(replica.image().is_live(NodeId(4)) && !replica.image().node(NodeId(4)).unwrap().voter);
 }
 
 #[test]
@@ -427,13 +445,14 @@ fn golden_image() {
         &[0, 0, 0, 1], &[0, 0, 0, 1], &[1], &[9; 16], &[0, 0, 0, 1], &[1; 16], &[0, 0, 0, 0, 0, 0, 0, 4], &[1],
         &[0], &[1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 1], &[0, 9], b"PLAINTEXT", &[0, 5], b"node1", &[0x23, 0x84],
         &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, 1, 2],
+        &[0, 0, 0, 0, 0, 0, 0, 6], &[0, 0, 0, 0], &[0],
         &[0, 0, 0, 0], &[2], &[0, 0, 0, 0],
-        &[0, 0, 0, 1], &[6; 16], &[0, 1], b"u", &[1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0],
-        &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 0, 0, 0, 0, 21],
+        &[0, 0, 0, 1], &[6; 16], &[0, 1], b"u", &[1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0], &[0],
+        &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 0, 0, 0, 0, 21], &[0, 0, 0, 0, 0, 0, 0, 6], &[0; 8],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 1], &[9; 16],
-        &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 1], &[1; 16],
+        &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 1], &[1; 16], &[0, 0, 0],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1],
-        &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 0, 0, 0, 0, 6], &[0, 0, 0, 0, 0, 0, 0, 0], &[0, 0, 0, 0, 0, 0, 0, 21],
+        &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 0, 0, 0, 0, 7], &[0, 0, 0, 0, 0, 0, 0, 0], &[0, 0, 0, 0, 0, 0, 0, 21],
     ]
     .concat();
     assert_eq!(image, golden);
@@ -451,6 +470,17 @@ fn any_command() -> impl Strategy<Value = MetadataCommand> {
             create(name, id, &nodes.iter().map(Vec::as_slice).collect::<Vec<_>>())
         }),
         (0u8..8).prop_map(delete),
+        (1u64..6, proptest::option::of(proptest::collection::vec((1..6).prop_map(NodeId), 0..4))).prop_map(
+            |(group, nodes)| {
+                let change = nodes.map_or(Change::Cancel, |nodes| Change::To(nodes, MoveCause::Operator));
+                let partitions = vec![Reassignment { group: GroupId(group), change, planned_from: None }];
+                MetadataCommand::Reassign(Reassign { at: Wall(0), partitions })
+            }
+        ),
+        (1u64..6, 1u64..40).prop_map(|(group, number)| {
+            let reports = [MoveReport::Spent(ReplicaId(number)), MoveReport::Reached(AssignmentNumber(number))];
+            MetadataCommand::ReportMoves(ReportMoves(reports.map(|report| (GroupId(group), report)).into()))
+        }),
         (0u8..8, 0u32..6, proptest::collection::vec(proptest::collection::vec(1..5, 1..4), 0..3)).prop_map(
             |(id, to, nodes): (_, _, Vec<Vec<i32>>)| add(id, to, &nodes.iter().map(Vec::as_slice).collect::<Vec<_>>())
         ),

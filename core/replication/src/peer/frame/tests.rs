@@ -120,12 +120,12 @@ fn the_bytes_of_version_1_are_these() {
     raft(&mut frame, append(&[Bytes::from_static(b"abc")]));
     section::encode_control(ControlKind(0x0102), [Bytes::from_static(b"xyz")], &mut frame);
     let golden = concat!(
-        "0000012e",                                                 // length of what follows
+        "00000135",                                                 // length of what follows
         "4b415552",                                                 // magic
         "0001",                                                     // version
         "00",                                                       // lane
         "03",                                                       // flags
-        "ee578afb",                                                 // checksum
+        "6af42116",                                                 // checksum
         "c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1",                         // cluster
         "00000001",                                                 // from
         "00000002",                                                 // to
@@ -142,10 +142,12 @@ fn the_bytes_of_version_1_are_these() {
         "0000000000000005",                                         // received, bulk lane: link
         "0000000000000014",                                         // frame
         "01",                                                       // hello
-        "0000004f",                                                 // its length
+        "00000056",                                                 // its length
         "d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1",                         // directory
         "8000000000000001",                                         // link
         "000000000000feed",                                         // configuration
+        "00000003",                                                 // length of the peer address
+        "703a31",                                                   // peer address
         "00000008",                                                 // length of the host
         "62726f6b65722d31",                                         // host
         "2384",                                                     // port

@@ -206,7 +206,7 @@ fn a_peer_that_is_forgotten_is_left_alone_and_one_that_moved_is_dialled_again() 
     world.turn(A);
     let dials = world.node(A).dials;
     world.run_for(5000);
-    assert!(world.verdicts(A, B).is_empty());
+    assert_eq!(world.verdicts(A, B).len(), 1, "it is down, so that nobody waits for it");
     assert_eq!(world.node(A).dials, dials);
     assert!(!world.is_up(A, B) && world.is_up(A, C));
     assert!(!world.is_up(B, A), "B hears nothing of A any more");

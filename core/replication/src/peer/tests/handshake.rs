@@ -430,3 +430,32 @@ fn an_absurd_header_is_survived() {
     assert!(!door.peers.is_up(B), "an echo of what was never sent proves nothing");
     assert_eq!(door.peers.median_clock_offset(door.now), None);
 }
+
+#[test]
+fn guests_are_dialled_at_the_address_that_they_tell_and_are_bounded_and_forgotten() {
+    let mut door = Door::new();
+    door.peers.admit_guests(addresses(&[A, B, C]));
+    let guests = 100..100 + limits::PEER_GUESTS_MAX as i32;
+    let mut dialled = std::collections::BTreeSet::new();
+    let mut introduce = |door: &mut Door, node: i32| {
+        let link = LinkId(node as u64);
+        door.input(Input::LinkAccepted { link });
+        let header = Header { from: NodeId(node), to: NodeId(-1), cluster: None, ..header(1) };
+        let frame: Bytes =
+            greeting(&Hello { address: format!("guest{node}:1"), ..hello(1) }).finish(&header).concat().into();
+        door.peers.handle(door.now, &Input::LinkFrame { link, frame: frame.slice(PREFIX_BYTES..) });
+        let mut effects = Effects::default();
+        door.peers.poll(door.now, 0, &mut effects, &mut door.events);
+        assert!(effects.peer_closes.contains(&link));
+        dialled.extend(
+            effects.peer_dials.into_iter().map(|dial| dial.address).filter(|address| address.starts_with("guest")),
+        );
+        dialled.contains(&format!("guest{node}:1"))
+    };
+    assert!(guests.clone().all(|node| introduce(&mut door, node)));
+    assert!(!introduce(&mut door, guests.end));
+    assert_eq!(door.peers.others().collect::<Vec<_>>(), [B, C]);
+    door.now.monotonic = door.now.monotonic + std::time::Duration::from_secs(11);
+    door.peers.tick(door.now);
+    assert!(introduce(&mut door, guests.end + 1));
+}
