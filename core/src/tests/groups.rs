@@ -178,11 +178,9 @@ fn a_group_outlives_a_restart_of_all_nodes() {
     assert_eq!(committed(&mut world, alone.connection), 7);
     // Nothing is heard of it any more.
     world.run_for(Duration::from_secs(15));
-    eprintln!(
-        "{node} {:?} {:#?}",
-        world.leader(COORDINATOR),
-        world.nodes[&node].shard.as_ref().unwrap().broker().unwrap().image().partitions().collect::<Vec<_>>()
-    );
+    // The preferred replica may have taken over.
+    let node = coordinator(&mut world);
+    alone.connection = world.connect(node);
     assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
     assert_eq!(commit(&mut world, &alone, 9), ErrorCode::UnknownMemberId);
     assert_eq!(committed(&mut world, alone.connection), 7, "what it has committed stays");

@@ -250,7 +250,10 @@ impl ControllerClient {
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let loading = if let MetadataReadiness::Loading { until } = self.readiness { until } else { None };
         let register = self.register_at.filter(|_| self.has_cluster);
-        [loading, register, self.calls.next_deadline(), self.reads.next_deadline()].into_iter().flatten().min()
+        [loading, register, self.producer_ids.retry_at, self.calls.next_deadline(), self.reads.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether the call still waits for a result from this node.

@@ -25,7 +25,8 @@ pub(super) struct ProducerIds {
     /// What is left of each block: the next id, and the one behind the last.
     blocks: VecDeque<(i64, i64)>,
     asked: bool,
-    not_before: Monotonic,
+    /// After a failure.
+    pub(super) retry_at: Option<Monotonic>,
     waiting: BTreeSet<RequestId>,
 }
 
@@ -55,7 +56,8 @@ impl ProducerIds {
     /// Whether a block should be asked for now; the caller does so and reports with `arrived` or `failed`.
     pub(super) fn should_ask(&mut self, now: Monotonic) -> bool {
         let left: i64 = self.blocks.iter().map(|(next, end)| end - next).sum();
-        let ask = !self.asked && left < REFILL_BELOW && now >= self.not_before;
+        self.retry_at.take_if(|at| *at <= now);
+        let ask = !self.asked && left < REFILL_BELOW && self.retry_at.is_none();
         self.asked |= ask;
         ask
     }
@@ -78,7 +80,7 @@ impl ProducerIds {
     /// Ask again later.
     pub(super) fn failed(&mut self, now: Monotonic) {
         self.asked = false;
-        self.not_before = now + RETRY;
+        self.retry_at = Some(now + RETRY);
     }
 }
 

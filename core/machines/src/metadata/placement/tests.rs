@@ -216,26 +216,6 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
     Ok(())
 }
 
-#[test]
-#[ignore]
-fn experiment() {
-    let mut rng = kauri_base::rng::Stream::new(1, NodeId(1), "x", 1);
-    let mut failures = 0;
-    for _ in 0..60_000 {
-        let (nodes, racks) = (5 + rng.below(7) as usize, rng.below(5) as usize);
-        let most = [3, 6, 15, 39][rng.below(4) as usize];
-        let topics: Vec<_> =
-            (0..11).map(|_| (1 + rng.below(most) as i32, 2 + rng.below(4) as i16, rng.next_u64())).collect();
-        if let Err(error) = check_even(nodes, racks, topics.clone()) {
-            failures += 1;
-            if failures < 6 {
-                println!("{nodes} {racks} {topics:?} {error}");
-            }
-        }
-    }
-    assert_eq!(failures, 0);
-}
-
 /// Here the small topics went to nodes that led much already, and one node led three partitions more than another.
 #[test]
 fn small_topics_reach_the_nodes_that_lead_least() {
