@@ -89,6 +89,8 @@ macro_rules! with_api_table {
                 elect_leaders::{ElectLeadersRequest, ElectLeadersResponse};
             IncrementalAlterConfigs = 44, supported 0..=1, advertised from 0, flexible from 1,
                 incremental_alter_configs::{IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse};
+            AlterPartitionReassignments = 45, supported 0..=1, advertised from 0, flexible from 0,
+                alter_partition_reassignments::{AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse};
             ListPartitionReassignments = 46, supported 0..=0, advertised from 0, flexible from 0,
                 list_partition_reassignments::{ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse};
             OffsetDelete = 47, supported 0..=0, advertised from 0, flexible from 1,
@@ -109,6 +111,8 @@ macro_rules! with_api_table {
                 describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
             DescribeProducers = 61, supported 0..=0, advertised from 0, flexible from 0,
                 describe_producers::{DescribeProducersRequest, DescribeProducersResponse};
+            UnregisterBroker = 64, supported 0..=0, advertised from 0, flexible from 0,
+                unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
             DescribeTransactions = 65, supported 0..=0, advertised from 0, flexible from 0,
                 describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
             ListTransactions = 66, supported 0..=2, advertised from 0, flexible from 0,
@@ -117,6 +121,13 @@ macro_rules! with_api_table {
                 list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
             DescribeTopicPartitions = 75, supported 0..=0, advertised from 0, flexible from 0,
                 describe_topic_partitions::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
+            // Kauri's own. Clients skip keys that they do not know; other brokers have theirs from 10000 and 15000 on.
+            AlterNodes = 21000, supported 0..=0, advertised from 0, flexible from 0,
+                alter_nodes::{AlterNodesRequest, AlterNodesResponse};
+            DescribeBalance = 21001, supported 0..=0, advertised from 0, flexible from 0,
+                describe_balance::{DescribeBalanceRequest, DescribeBalanceResponse};
+            UnpinPartitions = 21002, supported 0..=0, advertised from 0, flexible from 0,
+                unpin_partitions::{UnpinPartitionsRequest, UnpinPartitionsResponse};
         }
     };
 }
@@ -173,7 +184,6 @@ static LACKING: &[(i16, &str)] = &[
     (39, "RenewDelegationToken"),
     (40, "ExpireDelegationToken"),
     (41, "DescribeDelegationToken"),
-    (45, "AlterPartitionReassignments"),
     (52, "Vote"),
     (53, "BeginQuorumEpoch"),
     (54, "EndQuorumEpoch"),
@@ -183,7 +193,6 @@ static LACKING: &[(i16, &str)] = &[
     (59, "FetchSnapshot"),
     (62, "BrokerRegistration"),
     (63, "BrokerHeartbeat"),
-    (64, "UnregisterBroker"),
     (67, "AllocateProducerIds"),
     (68, "ConsumerGroupHeartbeat"),
     (69, "ConsumerGroupDescribe"),
@@ -252,6 +261,12 @@ pub struct Api {
 }
 
 impl Api {
+    /// Whether Apache Kafka lacks it.
+    #[must_use]
+    pub const fn is_own(&self) -> bool {
+        self.key as i16 >= ApiKey::AlterNodes as i16
+    }
+
     #[inline]
     #[must_use]
     pub const fn is_flexible(&self, version: i16) -> bool {

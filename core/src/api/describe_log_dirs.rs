@@ -38,12 +38,13 @@ pub(super) fn start(
     }
     let topics =
         topics.into_iter().map(|(name, partitions)| DescribeLogDirsTopic { name: Str::from(name), partitions });
+    let (space, signed) = (broker.disk_space(), |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
     let result = DescribeLogDirsResult {
         log_dir: Str::from(broker.config.directory.as_str()),
         topics: topics.collect(),
-        total_bytes: -1,
-        // How large the file system is, only the node's driver could tell; that nothing fits, the writes do.
-        usable_bytes: if broker.has_full_disk() { 0 } else { -1 },
+        total_bytes: space.map_or(-1, |space| signed(space.total_bytes)),
+        // Writes also fail for a quota, and before the driver's next report.
+        usable_bytes: if broker.has_full_disk() { 0 } else { space.map_or(-1, |space| signed(space.free_bytes)) },
         ..Default::default()
     };
     done(context, &DescribeLogDirsResponse { results: vec![result], ..Default::default() })

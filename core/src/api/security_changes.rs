@@ -27,7 +27,7 @@ pub(super) trait Results: Message + Send + 'static {
 }
 
 waits_for! {
-    enum Decided {
+    pub(super) enum Decided {
         Controller { outcome: Result<MetadataOutcome, ControllerError> },
     }
 }

@@ -89,7 +89,8 @@ table! {
     DeleteGroups: delete_groups::start, [Delete Group], Responses, Drop;
     ElectLeaders: elect_leaders::start, [Alter Cluster], Responses, Drop;
     IncrementalAlterConfigs: alter_configs::start_incremental, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster], Responses, Drop;
-    ListPartitionReassignments: list_partition_reassignments::start, [Describe Cluster], Responses, Drop;
+    AlterPartitionReassignments: reassignments::alter, [Alter Cluster], Responses, Drop;
+    ListPartitionReassignments: reassignments::list, [Describe Cluster], Responses, Drop;
     OffsetDelete: offset_delete::start, [Delete Group, Read Topic], Responses, Drop;
     DescribeClientQuotas: quotas::describe, [DescribeConfigs Cluster], Responses, Drop;
     AlterClientQuotas: quotas::alter, [AlterConfigs Cluster], Responses, Drop;
@@ -98,10 +99,14 @@ table! {
     DescribeQuorum: describe_quorum::start, [Describe Cluster], Responses, Drop;
     DescribeCluster: describe_cluster::start, [], Responses, Drop;
     DescribeProducers: describe_producers::start, [Read Topic], Responses, Drop;
+    UnregisterBroker: nodes::unregister, [Alter Cluster], Responses, Drop;
     DescribeTransactions: describe_transactions::start, [Describe TransactionalId, Describe Topic], Responses, Drop;
     ListTransactions: list_transactions::start, [Describe TransactionalId], Responses, Drop;
     ListConfigResources: list_config_resources::start, [DescribeConfigs Cluster], Responses, Drop;
     DescribeTopicPartitions: describe_topic_partitions::start, [Describe Topic], Responses, Drop;
+    AlterNodes: nodes::alter, [Alter Cluster], Responses, Drop;
+    DescribeBalance: describe_balance::start, [Describe Cluster], Responses, Drop;
+    UnpinPartitions: reassignments::unpin, [Alter Cluster], Responses, Drop;
 }
 
 #[cfg(test)]

@@ -80,6 +80,7 @@ pub(crate) struct NodeStatus {
     pub(crate) node: NodeId,
     pub(crate) intent: NodeIntent,
     pub(crate) is_up: bool,
+    pub(crate) down_for: Duration,
     pub(crate) is_voter: bool,
     /// Including those that are coming or leaving.
     pub(crate) replicas: usize,
@@ -307,6 +308,11 @@ impl Broker {
         })
     }
 
+    /// The file system of the data directory, as the driver last reported it.
+    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
+        self.balancing.disk
+    }
+
     /// The partitions with a move under way.
     pub(crate) fn moving_partitions(&self) -> impl Iterator<Item = &Partition> {
         self.balancing.moving.iter().filter_map(|group| self.image.partition_of_group(*group))
@@ -360,7 +366,8 @@ impl Broker {
             let ((replicas, leaders), known) = (counts.get(&node.id).copied().unwrap_or_default(), facts.node(node.id));
             let bytes = known.replicas.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
             let (intent, is_up, is_voter) = (node.intent, node.is_live(), node.voter);
-            NodeStatus { node: node.id, intent, is_up, is_voter, replicas, leaders, bytes, disk: known.disk }
+            let NodeFacts { down_for, disk, .. } = known;
+ NodeStatus { node: node.id, intent, is_up, down_for, is_voter, replicas, leaders, bytes, disk }
         };
         image.nodes().map(status).collect()
     }

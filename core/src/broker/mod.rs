@@ -11,7 +11,7 @@ mod active_groups;
 mod append;
 mod apply;
 mod backpressure;
-mod balancing;
+pub(crate) mod balancing;
 pub mod broker_config;
 mod checkpoint;
 mod cluster_formation;

@@ -152,6 +152,9 @@ macro_rules! each_request {
             ApiKey::TxnOffsetCommit => $check!(TxnOffsetCommitRequest),
             ApiKey::DescribeTransactions => $check!(DescribeTransactionsRequest),
             ApiKey::ListTransactions => $check!(ListTransactionsRequest),
+            ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsRequest),
+            ApiKey::UnregisterBroker => $check!(UnregisterBrokerRequest),
+            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions => unreachable!("Kauri's own"),
         }
     };
 }
@@ -208,13 +211,16 @@ macro_rules! each_response {
             ApiKey::TxnOffsetCommit => $check!(TxnOffsetCommitResponse),
             ApiKey::DescribeTransactions => $check!(DescribeTransactionsResponse),
             ApiKey::ListTransactions => $check!(ListTransactionsResponse),
+            ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsResponse),
+            ApiKey::UnregisterBroker => $check!(UnregisterBrokerResponse),
+            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions => unreachable!("Kauri's own"),
         }
     };
 }
 
 #[test]
 fn every_request_of_every_version_agrees() {
-    for api in API_TABLE {
+    for api in API_TABLE.iter().filter(|api| !api.is_own()) {
         for version in api.supported.min..=api.supported.max {
             macro_rules! check {
                 ($message:ident) => {
@@ -228,7 +234,7 @@ fn every_request_of_every_version_agrees() {
 
 #[test]
 fn every_response_of_every_version_agrees() {
-    for api in API_TABLE {
+    for api in API_TABLE.iter().filter(|api| !api.is_own()) {
         for version in api.supported.min..=api.supported.max {
             macro_rules! check {
                 ($message:ident) => {
@@ -242,7 +248,7 @@ fn every_response_of_every_version_agrees() {
 
 #[test]
 fn what_the_oracle_sends_by_default_is_understood() {
-    for api in API_TABLE {
+    for api in API_TABLE.iter().filter(|api| !api.is_own()) {
         for version in api.supported.min..=api.supported.max {
             macro_rules! check {
                 ($message:ident) => {{
@@ -258,7 +264,7 @@ fn what_the_oracle_sends_by_default_is_understood() {
 
 #[test]
 fn our_defaults_can_be_sent_in_every_version() {
-    for api in API_TABLE {
+    for api in API_TABLE.iter().filter(|api| !api.is_own()) {
         for version in api.supported.min..=api.supported.max {
             macro_rules! check {
                 ($message:ident) => {
@@ -276,7 +282,7 @@ fn our_defaults_can_be_sent_in_every_version() {
 
 #[test]
 fn header_versions_and_headers_agree() {
-    for api in API_TABLE {
+    for api in API_TABLE.iter().filter(|api| !api.is_own()) {
         for version in api.supported.min..=api.supported.max {
             macro_rules! check_request {
                 ($message:ident) => {

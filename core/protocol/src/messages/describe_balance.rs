@@ -1,0 +1,74 @@
+//! DescribeBalance (21001, Kauri's own): the nodes, the moves under way and the balancer's plan. Only the controller knows them.
+
+use crate::error::ErrorCode;
+use crate::wire::Str;
+
+message! {
+    DescribeBalance request -> DescribeBalanceResponse
+    pub struct DescribeBalanceRequest {
+        /// The plan is made as if these nodes were leaving.
+        assume_leaving: Vec<i32> [0..],
+    }
+}
+
+message! {
+    DescribeBalance response
+    pub struct DescribeBalanceResponse {
+        throttle_time_ms: i32 [0..],
+        error_code: ErrorCode [0..],
+        error_message: Option<Str> [0..],
+        /// Also with NOT_CONTROLLER; -1 if the node knows none.
+        controller_id: i32 [0..] = -1,
+        /// `auto`, `suggest` or `off`.
+        mode: Str [0..],
+        /// Partitions whose nodes an operator chose.
+        pinned_partitions: i32 [0..],
+        nodes: Vec<BalanceNode> [0..],
+        /// Those under way, then those planned in the order in which they start, then those that cannot be planned.
+        moves: Vec<BalanceMove> [0..],
+    }
+}
+
+structure! {
+    pub struct BalanceNode {
+        node_id: i32 [0..],
+        /// `active`, `cordoned`, `maintenance` or `leaving`.
+        intent: Str [0..],
+        is_up: bool [0..],
+        /// For how long the controller has known that it is down.
+        down_ms: i64 [0..],
+        /// It votes in the metadata group.
+        is_voter: bool [0..],
+        rack: Option<Str> [0..],
+        /// `host:port` of its listener for peers; empty if it never started.
+        peer_address: Str [0..],
+        /// Including those that are coming or leaving.
+        replicas: i32 [0..],
+        leaders: i32 [0..],
+        /// Of those, partitions that have no other replica to lead them.
+        sole_replicas: i32 [0..],
+        bytes: i64 [0..],
+        /// Of its file system; -1 if unknown.
+        total_bytes: i64 [0..] = -1,
+        usable_bytes: i64 [0..] = -1,
+    }
+}
+
+structure! {
+    pub struct BalanceMove {
+        topic: Str [0..],
+        partition_index: i32 [0..],
+        from: Vec<i32> [0..],
+        /// If no move can be planned: the nodes that can stay.
+        to: Vec<i32> [0..],
+        /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `replicas` or `leaders`.
+        cause: Str [0..],
+        /// -1 if it has not started.
+        running_ms: i64 [0..] = -1,
+        /// To be copied to all new nodes together.
+        bytes: i64 [0..],
+        bytes_left: i64 [0..],
+        /// Why it cannot begin or continue, and what to do.
+        obstacle: Option<Str> [0..],
+    }
+}

@@ -1,0 +1,23 @@
+//! UnpinPartitions (21002, Kauri's own): lets the balancer move partitions whose nodes an operator chose.
+
+use crate::error::ErrorCode;
+use crate::wire::Str;
+
+message! {
+    UnpinPartitions request -> UnpinPartitionsResponse
+    pub struct UnpinPartitionsRequest {
+        /// All if there is none.
+        topics: Option<Vec<Str>> [0..],
+    }
+}
+
+message! {
+    UnpinPartitions response
+    pub struct UnpinPartitionsResponse {
+        throttle_time_ms: i32 [0..],
+        error_code: ErrorCode [0..],
+        error_message: Option<Str> [0..],
+        /// The partitions that were pinned.
+        unpinned: i32 [0..],
+    }
+}
