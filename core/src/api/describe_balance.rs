@@ -15,16 +15,18 @@ use kauri_protocol::{
 
 use super::{Operation, Progress, RequestContext, access, done, security_changes::confirmed};
 use crate::{
-    broker::{
-        Broker,
-        balancing::{MoveStatus, NodeStatus},
-    },
+    broker::{Broker, MoveStatus, NodeStatus},
     ids::NodeId,
     metadata::{MetadataImage, NodeIntent},
     time::Now,
 };
 
-pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: DescribeBalanceRequest) -> Progress {
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: DescribeBalanceRequest,
+) -> Progress {
     if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
         return done(context, &DescribeBalanceResponse { error_code, ..Default::default() });
     }
@@ -46,7 +48,11 @@ fn describe(broker: &Broker, now: Now, request: DescribeBalanceRequest) -> Descr
         Ok(report) => report,
         Err(controller) => {
             let controller_id = controller.map_or(-1, |node| node.0);
-            return DescribeBalanceResponse { error_code: ErrorCode::NotController, controller_id, ..Default::default() };
+            return DescribeBalanceResponse {
+                error_code: ErrorCode::NotController,
+                controller_id,
+                ..Default::default()
+            };
         }
     };
     let mut sole: BTreeMap<NodeId, usize> = BTreeMap::new();

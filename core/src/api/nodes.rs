@@ -50,7 +50,9 @@ pub(super) fn alter(broker: &mut Broker, now: Now, context: &RequestContext, req
             return altered(context, checked);
         }
         match propose(broker, now, context, command) {
-            Ok(()) => wait((), |_, _, context, (), Decided::Controller { outcome }| altered(context, outcome.map(drop))),
+            Ok(()) => {
+                wait((), |_, _, context, (), Decided::Controller { outcome }| altered(context, outcome.map(drop)))
+            }
             Err(error) => altered(context, Err(error)),
         }
     })
@@ -61,7 +63,12 @@ fn altered(context: &RequestContext, result: Result<(), ControllerError>) -> Pro
     done(context, &AlterNodesResponse { error_code, error_message, ..Default::default() })
 }
 
-fn propose(broker: &mut Broker, now: Now, context: &RequestContext, command: SetNodeIntent) -> Result<(), ControllerError> {
+fn propose(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    command: SetNodeIntent,
+) -> Result<(), ControllerError> {
     let waiter = Waiter { request: context.id, part: 0 };
     broker.controller_client.call(now.monotonic, MetadataCommand::SetNodeIntent(command), waiter)
 }
@@ -88,7 +95,9 @@ pub(super) fn unregister(
         }
         wait(node, |broker, now, context, node, Decided::Controller { outcome }| match outcome {
             // A node that is removed stops, and could not respond.
-            Ok(_) if node != broker.config.node => await_removal(broker, now, context, node, now.monotonic + REMOVAL_WAIT),
+            Ok(_) if node != broker.config.node => {
+                await_removal(broker, now, context, node, now.monotonic + REMOVAL_WAIT)
+            }
             outcome => unregistered(context, outcome.map(drop)),
         })
     })

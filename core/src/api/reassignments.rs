@@ -122,7 +122,8 @@ fn plan(
     let reassignment = Reassignment { group: partition.group, change, planned_from: None };
     let (before, after) = (partition.replicas.len(), reassignment.check(image)?.1.len());
     if before != after && !may_change_factor && reassignment.change != Change::Cancel {
-        let message = format!("the replication factor would change from {before} to {after}, which the request forbids");
+        let message =
+            format!("the replication factor would change from {before} to {after}, which the request forbids");
         return Err(ControllerError::new(ErrorCode::InvalidReplicationFactor, message));
     }
     Ok(reassignment)
@@ -181,12 +182,18 @@ fn ongoing(broker: &Broker, request: ListPartitionReassignmentsRequest) -> Vec<O
     topics.into_iter().map(|(name, partitions)| OngoingTopicReassignment { name: name.into(), partitions }).collect()
 }
 
-pub(super) fn unpin(broker: &mut Broker, now: Now, context: &RequestContext, request: UnpinPartitionsRequest) -> Progress {
+pub(super) fn unpin(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: UnpinPartitionsRequest,
+) -> Progress {
     if let Err(code) = access(broker, context).cluster(Operation::Alter) {
         return unpinned(context, Err(code.into()));
     }
     confirmed(broker, now, context, request, |broker, now, context, request, read| {
-        match read.map_err(|(code, message)| ControllerError::new(code, message)).and_then(|()| pinned(broker, request)) {
+        match read.map_err(|(code, message)| ControllerError::new(code, message)).and_then(|()| pinned(broker, request))
+        {
             Ok(changes) => unpin_next(broker, now, context, changes, 0),
             Err(error) => unpinned(context, Err(error)),
         }

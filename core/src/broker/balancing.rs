@@ -367,7 +367,7 @@ impl Broker {
             let bytes = known.replicas.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
             let (intent, is_up, is_voter) = (node.intent, node.is_live(), node.voter);
             let NodeFacts { down_for, disk, .. } = known;
- NodeStatus { node: node.id, intent, is_up, down_for, is_voter, replicas, leaders, bytes, disk }
+            NodeStatus { node: node.id, intent, is_up, down_for, is_voter, replicas, leaders, bytes, disk }
         };
         image.nodes().map(status).collect()
     }

@@ -11,7 +11,7 @@ mod active_groups;
 mod append;
 mod apply;
 mod backpressure;
-pub(crate) mod balancing;
+mod balancing;
 pub mod broker_config;
 mod checkpoint;
 mod cluster_formation;
@@ -62,7 +62,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub(crate) use append::Produced;
 pub use append::Refusal;
-pub(crate) use balancing::{BalanceReport, MoveStatus, NodeStatus};
+pub(crate) use balancing::{MoveStatus, NodeStatus};
 use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use controller_client::read_index::Quorum;

@@ -31,7 +31,7 @@ message! {
     AlterPartitionReassignments response
     pub struct AlterPartitionReassignmentsResponse {
         throttle_time_ms: i32 [0..],
-        allow_replication_factor_change: bool [1..] = true,
+        allow_replication_factor_change: bool [1.., ignorable] = true,
         error_code: ErrorCode [0..],
         error_message: Option<Str> [0..],
         responses: Vec<ReassignableTopicResponse> [0..],

@@ -13,9 +13,6 @@ pub mod alter_client_quotas;
 pub mod alter_configs;
 pub mod alter_nodes;
 pub mod alter_partition_reassignments;
-pub mod describe_balance;
-pub mod unpin_partitions;
-pub mod unregister_broker;
 pub mod alter_user_scram_credentials;
 pub mod api_versions;
 pub mod create_acls;
@@ -26,6 +23,7 @@ pub mod delete_groups;
 pub mod delete_records;
 pub mod delete_topics;
 pub mod describe_acls;
+pub mod describe_balance;
 pub mod describe_client_quotas;
 pub mod describe_cluster;
 pub mod describe_configs;
@@ -61,6 +59,8 @@ pub mod sasl_authenticate;
 pub mod sasl_handshake;
 pub mod sync_group;
 pub mod txn_offset_commit;
+pub mod unpin_partitions;
+pub mod unregister_broker;
 pub mod write_txn_markers;
 
 /// The request or response of an API.
