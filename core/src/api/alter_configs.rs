@@ -26,6 +26,7 @@ use super::{
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{NodeId, Waiter},
+    limits::CONFIG_VALUE_BYTES_MAX,
     metadata::{
         MetadataCommand, MetadataOutcome,
         commands::{AlterBrokerConfigs, AlterTopicConfigs},
@@ -201,6 +202,10 @@ fn command(broker: &Broker, asked: &Asked) -> Result<MetadataCommand, Controller
         let value = value.as_ref().map(|value| value.to_string());
         let operation = match (operation, value) {
             (1, _) => ConfigOperation::Delete,
+            // `kafka-reassign-partitions --throttle` names every replica that moves. The limit applies to all moves anyway.
+            (0, Some(value)) if value.len() > CONFIG_VALUE_BYTES_MAX && name.ends_with(".throttled.replicas") => {
+                ConfigOperation::Set("*".to_owned())
+            }
             (0, Some(value)) => ConfigOperation::Set(value),
             (2, Some(value)) => ConfigOperation::Append(value),
             (3, Some(value)) => ConfigOperation::Subtract(value),

@@ -21,7 +21,7 @@ use super::{
     refusal::Refusal,
     topic_config::{
         self, ConfigKey,
-        ConfigKind::{self, Boolean, Int, Long},
+        ConfigKind::{self, Boolean, Choice, Int, Long},
         TopicDefaults,
     },
 };
@@ -39,6 +39,8 @@ enum Target {
     Topics(&'static str),
     /// A field of the node's configuration.
     Node(ConfigKind, fn(&mut NodeConfig, &str)),
+    /// Stored and shown, so that tools which set it work.
+    Stored(ConfigKind),
 }
 
 const fn topics(name: &'static str, of_topic: &'static str) -> DynamicKey {
@@ -49,6 +51,12 @@ const fn node(name: &'static str, kind: ConfigKind, set: fn(&mut NodeConfig, &st
     DynamicKey { name, target: Target::Node(kind, set) }
 }
 
+const fn stored(name: &'static str, kind: ConfigKind) -> DynamicKey {
+    DynamicKey { name, target: Target::Stored(kind) }
+}
+
+/// Bytes per second.
+const RATE: ConfigKind = Long(0, i64::MAX);
 const POSITIVE: ConfigKind = Int(1, i32::MAX);
 /// Milliseconds between two passes over all partitions.
 const INTERVAL: ConfigKind = Long(1, i32::MAX as i64);
@@ -57,11 +65,14 @@ const INTERVAL: ConfigKind = Long(1, i32::MAX as i64);
 #[rustfmt::skip]
 pub static TABLE: &[DynamicKey] = &[
     node("auto.create.topics.enable", Boolean, |node, value| node.auto_create_topics = parsed(value)),
+    node("balance.mode", Choice(&["auto", "suggest", "off"]), |node, value| node.balance = parsed(value)),
     topics("compression.type", "compression.type"),
     node("default.replication.factor", Int(1, REPLICAS_MAX as i32), |node, value| node.default_replication_factor = Some(parsed(value))),
+    node("follower.replication.throttled.rate", RATE, |node, value| node.move_bytes_per_second = Some(parsed(value))),
     node("group.max.session.timeout.ms", POSITIVE, |node, value| node.group_session_max = millis(value)),
     node("group.max.size", POSITIVE, |node, value| node.group_members_max = parsed(value)),
     node("group.min.session.timeout.ms", POSITIVE, |node, value| node.group_session_min = millis(value)),
+    stored("leader.replication.throttled.rate", RATE),
     node("log.cleaner.backoff.ms", INTERVAL, |node, value| node.compaction_check = millis(value)),
     topics("log.cleaner.delete.retention.ms", "delete.retention.ms"),
     topics("log.cleaner.max.compaction.lag.ms", "max.compaction.lag.ms"),
@@ -82,6 +93,7 @@ pub static TABLE: &[DynamicKey] = &[
     node("num.partitions", Int(1, TOPIC_PARTITIONS_MAX), |node, value| node.default_partitions = parsed(value)),
     node("offsets.retention.minutes", POSITIVE, |node, value| node.offsets_retention = Duration::from_secs(60) * parsed(value)),
     node("producer.id.expiration.ms", POSITIVE, |node, value| node.producer_id_expiration = millis(value)),
+    stored("replica.alter.log.dirs.io.max.bytes.per.second", RATE),
     node("transaction.max.timeout.ms", POSITIVE, |node, value| node.transaction_max_timeout = millis(value)),
     topics("unclean.leader.election.enable", "unclean.leader.election.enable"),
 ];
@@ -104,14 +116,14 @@ impl DynamicKey {
     pub fn of_topics(&self) -> Option<&'static ConfigKey> {
         match self.target {
             Target::Topics(name) => topic_config::find(name),
-            Target::Node(..) => None,
+            Target::Node(..) | Target::Stored(_) => None,
         }
     }
 
     pub fn kind(&self) -> ConfigKind {
         match self.target {
             Target::Topics(_) => self.of_topics().expect("the table names topic configurations").kind,
-            Target::Node(kind, _) => kind,
+            Target::Node(kind, _) | Target::Stored(kind) => kind,
         }
     }
 }
@@ -208,7 +220,8 @@ mod tests {
         let base = NodeConfig::new(NodeId(1), Vec::new(), "localhost:9092".parse().unwrap(), 0);
         for key in TABLE {
             let ends = match key.kind() {
-                _ if key.of_topics().is_some() => continue,
+                _ if !matches!(key.target, Target::Node(..)) => continue,
+                Choice(words) => [words[0], words[words.len() - 1]].map(str::to_owned),
                 Int(min, max) => [min.to_string(), max.to_string()],
                 Long(min, max) => [min.to_string(), max.to_string()],
                 _ => ["true".to_owned(), "false".to_owned()],
