@@ -14,13 +14,15 @@ use super::AdminError;
 pub enum ConfigResource {
     Topic(String),
     Broker(i32),
+    /// What is set for every broker of the cluster.
+    AllBrokers,
 }
 
 impl ConfigResource {
     pub(super) const fn code(&self) -> i8 {
         match self {
             Self::Topic(_) => 2,
-            Self::Broker(_) => 4,
+            Self::Broker(_) | Self::AllBrokers => 4,
         }
     }
 
@@ -28,6 +30,7 @@ impl ConfigResource {
         match self {
             Self::Topic(name) => name.into(),
             Self::Broker(id) => id.to_string().into(),
+            Self::AllBrokers => Str::default(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Administration: topics, configurations, the cluster, offsets, consumer groups, transactions, access rules, users, quotas.
+//! Administration: topics, configurations, the cluster, moves, offsets, consumer groups, transactions, access rules, users, quotas.
 //!
 //! Owns the operations in progress. Invariant: every operation ends exactly once, at its deadline at the latest. An
 //! operation is tried again after an error that may pass; that is safe for all of them, but what an attempt without an
@@ -6,6 +6,7 @@
 
 mod add_partitions;
 mod alter_configs;
+mod balance;
 mod create_topics;
 mod delete_records;
 mod delete_topics;
@@ -33,6 +34,7 @@ use kauri_protocol::{
 use self::{
     add_partitions::AddPartitions,
     alter_configs::AlterConfigs,
+    balance::DescribeBalance,
     create_topics::CreateTopics,
     delete_records::DeleteRecords,
     delete_topics::DeleteTopics,
@@ -42,6 +44,7 @@ use self::{
     security::AnyBroker,
 };
 pub use self::{
+    balance::{Balance, Move, NodeChange, NodeIntent, NodeStatus, Reassigned, Reassignment, Reassignments},
     create_topics::{CreatedTopic, NewTopic},
     describe_cluster::ClusterDescription,
     describe_configs::{ConfigEntry, ConfigResource},
@@ -104,6 +107,12 @@ pub enum AdminAnswer {
     AclsDeleted(Vec<Acl>, Changed),
     Users(Users),
     Quotas(Quotas),
+    Reassigned(Reassigned),
+    Reassignments(Reassignments),
+    /// How many partitions were pinned.
+    Unpinned(u64),
+    NodesAltered,
+    Balance(Balance),
 }
 
 #[derive(Debug)]
@@ -131,6 +140,7 @@ enum Task {
     AddPartitions(AddPartitions),
     DeleteRecords(DeleteRecords),
     AnyBroker(AnyBroker),
+    DescribeBalance(DescribeBalance),
 }
 
 /// What an answer means for its operation.
@@ -422,11 +432,11 @@ impl Admin {
             },
             Task::DescribeTopics(task) => (Target::Any, task.request().into()),
             Task::DescribeConfigs(task) => match task.resource {
-                ConfigResource::Topic(_) => (Target::Any, task.request().into()),
+                ConfigResource::Topic(_) | ConfigResource::AllBrokers => (Target::Any, task.request().into()),
                 ConfigResource::Broker(node) => (Target::Node(node), task.request().into()),
             },
             Task::AlterConfigs(task) => match task.resource {
-                ConfigResource::Topic(_) => match controller(&mut self.cluster) {
+                ConfigResource::Topic(_) | ConfigResource::AllBrokers => match controller(&mut self.cluster) {
                     Some(target) => (target, task.request().into()),
                     None => return,
                 },
@@ -434,6 +444,10 @@ impl Admin {
             },
             Task::DescribeCluster => (Target::Any, DescribeClusterRequest::default().into()),
             Task::AnyBroker(task) => (Target::Any, (*task.request).clone()),
+            // Whoever was named is asked once: it may be gone.
+            Task::DescribeBalance(task) => {
+                (task.controller.take().map_or(Target::Any, Target::Node), task.request.clone().into())
+            }
             Task::ListOffsets { .. } => return,
             Task::ListGroups { node } => (Target::Node(*node), ListGroupsRequest::default().into()),
             Task::ListTransactions { node, states } => (
@@ -597,6 +611,9 @@ impl Operation {
                     Err(error) => done_or_again(error),
                 }
             }
+            (Task::DescribeBalance(task), Response::DescribeBalance(response)) => {
+                task.take(response).map_or_else(done_or_again, |it| Progress::Done(Ok(AdminAnswer::Balance(it))))
+            }
             (Task::Group(task), response) => task.take(response),
             (Task::AnyBroker(task), response) => {
                 (task.interpret)(response).map_or_else(done_or_again, |answer| Progress::Done(Ok(answer)))
@@ -649,6 +666,7 @@ impl Operation {
                 | Task::DescribeLogDirs { .. }
                 | Task::Group(_)
                 | Task::AnyBroker(_)
+                | Task::DescribeBalance(_)
                 | Task::DeleteRecords(_) => {}
             }
         }
@@ -682,6 +700,7 @@ impl Operation {
             | Task::Group(_)
             | Task::AddPartitions(_)
             | Task::AnyBroker(_)
+            | Task::DescribeBalance(_)
             | Task::DeleteRecords(_) => Err(error),
         }
     }

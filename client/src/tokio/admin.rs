@@ -8,9 +8,10 @@ use kauri_protocol::wire::Str;
 use super::driver::{Machine, Owner, Shared};
 use crate::{
     admin::{
-        Acl, AclFilter, Admin, AdminAnswer, AdminError, Changed, ClusterDescription, ConfigEntry, ConfigResource,
-        CreatedTopic, GroupDescription, GroupListing, GroupOffsets, LogDirectory, NewTopic, OperationId, QuotaTarget,
-        Quotas, ScramCredential, TopicDescription, TransactionDescription, TransactionListing, Users,
+        Acl, AclFilter, Admin, AdminAnswer, AdminError, Balance, Changed, ClusterDescription, ConfigEntry,
+        ConfigResource, CreatedTopic, GroupDescription, GroupListing, GroupOffsets, LogDirectory, NewTopic, NodeChange,
+        OperationId, QuotaTarget, Quotas, Reassigned, Reassignments, ScramCredential, TopicDescription,
+        TransactionDescription, TransactionListing, Users,
     },
     cluster::ClusterConfig,
     io::{Effects, Input, Monotonic, Now},
@@ -312,6 +313,49 @@ impl Handle {
     pub async fn describe_quotas(&self) -> Result<Quotas, AdminError> {
         match self.run(|admin, now, timeout| admin.describe_quotas(now, timeout)).await? {
             AdminAnswer::Quotas(quotas) => Ok(quotas),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::reassign_partitions`].
+    pub async fn reassign_partitions<'a>(
+        &self,
+        targets: impl IntoIterator<Item = (&'a str, i32, Option<Vec<i32>>)>,
+    ) -> Result<Reassigned, AdminError> {
+        match self.run(|admin, now, timeout| admin.reassign_partitions(now, targets, timeout)).await? {
+            AdminAnswer::Reassigned(results) => Ok(results),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::list_reassignments`].
+    pub async fn list_reassignments(&self) -> Result<Reassignments, AdminError> {
+        match self.run(|admin, now, timeout| admin.list_reassignments(now, timeout)).await? {
+            AdminAnswer::Reassignments(moves) => Ok(moves),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::unpin_partitions`].
+    pub async fn unpin_partitions(&self, topics: Option<&[&str]>) -> Result<u64, AdminError> {
+        match self.run(|admin, now, timeout| admin.unpin_partitions(now, topics, timeout)).await? {
+            AdminAnswer::Unpinned(count) => Ok(count),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::alter_nodes`].
+    pub async fn alter_nodes(&self, change: NodeChange) -> Result<(), AdminError> {
+        match self.run(|admin, now, timeout| admin.alter_nodes(now, change, timeout)).await? {
+            AdminAnswer::NodesAltered => Ok(()),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::describe_balance`].
+    pub async fn describe_balance(&self, assume_leaving: &[i32]) -> Result<Balance, AdminError> {
+        match self.run(|admin, now, timeout| admin.describe_balance(now, assume_leaving, timeout)).await? {
+            AdminAnswer::Balance(balance) => Ok(balance),
             other => unexpected(&other),
         }
     }

@@ -1,0 +1,265 @@
+//! Moves partitions, changes the intent of nodes, and describes the balance of a cluster.
+//!
+//! Reassignments are Kafka's (KIP-455). The other operations use APIs of Kauri's own, and end with
+//! [`AdminError::Unsendable`] on other brokers.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        AlterNodesRequest, AlterPartitionReassignmentsRequest, DescribeBalanceRequest, DescribeBalanceResponse,
+        ListPartitionReassignmentsRequest, Request, Response, UnpinPartitionsRequest,
+        alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
+        describe_balance::{BalanceMove, BalanceNode},
+    },
+    wire::Str,
+};
+
+use super::{Admin, AdminAnswer, AdminError, OperationId, Task, security::AnyBroker};
+use crate::io::Now;
+
+/// What an operator wants of a node. Only an active node gets new replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeIntent {
+    Active,
+    Cordoned,
+    /// It hands its leaderships over, and is not replaced while it is down. Its next start makes it active.
+    Maintenance,
+    /// Its replicas move to other nodes. Then it is removed, and its process ends.
+    Leaving,
+}
+
+/// See [`Admin::alter_nodes`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeChange {
+    pub nodes: Vec<i32>,
+    pub intent: NodeIntent,
+    /// Nodes may leave although partitions have more replicas than nodes stay. Those partitions lose replicas.
+    pub lower_replicas: bool,
+    pub validate_only: bool,
+}
+
+/// What the controller knows about nodes and moves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Balance {
+    pub controller: i32,
+    /// `auto`, `suggest` or `off`.
+    pub mode: String,
+    /// Partitions whose nodes an operator chose.
+    pub pinned_partitions: u64,
+    pub nodes: BTreeMap<i32, NodeStatus>,
+    /// Those under way, then those planned in the order in which they start, then those that cannot be planned.
+    pub moves: Vec<Move>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// `None`: one that this client does not know.
+    pub intent: Option<NodeIntent>,
+    /// `None` while it is up. A new controller counts from its election.
+    pub down_for: Option<Duration>,
+    /// It votes in the metadata group.
+    pub is_voter: bool,
+    pub rack: Option<String>,
+    /// Empty if it never started.
+    pub peer_address: String,
+    /// Including those that are coming or leaving.
+    pub replicas: u64,
+    pub leaders: u64,
+    /// Partitions that have no other replica.
+    pub sole_replicas: u64,
+    pub bytes: u64,
+    /// Of its file system.
+    pub total_bytes: Option<u64>,
+    pub usable_bytes: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Move {
+    pub topic: String,
+    pub partition: i32,
+    pub from: Vec<i32>,
+    /// If no move can be planned: the nodes that can stay.
+    pub to: Vec<i32>,
+    /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `replicas` or `leaders`.
+    pub cause: String,
+    /// `None`: it has not started.
+    pub running_for: Option<Duration>,
+    /// To be copied to all new nodes together.
+    pub bytes: u64,
+    pub bytes_left: u64,
+    /// Why it cannot begin or continue, and what to do.
+    pub obstacle: Option<String>,
+}
+
+/// A move under way.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reassignment {
+    /// The target, then the nodes that leave.
+    pub replicas: Vec<i32>,
+    pub adding: Vec<i32>,
+    pub removing: Vec<i32>,
+}
+
+/// By topic and partition.
+pub type Reassignments = BTreeMap<(Str, i32), Reassignment>;
+/// A result for each topic and partition.
+pub type Reassigned = BTreeMap<(Str, i32), Result<(), AdminError>>;
+
+/// Any broker names the controller, which is asked next.
+#[derive(Debug)]
+pub(super) struct DescribeBalance {
+    pub(super) request: DescribeBalanceRequest,
+    pub(super) controller: Option<i32>,
+}
+
+impl NodeIntent {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Cordoned => "cordoned",
+            Self::Maintenance => "maintenance",
+            Self::Leaving => "leaving",
+        }
+    }
+}
+
+impl Admin {
+    /// Ends with [`AdminAnswer::Reassigned`] when the moves have begun. Each partition gets these nodes, the preferred
+    /// leader first; `None` cancels its move. Kauri's balancer leaves such a partition alone until it is unpinned.
+    pub fn reassign_partitions<'a>(
+        &mut self,
+        now: Now,
+        targets: impl IntoIterator<Item = (&'a str, i32, Option<Vec<i32>>)>,
+        timeout: Duration,
+    ) -> OperationId {
+        let mut topics: BTreeMap<&str, Vec<ReassignablePartition>> = BTreeMap::new();
+        for (topic, partition_index, replicas) in targets {
+            topics.entry(topic).or_default().push(ReassignablePartition { partition_index, replicas });
+        }
+        let topics = topics.into_iter().map(|(name, partitions)| ReassignableTopic { name: name.into(), partitions });
+        self.ask_any(
+            now,
+            AlterPartitionReassignmentsRequest { topics: topics.collect(), ..Default::default() },
+            timeout,
+        )
+    }
+
+    /// Ends with [`AdminAnswer::Reassignments`]: all moves under way.
+    pub fn list_reassignments(&mut self, now: Now, timeout: Duration) -> OperationId {
+        self.ask_any(now, ListPartitionReassignmentsRequest::default(), timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Unpinned`]. The balancer may move the partitions of these topics again; `None`: of all.
+    pub fn unpin_partitions(&mut self, now: Now, topics: Option<&[&str]>, timeout: Duration) -> OperationId {
+        let topics = topics.map(|topics| topics.iter().copied().map(Str::from).collect());
+        self.ask_any(now, UnpinPartitionsRequest { topics }, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::NodesAltered`] when all the nodes have the intent. [`Admin::describe_balance`] shows what
+    /// follows from it.
+    pub fn alter_nodes(&mut self, now: Now, change: NodeChange, timeout: Duration) -> OperationId {
+        let NodeChange { nodes: node_ids, intent, lower_replicas, validate_only } = change;
+        let intent = Str::from_static(intent.name());
+        self.ask_any(now, AlterNodesRequest { node_ids, intent, lower_replicas, validate_only }, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Balance`]. The plan is made as if the nodes of `assume_leaving` were leaving.
+    pub fn describe_balance(&mut self, now: Now, assume_leaving: &[i32], timeout: Duration) -> OperationId {
+        let request = DescribeBalanceRequest { assume_leaving: assume_leaving.to_vec() };
+        self.start(now, Task::DescribeBalance(DescribeBalance { request, controller: None }), timeout)
+    }
+
+    fn ask_any(&mut self, now: Now, request: impl Into<Request>, timeout: Duration) -> OperationId {
+        self.start(now, Task::AnyBroker(AnyBroker { request: Box::new(request.into()), interpret }), timeout)
+    }
+}
+
+fn check(error: ErrorCode, message: Option<&Str>) -> Result<(), AdminError> {
+    if error.is_ok() { Ok(()) } else { Err(AdminError::Refused { error, message: message.map(Str::detached) }) }
+}
+
+fn interpret(response: Response) -> Result<AdminAnswer, AdminError> {
+    Ok(match response {
+        Response::AlterPartitionReassignments(it) => {
+            check(it.error_code, it.error_message.as_ref())?;
+            let results = it.responses.iter().flat_map(|topic| {
+                let name = topic.name.detached();
+                topic.partitions.iter().map(move |it| {
+                    ((name.clone(), it.partition_index), check(it.error_code, it.error_message.as_ref()))
+                })
+            });
+            AdminAnswer::Reassigned(results.collect())
+        }
+        Response::ListPartitionReassignments(it) => {
+            check(it.error_code, it.error_message.as_ref())?;
+            let moves = it.topics.into_iter().flat_map(|topic| {
+                let name = topic.name.detached();
+                topic.partitions.into_iter().map(move |it| {
+                    let (replicas, adding, removing) = (it.replicas, it.adding_replicas, it.removing_replicas);
+                    ((name.clone(), it.partition_index), Reassignment { replicas, adding, removing })
+                })
+            });
+            AdminAnswer::Reassignments(moves.collect())
+        }
+        Response::UnpinPartitions(it) => {
+            check(it.error_code, it.error_message.as_ref())?;
+            AdminAnswer::Unpinned(unsigned(it.unpinned))
+        }
+        Response::AlterNodes(it) => {
+            check(it.error_code, it.error_message.as_ref())?;
+            AdminAnswer::NodesAltered
+        }
+        _ => unreachable!("a response is decoded as its request's API"),
+    })
+}
+
+impl DescribeBalance {
+    pub(super) fn take(&mut self, response: DescribeBalanceResponse) -> Result<Balance, AdminError> {
+        self.controller = Some(response.controller_id).filter(|node| *node >= 0);
+        check(response.error_code, response.error_message.as_ref())?;
+        Ok(Balance {
+            controller: response.controller_id,
+            mode: response.mode.to_string(),
+            pinned_partitions: unsigned(response.pinned_partitions),
+            nodes: response.nodes.iter().map(|node| (node.node_id, node_status(node))).collect(),
+            moves: response.moves.into_iter().map(move_status).collect(),
+        })
+    }
+}
+
+fn node_status(node: &BalanceNode) -> NodeStatus {
+    let intents = [NodeIntent::Active, NodeIntent::Cordoned, NodeIntent::Maintenance, NodeIntent::Leaving];
+    NodeStatus {
+        intent: intents.into_iter().find(|intent| intent.name() == &*node.intent),
+        down_for: (!node.is_up).then(|| Duration::from_millis(unsigned(node.down_ms))),
+        is_voter: node.is_voter,
+        rack: node.rack.as_ref().map(Str::to_string),
+        peer_address: node.peer_address.to_string(),
+        replicas: unsigned(node.replicas),
+        leaders: unsigned(node.leaders),
+        sole_replicas: unsigned(node.sole_replicas),
+        bytes: unsigned(node.bytes),
+        total_bytes: node.total_bytes.try_into().ok(),
+        usable_bytes: node.usable_bytes.try_into().ok(),
+    }
+}
+
+fn move_status(told: BalanceMove) -> Move {
+    Move {
+        topic: told.topic.to_string(),
+        partition: told.partition_index,
+        from: told.from,
+        to: told.to,
+        cause: told.cause.to_string(),
+        running_for: told.running_ms.try_into().ok().map(Duration::from_millis),
+        bytes: unsigned(told.bytes),
+        bytes_left: unsigned(told.bytes_left),
+        obstacle: told.obstacle.as_ref().map(Str::to_string),
+    }
+}
+
+fn unsigned(number: impl TryInto<u64>) -> u64 {
+    number.try_into().unwrap_or(0)
+}
