@@ -411,6 +411,13 @@ pub enum Exit {
     Refused(String),
 }
 
+impl Exit {
+    /// The cluster has removed the node, or has replaced its data directory: the directory is of no use any more.
+    pub fn is_removal(&self) -> bool {
+        matches!(self, Self::Refused(why) if why.contains("was removed from the cluster"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

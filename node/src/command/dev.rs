@@ -3,6 +3,7 @@
 //! Each node has its own listeners, data directory and threads; they talk through real sockets.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     net::TcpListener,
     path::{Path, PathBuf},
@@ -14,6 +15,7 @@ use kauri_core::{
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::NodeId,
     limits,
+    log::identity::Identity,
     security::ADMIN,
 };
 use slog::{Logger, o};
@@ -46,10 +48,11 @@ const GROUP_INITIAL_DELAY: Duration = Duration::from_millis(100);
 #[command(after_help = "Examples:\n  \
                         kauri dev                                three nodes on 127.0.0.1:9092 to 9094\n  \
                         kauri dev --nodes 1 --port 19092         one node on another port\n  \
+                        kauri dev --nodes 5                      adds nodes to the cluster of the last start\n  \
                         kauri dev --ephemeral                    forget everything at the end\n  \
                         kauri dev --secure                       with TLS, logins and access rules")]
 pub(super) struct Dev {
-    /// How many nodes [default: 3, or as many as the data directory holds]
+    /// How many nodes; more than at the last start grow the cluster [default: 3, or as many as the data directory holds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     nodes: Option<u16>,
     /// The first node listens on this port of 127.0.0.1, the others on those that follow; 0 takes any free ones
@@ -79,21 +82,24 @@ impl Dev {
     ) -> Result<(), Failure> {
         let directory = Directory::choose(self.data_dir.clone(), self.ephemeral)?;
         refuse_server_directory(directory.path())?;
-        let nodes = self.count(directory.path())?;
+        let ids = self.ids(directory.path())?;
+        let nodes = u16::try_from(ids.len()).unwrap_or(u16::MAX);
         // All ports are bound before the first node starts: a cluster that lacks a node helps nobody.
         let client_listeners = self.client_listeners(nodes)?;
         let peer_listeners = peer_listeners(nodes)?;
-        let configs = configs(&client_listeners, &peer_listeners)?;
+        let is_formed = ids.iter().any(|node| has_cluster(&node_directory(directory.path(), *node)));
+        let configs = configs(&ids, is_formed, &client_listeners, &peer_listeners)?;
 
         let key = self.secure.then(|| cluster_key(directory.path())).transpose()?;
         let log = Log::to_standard_error(self.log_format, self.log_level.0).map_err(Failure::System)?;
         let mut running = Running::new(log.logger.clone());
+        let removed = running.outlive_removals();
         let bootstrap: Vec<String> = configs.iter().map(|config| config.advertised.to_string()).collect();
         for ((mut config, client_listener), peer_listener) in
             configs.into_iter().zip(client_listeners).zip(peer_listeners)
         {
             let name = format!("node-{}", config.node);
-            let path = directory.path().join(&name);
+            let path = node_directory(directory.path(), config.node);
             config.directory = path.display().to_string();
             let data_directory = DataDirectory::open(&path)?;
             let logger = log.logger.new(o!("broker" => config.node.0));
@@ -118,21 +124,26 @@ impl Dev {
             },
         );
         log.flush();
+        // The cluster refuses their directories, which hold no records any more.
+        for node in removed.try_iter().collect::<BTreeSet<_>>() {
+            let path = node_directory(directory.path(), node);
+            fs::remove_dir_all(&path).map_err(|error| Failure::Write { path, error })?;
+        }
         result
     }
 
-    /// How many nodes to start. A data directory that was used before must be used with the same number.
-    fn count(&self, directory: &Path) -> Result<u16, Failure> {
-        let found = (1u16..).take_while(|node| directory.join(format!("node-{node}")).is_dir()).count();
-        match (self.nodes, u16::try_from(found).unwrap_or(u16::MAX)) {
-            (None, 0) => Ok(NODES_DEFAULT),
-            (None, found) => Ok(found),
-            (Some(nodes), 0) => Ok(nodes),
-            (Some(nodes), found) if nodes == found => Ok(nodes),
-            (Some(nodes), found) => {
-                Err(Failure::OtherCluster { nodes: nodes.into(), directory: directory.to_owned(), found: found.into() })
-            }
+    /// The nodes to start: those that the directory holds, and new ones behind them.
+    fn ids(&self, directory: &Path) -> Result<Vec<NodeId>, Failure> {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
+        let id = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix("node-")?.parse::<u16>().ok();
+        let found: BTreeSet<i32> = entries.filter_map(id).map(i32::from).collect();
+        let default = if found.is_empty() { NODES_DEFAULT.into() } else { found.len() };
+        let nodes = self.nodes.map_or(default, usize::from);
+        if nodes < found.len() {
+            return Err(Failure::OtherCluster { nodes, directory: directory.to_owned(), found: found.len() });
         }
+        let new = found.last().map_or(1, |last| last + 1)..;
+        Ok(found.into_iter().chain(new).take(nodes).map(NodeId).collect())
     }
 
     fn client_listeners(&self, nodes: u16) -> Result<Vec<TcpListener>, Failure> {
@@ -148,6 +159,16 @@ impl Dev {
         })?;
         ports.into_iter().map(|port| running::listen("--port", &endpoint(port))).collect()
     }
+}
+
+fn node_directory(directory: &Path, node: NodeId) -> PathBuf {
+    directory.join(format!("node-{node}"))
+}
+
+/// Whether the data directory of a node belongs to a cluster. The node reports what is wrong with the file.
+fn has_cluster(directory: &Path) -> bool {
+    let bytes = fs::read(directory.join("identity")).unwrap_or_default();
+    Identity::decode(&bytes.into()).is_ok_and(|identity| identity.cluster.is_some())
 }
 
 /// The key in the directory, which is new unless the cluster has run with one before. Its CA is written beside it.
@@ -171,24 +192,32 @@ fn refuse_server_directory(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Any free ports: where peers listen is no part of what a cluster remembers.
+/// Any free ports: an address in a node's configuration overrides the one that the cluster remembers.
 fn peer_listeners(nodes: u16) -> Result<Vec<TcpListener>, Failure> {
     (0..nodes).map(|_| TcpListener::bind((HOST, 0)).map_err(Failure::System)).collect()
 }
 
-fn configs(client_listeners: &[TcpListener], peer_listeners: &[TcpListener]) -> Result<Vec<NodeConfig>, Failure> {
+/// `is_formed`: the cluster exists, so a node with an empty directory joins it.
+fn configs(
+    ids: &[NodeId],
+    is_formed: bool,
+    client_listeners: &[TcpListener],
+    peer_listeners: &[TcpListener],
+) -> Result<Vec<NodeConfig>, Failure> {
     let count = peer_listeners.len();
     // An even number of voters tolerates no more failures than the odd number below it.
     let voters = limits::METADATA_VOTERS_MAX.min(if count.is_multiple_of(2) { count - 1 } else { count });
     let mut peers = Vec::with_capacity(count);
     for (position, listener) in peer_listeners.iter().enumerate() {
         let address = endpoint(port(listener)?).to_string();
-        peers.push(PeerConfig { node: node_id(position), address, voter: position < voters });
+        peers.push(PeerConfig { node: ids[position], address, voter: position < voters });
     }
     let mut configs = Vec::with_capacity(count);
     for (position, listener) in client_listeners.iter().enumerate() {
         let advertised = endpoint(port(listener)?);
-        let mut config = NodeConfig::new(node_id(position), peers.clone(), advertised, running::seed()?);
+        let mut config = NodeConfig::new(ids[position], peers.clone(), advertised, running::seed()?);
+        let others = peers.iter().filter(|peer| is_formed && peer.node != config.node);
+        config.join = others.map(|peer| peer.address.clone()).collect();
         // Several nodes share one disk, which is seldom a server's.
         config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
         config.wal_budget_bytes = WAL_FILES * NodeConfig::WAL_FILE_BYTES_MIN;
@@ -197,10 +226,6 @@ fn configs(client_listeners: &[TcpListener], peer_listeners: &[TcpListener]) -> 
     }
     configs.iter().for_each(|config| config.check().expect("a cluster made here is configured well"));
     Ok(configs)
-}
-
-fn node_id(position: usize) -> NodeId {
-    NodeId(i32::try_from(position + 1).expect("there are at most 64 nodes"))
 }
 
 fn endpoint(port: u16) -> Endpoint {
@@ -340,7 +365,9 @@ mod tests {
     #[test]
     fn a_cluster_of_any_size_is_configured() {
         for (nodes, voters) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (9, 5)] {
-            let configs = configs(&peer_listeners(nodes).unwrap(), &peer_listeners(nodes).unwrap()).unwrap();
+            let ids: Vec<NodeId> = (1..=nodes.into()).map(NodeId).collect();
+            let configs =
+                configs(&ids, false, &peer_listeners(nodes).unwrap(), &peer_listeners(nodes).unwrap()).unwrap();
             assert_eq!(configs.len(), usize::from(nodes));
             assert_eq!(configs[0].peers.iter().filter(|peer| peer.voter).count(), voters);
             assert!(configs.iter().all(|config| config.group_initial_delay <= Duration::from_millis(100)));

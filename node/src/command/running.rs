@@ -38,6 +38,8 @@ pub(crate) struct Running {
     logger: Logger,
     /// Whether sentences say which node they are about.
     named: bool,
+    /// Gets the nodes that the cluster has removed. Without it, such a node ends the process.
+    removed: Option<mpsc::Sender<NodeId>>,
 }
 
 enum Event {
@@ -48,7 +50,14 @@ enum Event {
 impl Running {
     pub(crate) fn new(logger: Logger) -> Self {
         allow_many_files(&logger);
-        Self { nodes: Vec::new(), logger, named: false }
+        Self { nodes: Vec::new(), logger, named: false, removed: None }
+    }
+
+    /// The other nodes go on when the cluster removes one. Returns the nodes that it removes.
+    pub(crate) fn outlive_removals(&mut self) -> mpsc::Receiver<NodeId> {
+        let (sender, receiver) = mpsc::channel();
+        self.removed = Some(sender);
+        receiver
     }
 
     /// Starts a node.
@@ -167,7 +176,7 @@ impl Running {
     }
 
     fn ends(&self) -> JoinSet<(NodeId, NodeEnd)> {
-        let watch = |(id, node): &(NodeId, Node)| end_of(*id, node.state());
+        let watch = |(id, node): &(NodeId, Node)| end_of(*id, node.state(), self.removed.clone());
         self.nodes.iter().map(watch).collect()
     }
 
@@ -188,12 +197,23 @@ impl Running {
     }
 }
 
-async fn end_of(node: NodeId, mut state: watch::Receiver<NodeState>) -> (NodeId, NodeEnd) {
+async fn end_of(
+    node: NodeId,
+    mut state: watch::Receiver<NodeState>,
+    removed: Option<mpsc::Sender<NodeId>>,
+) -> (NodeId, NodeEnd) {
     let end = match state.wait_for(|state| state.end.is_some()).await {
         Ok(state) => state.end.clone(),
         Err(_) => None,
     };
-    (node, end.unwrap_or(NodeEnd::Abandoned))
+    match (end, removed) {
+        (Some(NodeEnd::Exit(exit)), Some(removed)) if exit.is_removal() => {
+            // Whoever dropped the receiver does not want to know.
+            let _ = removed.send(node);
+            (node, NodeEnd::Exit(Exit::Stopped))
+        }
+        (end, _) => (node, end.unwrap_or(NodeEnd::Abandoned)),
+    }
 }
 
 /// Waits for a signal that is not the same request as the one before the call.
@@ -208,11 +228,16 @@ async fn another_request(mut next: impl AsyncFnMut()) {
 }
 
 async fn next_event(signals: &mut Signals, ends: &mut JoinSet<(NodeId, NodeEnd)>) -> Event {
-    tokio::select! {
-        () = signals.next() => Event::Signal,
-        Some(ended) = ends.join_next() => {
-            let (node, end) = ended.expect("watching a node does not panic");
-            Event::Ended(node, end)
+    loop {
+        tokio::select! {
+            () = signals.next() => return Event::Signal,
+            Some(ended) = ends.join_next() => {
+                let (node, end) = ended.expect("watching a node does not panic");
+                // Before a signal, only a removed node counts as stopped.
+                if end != NodeEnd::Exit(Exit::Stopped) || ends.is_empty() {
+                    return Event::Ended(node, end);
+                }
+            }
         }
     }
 }

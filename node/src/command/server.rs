@@ -1,9 +1,15 @@
 //! `kauri server`: one node of a cluster.
 
-use std::{net::ToSocketAddrs, path::PathBuf};
+use std::{
+    net::{IpAddr, ToSocketAddrs},
+    path::PathBuf,
+};
 
 use clap::Args;
-use kauri_core::{config::NodeConfig, security::Mode};
+use kauri_core::{
+    config::{Endpoint, NodeConfig},
+    security::Mode,
+};
 use slog::{Logger, info, o, warn};
 
 use super::{
@@ -14,7 +20,7 @@ use super::{
 use crate::{
     driver::{Core, DataDirectory, NodeSetup},
     logging::Log,
-    settings::{Key, Layer, ServerSettings},
+    settings::{Key, Layer, ServerSettings, SettingsError},
 };
 
 /// Runs one node of a cluster until it is asked to stop
@@ -24,7 +30,8 @@ use crate::{
                         Examples:\n  \
                         kauri server --config /etc/kauri.toml\n  \
                         kauri server --config /etc/kauri.toml --check-config\n  \
-                        kauri server --node 1 --nodes 1=127.0.0.1:9192 --data-dir /var/lib/kauri")]
+                        kauri server --node 1 --nodes 1=127.0.0.1:9192 --data-dir /var/lib/kauri\n  \
+                        kauri server --node 4 --data-dir /var/lib/kauri --listen four:9092 --join one:9192 --cluster-key cluster.key")]
 pub(super) struct Server {
     /// The configuration file (TOML)
     #[arg(long, value_name = "FILE")]
@@ -38,15 +45,21 @@ pub(super) struct Server {
     /// Where this node keeps its data
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// All nodes of the cluster and where their peers reach them, with /learner behind those that do not vote
+    /// The nodes that form a new cluster and where their peers reach them, with /learner behind those that do not vote
     #[arg(long, value_name = "ID=HOST:PORT,...")]
     nodes: Option<String>,
+    /// Peer addresses of nodes of a cluster that exists; one that answers is enough. This node joins that cluster
+    #[arg(long, value_name = "HOST:PORT,...")]
+    join: Option<String>,
     /// Where to listen for clients [default: 127.0.0.1:9092]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Where to listen for peers [default: this node's address in --nodes]
+    /// Where to listen for peers [default: this node's address in --nodes, or --peer-advertised, or 100 ports above --listen]
     #[arg(long, value_name = "HOST:PORT")]
     peer_listen: Option<String>,
+    /// Where peers reach a node that joins [default: that of --peer-listen, with the host of --advertised for 0.0.0.0]
+    #[arg(long, value_name = "HOST:PORT")]
+    peer_advertised: Option<String>,
     /// The address advertised to clients [default: that of --listen]
     #[arg(long, value_name = "HOST:PORT")]
     advertised: Option<String>,
@@ -59,6 +72,15 @@ pub(super) struct Server {
     /// The rack of this node
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
+    /// auto: the controller moves replicas to even out the cluster; suggest: it only plans; off [default: auto]
+    #[arg(long, value_name = "MODE")]
+    balance: Option<String>,
+    /// How long a node may be down before other nodes get its replicas [default: 1800000]
+    #[arg(long, value_name = "MS")]
+    replace_down_after_ms: Option<String>,
+    /// The most that this node fetches for all moves together [default: it adapts to the disk]
+    #[arg(long, value_name = "BYTES")]
+    move_bytes_per_second: Option<String>,
     /// Whether topics are created when clients first use them [default: true]
     #[arg(long, value_name = "BOOL")]
     auto_create_topics: Option<String>,
@@ -175,6 +197,7 @@ impl Server {
         let mut settings = self.settings()?;
         let security = settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
         refuse_open_listeners(&settings)?;
+        refuse_joining_from_loopback(&settings.config)?;
         if check_only {
             DataDirectory::check(&settings.data_directory)?;
             return say(&summary(&settings));
@@ -251,6 +274,11 @@ impl Server {
             .with_flag(Key::Node, self.node)
             .with_flag(Key::DataDirectory, self.data_dir)
             .with_flag(Key::Nodes, self.nodes)
+            .with_flag(Key::Join, self.join)
+            .with_flag(Key::PeerAdvertised, self.peer_advertised)
+            .with_flag(Key::Balance, self.balance)
+            .with_flag(Key::ReplaceDownAfter, self.replace_down_after_ms)
+            .with_flag(Key::MoveBytesPerSecond, self.move_bytes_per_second)
             .with_flag(Key::Listen, self.listen)
             .with_flag(Key::PeerListen, self.peer_listen)
             .with_flag(Key::Advertised, self.advertised)
@@ -301,22 +329,45 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     if settings.security.is_some() || settings.insecure {
         return Ok(());
     }
-    for (key, endpoint) in [(Key::Listen, &settings.listen), (Key::PeerListen, &settings.peer_listen)] {
-        // A name without an address fails when the node listens.
-        let mut addresses = (endpoint.host.as_str(), endpoint.port).to_socket_addrs().into_iter().flatten();
-        if addresses.any(|address| !address.ip().is_loopback()) {
-            return Err(Failure::Insecure { key: key.name(), endpoint: endpoint.clone() });
-        }
+    let listeners = [(Key::Listen, settings.listen.clone()), (Key::PeerListen, settings.peer_listen.clone())];
+    let mut endpoints = listeners.into_iter().chain(join_addresses(&settings.config).map(|it| (Key::Join, it)));
+    match endpoints.find(|(_, endpoint)| is_beyond_loopback(endpoint)) {
+        Some((key, endpoint)) => Err(Failure::Insecure { key: key.name(), endpoint }),
+        None => Ok(()),
+    }
+}
+
+/// The cluster would get a member that no other node reaches.
+fn refuse_joining_from_loopback(config: &NodeConfig) -> Result<(), SettingsError> {
+    let own =
+        &config.peers.iter().find(|peer| peer.node == config.node).expect("the configuration was checked").address;
+    let Endpoint { host, .. } = own.parse().expect("addresses of nodes were parsed");
+    let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    if is_loopback && !config.join.is_empty() && join_addresses(config).all(|it| is_beyond_loopback(&it)) {
+        return Err(SettingsError::JoinsFromLoopback { join: config.join.join(","), own: own.clone() });
     }
     Ok(())
 }
 
+fn join_addresses(config: &NodeConfig) -> impl Iterator<Item = Endpoint> {
+    config.join.iter().map(|address| address.parse().expect("addresses to join were parsed"))
+}
+
+/// A name without an address is not: it fails when the node listens or dials.
+fn is_beyond_loopback(endpoint: &Endpoint) -> bool {
+    let mut addresses = (endpoint.host.as_str(), endpoint.port).to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| !address.ip().is_loopback())
+}
+
 fn summary(settings: &ServerSettings) -> String {
     let voters = settings.config.peers.iter().filter(|peer| peer.voter).count();
+    let cluster = match &settings.config.join[..] {
+        [] => format!("of {} ({voters} voting)", settings.config.peers.len()),
+        join => format!("of the cluster at {}", join.join(",")),
+    };
     format!(
-        "The configuration is fine: node {} of {} ({voters} voting), data in {}, clients at {} (told {}), peers at {}.\n",
+        "The configuration is fine: node {} {cluster}, data in {}, clients at {} (told {}), peers at {}.\n",
         settings.config.node,
-        settings.config.peers.len(),
         settings.data_directory.display(),
         settings.listen,
         settings.config.advertised,

@@ -18,6 +18,7 @@ mod core_thread;
 mod crypto;
 mod data_directory;
 mod disk;
+mod disk_space;
 mod disk_threads;
 mod event;
 mod exposition;

@@ -27,6 +27,7 @@ use super::{
     crypto::Crypto,
     data_directory::DataDirectory,
     disk::Disk,
+    disk_space,
     disk_threads::{self, Counts, Started},
     event::{Event, Events, tell},
     links,
@@ -98,6 +99,7 @@ impl Node {
             setup;
         let (events, queue) = mpsc::channel();
         let (state, watched) = watch::channel(NodeState::default());
+        let path = data_directory.path().to_owned();
         let disk = Arc::new(Disk::new(data_directory)?);
         let Started { queues: disk, mut threads, counts } = disk_threads::start(&name, &disk, &events)?;
         let runtime = |threads, of: &str| {
@@ -126,6 +128,7 @@ impl Node {
                 logger.clone(),
             );
             listeners.push(clients_runtime.spawn(clients));
+            listeners.push(clients_runtime.spawn(disk_space::report(path, watched.clone(), events.clone())));
             if let Some(listener) = metrics_listener {
                 let monitor = Monitor::new(events.clone(), logger.clone());
                 listeners.push(clients_runtime.spawn(monitor::serve(listen(listener)?, monitor)));

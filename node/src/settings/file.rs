@@ -43,6 +43,13 @@ impl Layer {
                         layer.add(key, file.node(node, &origin)?, origin);
                     }
                 }
+                (Kind::List, DeValue::Array(items)) => {
+                    for item in items {
+                        let (origin, item) = (file.at(item.span().start), item.get_ref());
+                        let wrong = || wrong_type(origin.clone(), name, Kind::List, item);
+                        layer.add(key, text_of(Kind::Text, item).ok_or_else(wrong)?, origin);
+                    }
+                }
                 (kind, value) => match text_of(kind, value) {
                     Some(text) => layer.set(key, text, origin),
                     None => return Err(wrong_type(origin, name, kind, value)),

@@ -6,6 +6,11 @@ pub enum Key {
     Node,
     DataDirectory,
     Nodes,
+    Join,
+    PeerAdvertised,
+    Balance,
+    ReplaceDownAfter,
+    MoveBytesPerSecond,
     Listen,
     PeerListen,
     Advertised,
@@ -55,14 +60,20 @@ pub(crate) enum Kind {
     Text,
     Number,
     Switch,
+    List,
     Nodes,
 }
 
 impl Key {
-    pub const ALL: [Self; 44] = [
+    pub const ALL: [Self; 49] = [
         Self::Node,
         Self::DataDirectory,
         Self::Nodes,
+        Self::Join,
+        Self::PeerAdvertised,
+        Self::Balance,
+        Self::ReplaceDownAfter,
+        Self::MoveBytesPerSecond,
         Self::Listen,
         Self::PeerListen,
         Self::Advertised,
@@ -112,6 +123,11 @@ impl Key {
             Self::Node => "node",
             Self::DataDirectory => "data_dir",
             Self::Nodes => "nodes",
+            Self::Join => "join",
+            Self::PeerAdvertised => "peer_advertised",
+            Self::Balance => "balance",
+            Self::ReplaceDownAfter => "replace_down_after_ms",
+            Self::MoveBytesPerSecond => "move_bytes_per_second",
             Self::Listen => "listen",
             Self::PeerListen => "peer_listen",
             Self::Advertised => "advertised",
@@ -169,6 +185,7 @@ impl Key {
     pub(crate) fn kind(self) -> Kind {
         match self {
             Self::Nodes => Kind::Nodes,
+            Self::Join => Kind::List,
             Self::AutoCreateTopics | Self::Insecure | Self::AllowWithoutAcl | Self::AuditAll => Kind::Switch,
             Self::Node
             | Self::MaxConnectionsPerAddress
@@ -178,6 +195,8 @@ impl Key {
             | Self::WalBudgetBytes
             | Self::SegmentBytes
             | Self::ScrubBytesPerSecond
+            | Self::ReplaceDownAfter
+            | Self::MoveBytesPerSecond
             | Self::GroupMaxSize
             | Self::GroupInitialRebalanceDelay
             | Self::GroupMinSessionTimeout
@@ -191,6 +210,8 @@ impl Key {
             Self::DataDirectory
             | Self::Listen
             | Self::PeerListen
+            | Self::PeerAdvertised
+            | Self::Balance
             | Self::Advertised
             | Self::MetricsListen
             | Self::Rack
@@ -219,6 +240,7 @@ impl Kind {
             Self::Text => "a text",
             Self::Number => "a whole number",
             Self::Switch => "true or false",
+            Self::List => "a list of texts, written [\"...\", \"...\"]",
             Self::Nodes => "a list of tables, written [[nodes]]",
         }
     }

@@ -46,10 +46,10 @@ impl Layer {
         self
     }
 
-    /// A value in the form of the environment and of flags: several nodes are separated by commas.
+    /// A value in the form of the environment and of flags: several nodes or addresses are separated by commas.
     pub(crate) fn set_text(&mut self, key: Key, value: &str, origin: &Origin) {
         match key {
-            Key::Nodes => {
+            Key::Nodes | Key::Join => {
                 self.values.remove(&key);
                 for node in value.split(',') {
                     self.add(key, node.trim().to_owned(), origin.clone());

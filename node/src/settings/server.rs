@@ -1,9 +1,16 @@
 //! The settings of one server, read from its layers.
 
-use std::{collections::BTreeMap, fmt, io, num::NonZeroU32, path::PathBuf, str::FromStr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    num::{NonZeroU32, NonZeroU64},
+    path::PathBuf,
+    str::FromStr,
+    time::Duration,
+};
 
 use kauri_core::{
-    config::{ConfigError, Endpoint, NodeConfig, PeerConfig},
+    config::{BalanceMode, ConfigError, Endpoint, NodeConfig, PeerConfig},
     ids::NodeId,
 };
 use slog::Level;
@@ -64,6 +71,16 @@ pub enum SettingsError {
     #[error("{key} is missing: set it in the configuration file, with {variable}, or with {flag}")]
     Missing { key: &'static str, variable: String, flag: String },
     #[error(
+        "nodes is missing: set it in the configuration file, with KAURI_NODES, or with --nodes; a node for a cluster \
+         that exists needs --join instead"
+    )]
+    NoCluster,
+    #[error(
+        "join: the nodes at {join} cannot reach this one at {own}; give --listen an address of this machine that they \
+         reach, or set peer_listen and peer_advertised"
+    )]
+    JoinsFromLoopback { join: String, own: String },
+    #[error(
         "advertised is missing: clients cannot connect to {listen}, so they must be told another address, \
          with advertised in the configuration file, KAURI_ADVERTISED, or --advertised"
     )]
@@ -92,9 +109,10 @@ impl ServerSettings {
         let values = Values(layer);
 
         let node = NodeId(values.required(Key::Node, "a number from 0 to 2147483647")?);
-        let peers: Vec<PeerConfig> = values.all(Key::Nodes, "ID=HOST:PORT or ID=HOST:PORT/learner")?;
-        if peers.is_empty() {
-            return Err(missing(Key::Nodes));
+        let mut peers: Vec<PeerConfig> = values.all(Key::Nodes, "ID=HOST:PORT or ID=HOST:PORT/learner")?;
+        let join = values.all_with(Key::Join, DIALLED, dialled)?;
+        if peers.is_empty() && join.is_empty() {
+            return Err(SettingsError::NoCluster);
         }
         let data_directory: PathBuf = values.required(Key::DataDirectory, "a path")?;
         let default_listen = Endpoint { host: "127.0.0.1".to_owned(), port: 9092 };
@@ -108,23 +126,22 @@ impl ServerSettings {
             None if !can_be_dialled(&listen) => return Err(SettingsError::AdvertisedMissing { listen }),
             None => listen.clone(),
         };
-        let peer_listen = match values.optional(Key::PeerListen, ENDPOINT)? {
-            Some(peer_listen) => peer_listen,
-            // A node usually listens where its peers dial it. That it is listed is checked below.
-            None => match peers.iter().find(|peer| peer.node == node) {
-                Some(peer) => peer.address.parse().expect("addresses of nodes were parsed"),
-                None => return Err(ConfigError::SelfMissing(node).into()),
-            },
-        };
+        let peer_listen = values.place_among_peers(node, &mut peers, &listen, &advertised)?;
 
         let mut config = NodeConfig::new(node, peers, advertised, seed);
+        config.join = join.iter().map(Endpoint::to_string).collect();
+        values.replace(&mut config.balance, Key::Balance, "auto, suggest or off")?;
+        let after = values.optional(Key::ReplaceDownAfter, POSITIVE)?;
+        config.replace_down_after =
+            after.map_or(config.replace_down_after, |after: NonZeroU32| MILLISECOND * after.get());
+        config.move_bytes_per_second = values.optional(Key::MoveBytesPerSecond, POSITIVE)?.map(NonZeroU64::get);
         config.rack = values.optional(Key::Rack, "a name")?;
         config.directory = data_directory.display().to_string();
         values.replace(&mut config.auto_create_topics, Key::AutoCreateTopics, "true or false")?;
         values.replace(&mut config.default_partitions, Key::DefaultPartitions, NUMBER)?;
         config.default_replication_factor = values.optional(Key::DefaultReplicationFactor, NUMBER)?;
         let connections = &mut config.connections_per_address;
-        values.replace(connections, Key::MaxConnectionsPerAddress, "a whole number from 1 on")?;
+        values.replace(connections, Key::MaxConnectionsPerAddress, POSITIVE)?;
         values.replace(&mut config.wal_file_bytes, Key::WalFileBytes, NUMBER)?;
         values.replace(&mut config.wal_budget_bytes, Key::WalBudgetBytes, NUMBER)?;
         values.replace(&mut config.segment_bytes, Key::SegmentBytes, NUMBER)?;
@@ -158,6 +175,10 @@ impl ServerSettings {
 }
 
 const ENDPOINT: &str = "HOST:PORT";
+const DIALLED: &str = "a HOST:PORT that can be connected to";
+const POSITIVE: &str = "a whole number from 1 on";
+/// A node that joins listens for peers this far above its port for clients, unless it is told a port.
+const PEER_PORT_OFFSET: u16 = 100;
 const NUMBER: &str = "a whole number that is not too large";
 const MILLISECOND: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -207,11 +228,48 @@ impl Values {
         origin.clone()
     }
 
+    /// Returns where the node listens for peers. A node that joins and is not among `peers` is added, as a learner.
+    fn place_among_peers(
+        &self,
+        node: NodeId,
+        peers: &mut Vec<PeerConfig>,
+        listen: &Endpoint,
+        advertised: &Endpoint,
+    ) -> Result<Endpoint, SettingsError> {
+        let peer_listen: Option<Endpoint> = self.optional(Key::PeerListen, ENDPOINT)?;
+        let told = self.with(Key::PeerAdvertised, DIALLED, dialled)?;
+        if let Some(own) = peers.iter().find(|peer| peer.node == node) {
+            if told.is_some_and(|told| told.to_string() != own.address) {
+                let reason =
+                    format!("nodes says that node {node} is at {}: make them equal, or remove one", own.address);
+                return Err(SettingsError::Unusable { key: Key::PeerAdvertised.name(), reason });
+            }
+            // A node usually listens where its peers dial it.
+            return Ok(peer_listen.unwrap_or_else(|| own.address.parse().expect("addresses of nodes were parsed")));
+        }
+        if !self.has(Key::Join) {
+            return Err(ConfigError::SelfMissing(node).into());
+        }
+        let beside_clients = || {
+            let port = listen.port.checked_add(PEER_PORT_OFFSET).filter(|_| listen.port != 0)?;
+            Some(Endpoint { host: listen.host.clone(), port })
+        };
+        let peer_listen = peer_listen.or_else(|| told.clone()).or_else(beside_clients);
+        let peer_listen = peer_listen.ok_or_else(|| missing(Key::PeerListen))?;
+        let host = if is_wildcard(&peer_listen) { &advertised.host } else { &peer_listen.host };
+        let address = told.unwrap_or_else(|| Endpoint { host: host.clone(), port: peer_listen.port });
+        if !can_be_dialled(&address) {
+            return Err(missing(Key::PeerAdvertised));
+        }
+        peers.push(PeerConfig { node, address: address.to_string(), voter: false });
+        Ok(peer_listen)
+    }
+
     /// Whether peers can dial each node where it is said to be, and find that node there and no other.
     fn check_addresses(&self, peers: &[PeerConfig]) -> Result<(), SettingsError> {
         let mut places: BTreeMap<&str, NodeId> = BTreeMap::new();
         // Each is parsed from the value in the same place.
-        for (peer, (_, origin)) in peers.iter().zip(&self.0.values[&Key::Nodes]) {
+        for (peer, (_, origin)) in peers.iter().zip(self.0.values.get(&Key::Nodes).into_iter().flatten()) {
             let (node, address, origin) = (peer.node, peer.address.clone(), origin.clone());
             let endpoint: Endpoint = address.parse().expect("addresses of nodes were parsed");
             if endpoint.port == 0 {
@@ -267,7 +325,7 @@ macro_rules! parse_from_str {
     )*};
 }
 
-parse_from_str!(bool, i16, i32, u32, u64, NonZeroU32, Endpoint, LogFormat, LogLevel);
+parse_from_str!(bool, i16, i32, u32, u64, NonZeroU32, NonZeroU64, BalanceMode, Endpoint, LogFormat, LogLevel);
 
 impl Parse for String {
     fn parse(text: &str) -> Option<Self> {
@@ -344,6 +402,10 @@ fn missing(key: Key) -> SettingsError {
 /// machine's: both are good to listen on only.
 fn can_be_dialled(endpoint: &Endpoint) -> bool {
     endpoint.port != 0 && !is_wildcard(endpoint)
+}
+
+fn dialled(text: &str) -> Option<Endpoint> {
+    Endpoint::parse(text).filter(can_be_dialled)
 }
 
 fn is_wildcard(endpoint: &Endpoint) -> bool {

@@ -1,0 +1,34 @@
+//! Tells the core the size and the free space of the data directory's file system.
+//!
+//! Invariant: the core's thread never makes the call, which can block on a slow disk.
+
+use std::{path::PathBuf, time::Duration};
+
+use kauri_core::io::{DiskSpace, Input};
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+
+use super::{
+    event::{Events, tell},
+    node::NodeState,
+};
+
+const INTERVAL: Duration = Duration::from_secs(3);
+
+/// Reports when the core has recovered, and then each change. A file system that tells no size is not reported.
+pub(super) async fn report(directory: PathBuf, mut state: watch::Receiver<NodeState>, events: Events) {
+    if state.wait_for(|state| state.recovered).await.is_err() {
+        return;
+    }
+    let mut reported = None;
+    loop {
+        let directory = directory.clone();
+        if let Ok(Ok(found)) = spawn_blocking(move || rustix::fs::statvfs(directory)).await {
+            let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+            let space = DiskSpace { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) };
+            if space.total_bytes > 0 && reported.replace(space) != Some(space) {
+                tell(&events, Input::DiskSpace(space));
+            }
+        }
+        sleep(INTERVAL).await;
+    }
+}
