@@ -11,7 +11,7 @@ use std::{
 
 use clap::Args;
 use kauri_client::{
-    admin::{AdminError, PartitionDescription},
+    admin::{AdminError, Balance, NodeIntent, PartitionDescription},
     tokio::admin,
 };
 use kauri_protocol::error::ErrorCode;
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
+    moves::span,
     say, transaction,
 };
 
@@ -30,6 +31,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// An election is over by then: what has no leader now is looked at once more.
 const ELECTION: Duration = Duration::from_secs(4);
 
+/// A node that is down for less is probably restarting.
+const LONG_DOWN: Duration = Duration::from_secs(10 * 60);
 /// A transaction that is younger is not worth a finding.
 const OLD_TRANSACTION_SECONDS: i64 = 10;
 
@@ -62,7 +65,11 @@ impl Doctor {
             tokio::time::sleep(ELECTION).await;
             seen = self.look(&admin, &nodes).await?;
         }
+        // Without a controller there are worse findings.
+        let balance = nodes.describe_balance(&[]).await.ok();
+        balance.iter().for_each(|balance| seen.forget_new_replicas(balance));
         let mut findings = seen.findings();
+        findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings.extend(self.old_transactions(&seen).await);
         let stopped: BTreeSet<&Place> =
             findings.iter().filter(|finding| finding.cause.stops()).flat_map(|finding| &finding.partitions).collect();
@@ -186,11 +193,20 @@ enum Cause {
     OpenTransaction { id: String, seconds: i64, timeout: u64 },
     /// The same, and the transaction is decided.
     MarkersMissing { id: String, seconds: i64 },
+    /// It can be written, and its move does not advance.
+    MoveBlocked { obstacle: String },
+    /// Of no partition: a node is down for long.
+    NodeDown { node: i32, time: Duration },
+    /// Of no partition: a node is in maintenance.
+    InMaintenance { node: i32 },
 }
 
 impl Cause {
     const fn stops(&self) -> bool {
-        !matches!(self, Self::NotInSync { .. } | Self::OpenTransaction { .. } | Self::MarkersMissing { .. })
+        matches!(
+            self,
+            Self::NoMajority { .. } | Self::NoLeader { .. } | Self::LeaderOutOfReach { .. } | Self::DisksFull { .. }
+        )
     }
 
     const fn name(&self) -> &'static str {
@@ -202,6 +218,9 @@ impl Cause {
             Self::NotInSync { .. } => "not-in-sync",
             Self::OpenTransaction { .. } => "open-transaction",
             Self::MarkersMissing { .. } => "markers-missing",
+            Self::MoveBlocked { .. } => "move-blocked",
+            Self::NodeDown { .. } => "node-down",
+            Self::InMaintenance { .. } => "node-in-maintenance",
         }
     }
 
@@ -210,6 +229,9 @@ impl Cause {
             Self::NoMajority { down, of } => {
                 format!("of the {of} nodes that hold them, {} do not answer: {}", down.len(), list(down))
             }
+            Self::MoveBlocked { obstacle } => obstacle.clone(),
+            Self::NodeDown { node, time } => format!("node {node} is down for at least {}", span(*time)),
+            Self::InMaintenance { node } => format!("node {node} leads nothing, and is not replaced while it is down"),
             Self::NoLeader { nodes } => format!("the nodes {} are up and elect no leader", list(nodes)),
             Self::LeaderOutOfReach { node, address, error } => {
                 format!("node {node} leads them, and {address} cannot be reached from here: {error}")
@@ -249,6 +271,11 @@ impl Cause {
                 "check its producer; wait for the timeout, or use `kauri transaction abort ID`"
             }
             Self::MarkersMissing { .. } => "make all these partitions writable; the markers follow automatically",
+            Self::MoveBlocked { .. } => {
+                "remove the obstacle; `kauri topic reassign TOPIC --cancel` cancels a move, and `kauri node activate` a removal"
+            }
+            Self::NodeDown { .. } => "start it, or remove it with `kauri node remove NODE`",
+            Self::InMaintenance { .. } => "when the work is done, restart it or run `kauri node activate NODE`",
         }
     }
 }
@@ -267,6 +294,32 @@ impl Seen {
             if let Some(cause) = self.cause(partition) {
                 findings.entry(cause).or_default().push(place.clone());
             }
+        }
+        findings.into_iter().map(|(cause, partitions)| Finding { cause, partitions }).collect()
+    }
+
+    /// A replica that a move is still filling does not vote, and nothing is wrong with it.
+    fn forget_new_replicas(&mut self, balance: &Balance) {
+        for it in balance.moves.iter().filter(|it| it.running_for.is_some()) {
+            if let Some(partition) = self.partitions.get_mut(&(it.topic.clone(), it.partition)) {
+                partition.replicas.retain(|node| it.from.contains(node) || partition.in_sync.contains(node));
+            }
+        }
+    }
+
+    /// What the controller knows: blocked moves, and nodes that need an operator.
+    fn findings_of(&self, balance: &Balance) -> Vec<Finding> {
+        let mut findings: BTreeMap<Cause, Vec<Place>> = BTreeMap::new();
+        for it in &balance.moves {
+            let place = (it.topic.clone(), it.partition);
+            if let Some(obstacle) = it.obstacle.clone().filter(|_| self.partitions.contains_key(&place)) {
+                findings.entry(Cause::MoveBlocked { obstacle }).or_default().push(place);
+            }
+        }
+        for (&node, status) in &balance.nodes {
+            let down = status.down_for.filter(|time| *time >= LONG_DOWN).map(|time| Cause::NodeDown { node, time });
+            let drained = (status.intent == Some(NodeIntent::Maintenance)).then_some(Cause::InMaintenance { node });
+            findings.extend(down.into_iter().chain(drained).map(|cause| (cause, Vec::new())));
         }
         findings.into_iter().map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
@@ -312,7 +365,7 @@ impl Finding {
         if partitions.len() > NAMED_MAX {
             named.push(format!("and {} more", partitions.len() - NAMED_MAX));
         }
-        let mut text = format!("{}: {}\n", cause.name(), named.join(", "));
+        let mut text = format!("{}: {}", cause.name(), named.join(", ")).trim_end().to_owned() + "\n";
         writeln!(text, "  why: {}\n  do:  {}\n", cause.why(), cause.advice()).expect("it is a string");
         text
     }

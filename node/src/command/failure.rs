@@ -35,7 +35,10 @@ pub(crate) enum Failure {
     DataDirectory(#[from] DataDirectoryError),
     #[error("--data-dir is needed: neither XDG_STATE_HOME nor HOME says where to keep data")]
     NoHome,
-    #[error("--nodes {nodes}: {directory} holds a cluster of {found}; use --nodes {found}, or another --data-dir")]
+    #[error(
+        "--nodes {nodes}: {directory} holds a cluster of {found}; use --nodes {found} and shrink it with `kauri node remove`, \
+         or use another --data-dir"
+    )]
     OtherCluster { nodes: usize, directory: PathBuf, found: usize },
     #[error(
         "--data-dir: {directory} holds the data of one server, and a cluster of nodes there would spoil it; name another"
@@ -159,6 +162,18 @@ pub(crate) enum Failure {
     NotRecovered(usize),
     #[error("partitions that cannot be written: {0}")]
     NotWritable(usize),
+    #[error("nothing was changed: {0}; `kauri node list` shows the nodes")]
+    NoNode(String),
+    #[error("{nodes} cannot be removed: {why}")]
+    RemovalRefused { nodes: String, why: String },
+    #[error("node {0} is no longer leaving: another command has changed its intent")]
+    RemovalStopped(i32),
+    #[error(
+        "{nodes}: in maintenance, but leaderships are left: {leaders}; `kauri doctor` shows which other replicas are down or behind"
+    )]
+    StillLeading { nodes: String, leaders: u64 },
+    #[error("--replication-factor {factor}: only {nodes} nodes can have a replica; add, start or activate nodes first")]
+    TooFewNodes { factor: usize, nodes: usize },
 }
 
 impl Failure {
@@ -183,6 +198,7 @@ impl Failure {
             | Self::Insecure { .. }
             | Self::KeyExists(_)
             | Self::NoConsent
+            | Self::RemovalRefused { .. }
             | Self::NoConsentToReset
             | Self::NoConsentToAbort
             | Self::NoConsentToDelete
@@ -203,6 +219,10 @@ impl Failure {
             | Self::Topic { .. }
             | Self::Administration { .. }
             | Self::NoRules
+            | Self::NoNode(_)
+            | Self::RemovalStopped(_)
+            | Self::StillLeading { .. }
+            | Self::TooFewNodes { .. }
             | Self::NoQuota(_)
             | Self::UserExists(_)
             | Self::NoUser(_)

@@ -8,6 +8,7 @@
 
 mod access;
 mod acl;
+mod balance;
 mod bench;
 mod cluster;
 mod completions;
@@ -19,8 +20,11 @@ mod group;
 mod key;
 mod lines;
 mod log;
+mod moves;
+mod node;
 mod produce;
 mod quota;
+mod reassign;
 mod recover;
 mod running;
 mod server;
@@ -75,6 +79,8 @@ enum Command {
     Log(log::Log),
     Recover(recover::Recover),
     Cluster(status::ClusterCommand),
+    Node(node::NodeCommand),
+    Balance(balance::BalanceCommand),
     Doctor(doctor::Doctor),
     Completions(completions::Completions),
     Man(completions::Man),
@@ -100,6 +106,8 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Log(log) => log.run(),
         Command::Recover(recover) => recover.run(),
         Command::Cluster(cluster) => cluster.run(),
+        Command::Node(node) => node.run(),
+        Command::Balance(balance) => balance.run(),
         Command::Doctor(doctor) => doctor.run(),
         Command::Completions(completions) => completions.run(CommandLine::command()),
         Command::Man(man) => man.run(CommandLine::command()),

@@ -1,10 +1,10 @@
-//! `kauri topic`: creates, lists, describes, configures, enlarges, empties and deletes topics.
+//! `kauri topic`: creates, lists, describes, configures, enlarges, moves, empties and deletes topics.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::{
-    admin::{ConfigResource, NewTopic, TopicDescription},
+    admin::{ConfigResource, NewTopic, Reassignments, TopicDescription},
     offsets::{OffsetAt, SearchResult},
 };
 use kauri_protocol::wire::Str;
@@ -13,11 +13,16 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
+    moves::{count, joined},
+    reassign::Reassign,
     say,
 };
 use crate::settings::nearest;
 
-/// Creates, lists, describes, configures, enlarges, empties and deletes topics
+/// A description waits this long for the moves under way.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Creates, lists, describes, configures, enlarges, moves, empties and deletes topics
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri topic create orders --partitions 6\n  \
@@ -38,6 +43,7 @@ enum Action {
     Describe(Describe),
     Configure(Configure),
     AddPartitions(AddPartitions),
+    Reassign(Reassign),
     DeleteRecords(DeleteRecords),
     Delete(Delete),
 }
@@ -169,6 +175,7 @@ impl Topic {
                 Action::Describe(describe) => describe.run().await,
                 Action::Configure(configure) => configure.run().await,
                 Action::AddPartitions(add) => add.run().await,
+                Action::Reassign(reassign) => reassign.run().await,
                 Action::DeleteRecords(delete) => delete.run().await,
                 Action::Delete(delete) => delete.run().await,
             }
@@ -200,7 +207,7 @@ impl List {
         let topics = topics.into_iter().filter_map(|(name, topic)| Some((name, topic.ok()?)));
         let topics = topics.filter(|(_, topic)| !topic.is_internal);
         let text = if self.json {
-            let topics: Vec<Value> = topics.map(|(_, topic)| json_of(&topic, None)).collect();
+            let topics: Vec<Value> = topics.map(|(_, topic)| json_of(&topic, None, &Reassignments::new())).collect();
             format!("{:#}\n", Value::from(topics))
         } else {
             topics.map(|(name, topic)| format!("{name}  {}\n", count(topic.partitions.len(), "partition"))).collect()
@@ -212,6 +219,8 @@ impl List {
 impl Describe {
     async fn run(self) -> Result<(), Failure> {
         let admin = self.cluster.admin()?;
+        // A user may describe a topic without the right to describe the cluster, and does not need a controller for it.
+        let moving = self.cluster.within(MOVES_TIMEOUT).admin()?.list_reassignments().await.unwrap_or_default();
         let mut text = String::new();
         let mut objects = Vec::new();
         for name in &self.names {
@@ -221,9 +230,9 @@ impl Describe {
             let chosen = configs.into_iter().filter(|(_, entry)| !entry.is_default);
             let chosen: BTreeMap<Str, Str> = chosen.filter_map(|(name, entry)| Some((name, entry.value?))).collect();
             if self.json {
-                objects.push(json_of(&topic, Some(&chosen)));
+                objects.push(json_of(&topic, Some(&chosen), &moving));
             } else {
-                text.push_str(&text_of(&topic, &chosen));
+                text.push_str(&text_of(&topic, &chosen, &moving));
             }
         }
         say(&if self.json { format!("{:#}\n", Value::from(objects)) } else { text })
@@ -324,7 +333,7 @@ fn config(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>) -> String {
+fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>, moving: &Reassignments) -> String {
     let mut text = format!("{}  id {}  {}\n", topic.name, topic.id, count(topic.partitions.len(), "partition"));
     for (name, value) in configs {
         text.push_str(&format!("  {name} = {value}\n"));
@@ -337,22 +346,32 @@ fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>) -> String {
             joined(&partition.replicas),
             joined(&partition.in_sync),
         ));
+        if let Some(moves) = moving.get(&(topic.name.clone(), *index)) {
+            let parts = [("adding", &moves.adding), ("removing", &moves.removing)].into_iter();
+            let parts =
+                parts.filter(|(_, nodes)| !nodes.is_empty()).map(|(what, nodes)| format!("  {what} {}", joined(nodes)));
+            text.push_str(&format!("    moving{}\n", parts.collect::<String>()));
+        }
     }
     text
 }
 
-fn json_of(topic: &TopicDescription, configs: Option<&BTreeMap<Str, Str>>) -> Value {
+fn json_of(topic: &TopicDescription, configs: Option<&BTreeMap<Str, Str>>, moving: &Reassignments) -> Value {
     let partitions: Vec<Value> = topic
         .partitions
         .iter()
         .map(|(index, partition)| {
-            json!({
+            let mut object = json!({
                 "partition": index,
                 "leader": partition.leader,
                 "leader_epoch": partition.leader_epoch,
                 "replicas": partition.replicas,
                 "in_sync": partition.in_sync,
-            })
+            });
+            if let Some(moves) = moving.get(&(topic.name.clone(), *index)) {
+                object["moving"] = json!({ "adding": moves.adding, "removing": moves.removing });
+            }
+            object
         })
         .collect();
     let mut object = json!({ "name": &*topic.name, "id": topic.id.to_string(), "partitions": partitions });
@@ -360,12 +379,4 @@ fn json_of(topic: &TopicDescription, configs: Option<&BTreeMap<Str, Str>>) -> Va
         object["configs"] = configs.iter().map(|(name, value)| (name.to_string(), Value::from(&**value))).collect();
     }
     object
-}
-
-fn joined(nodes: &[i32]) -> String {
-    nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
-}
-
-fn count(number: usize, what: &str) -> String {
-    if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
 }

@@ -1,0 +1,303 @@
+//! How commands show nodes and moves: tables, JSON, and the progress line.
+//!
+//! Owns the text only. Tables and JSON go to standard output, and progress to standard error.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io::{self, IsTerminal, Write},
+    time::{Duration, Instant},
+};
+
+use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus};
+use serde_json::{Value, json};
+
+/// Between two requests of a command that watches.
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Moves that a table names one by one, unless all are asked for.
+pub(super) const ROWS_MAX: usize = 20;
+/// The rate is the mean over this time.
+const RATE_WINDOW: Duration = Duration::from_secs(15);
+/// Between two lines of progress where standard error is no terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) fn nodes_table(balance: &Balance) -> String {
+    let row = |(id, node): (&i32, &NodeStatus)| {
+        let metadata = match (*id == balance.controller, node.is_voter) {
+            (true, _) => "controller",
+            (false, true) => "voter",
+            (false, false) => "learner",
+        };
+        let disk = node.total_bytes.zip(node.usable_bytes).filter(|(total, _)| *total > 0).map(|(total, usable)| {
+            format!("{}% of {}", u128::from(total.saturating_sub(usable)) * 100 / u128::from(total), size(total))
+        });
+        let or_dash = |text: Option<String>| text.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned());
+        [
+            id.to_string(),
+            node.down_for.map_or_else(|| "up".to_owned(), |time| format!("down for {}", span(time))),
+            intent(node).to_owned(),
+            metadata.to_owned(),
+            node.replicas.to_string(),
+            node.leaders.to_string(),
+            size(node.bytes),
+            or_dash(disk),
+            or_dash(node.rack.clone()),
+            or_dash(Some(node.peer_address.clone())),
+        ]
+    };
+    let head = ["NODE", "STATE", "INTENT", "METADATA", "REPLICAS", "LEADERS", "DATA", "DISK", "RACK", "PEER ADDRESS"];
+    table(head, balance.nodes.iter().map(row))
+}
+
+/// At most `rows` moves, and then what blocks any of them.
+pub(super) fn moves_table(moves: &[Move], rows: usize) -> String {
+    let row = |it: &Move| {
+        let (partition, bytes) = (format!("{}-{}", it.topic, it.partition), size(it.bytes_left));
+        [partition, joined(&it.from), joined(&it.to), bytes, state(it).to_owned(), reason(&it.cause).to_owned()]
+    };
+    let mut text = table(["PARTITION", "FROM", "TO", "TO COPY", "STATE", "REASON"], moves.iter().take(rows).map(row));
+    if moves.len() > rows {
+        text.push_str(&format!("and {} more\n", moves.len() - rows));
+    }
+    text + &obstacles(moves).into_values().collect::<String>()
+}
+
+/// A line for each obstacle, by its text.
+fn obstacles(moves: &[Move]) -> BTreeMap<String, String> {
+    let mut blocked: BTreeMap<&str, (&Move, usize)> = BTreeMap::new();
+    for (obstacle, it) in moves.iter().filter_map(|it| Some((it.obstacle.as_deref()?, it))) {
+        blocked.entry(obstacle).or_insert((it, 0)).1 += 1;
+    }
+    let line = |(obstacle, (first, count)): (&str, (&Move, usize))| {
+        let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        (obstacle.to_owned(), format!("blocked: {}-{}{others}: {obstacle}\n", first.topic, first.partition))
+    };
+    blocked.into_iter().map(line).collect()
+}
+
+/// Such as "12 moves, 3.0 GiB to copy".
+pub(super) fn total(moves: &[Move]) -> String {
+    format!("{}, {} to copy", count(moves.len(), "move"), size(bytes_left(moves)))
+}
+
+fn bytes_left(moves: &[Move]) -> u64 {
+    moves.iter().map(|it| it.bytes_left).fold(0, u64::saturating_add)
+}
+
+fn intent(node: &NodeStatus) -> &'static str {
+    node.intent.map_or("unknown", NodeIntent::name)
+}
+
+fn state(it: &Move) -> &'static str {
+    match (&it.obstacle, it.running_for) {
+        (Some(_), _) => "blocked",
+        (None, Some(_)) => "running",
+        (None, None) => "planned",
+    }
+}
+
+fn reason(cause: &str) -> &str {
+    match cause {
+        "repair" => "a node is down for too long",
+        "removal" => "a node leaves",
+        "operator" => "an operator asked for it",
+        "cancellation" => "its move was cancelled",
+        "factor" => "it follows the default replication factor",
+        "racks" => "its replicas can be in more racks",
+        "disk" => "a disk is fuller than the others",
+        "replicas" => "replica counts are uneven",
+        "leaders" => "leader counts are uneven",
+        other => other,
+    }
+}
+
+pub(super) fn nodes_json(balance: &Balance) -> Value {
+    let node = |(id, node): (&i32, &NodeStatus)| {
+        json!({
+            "node": id,
+            "up": node.down_for.is_none(),
+            "down_seconds": node.down_for.map(|time| time.as_secs()),
+            "intent": intent(node),
+            "controller": *id == balance.controller,
+            "voter": node.is_voter,
+            "replicas": node.replicas,
+            "leaders": node.leaders,
+            "bytes": node.bytes,
+            "disk_total_bytes": node.total_bytes,
+            "disk_usable_bytes": node.usable_bytes,
+            "rack": node.rack,
+            "peer_address": node.peer_address,
+        })
+    };
+    balance.nodes.iter().map(node).collect()
+}
+
+pub(super) fn balance_json(balance: &Balance) -> Value {
+    let one = |it: &Move| {
+        json!({
+            "topic": it.topic,
+            "partition": it.partition,
+            "from": it.from,
+            "to": it.to,
+            "cause": it.cause,
+            "state": state(it),
+            "running_seconds": it.running_for.map(|time| time.as_secs()),
+            "bytes": it.bytes,
+            "bytes_left": it.bytes_left,
+            "obstacle": it.obstacle,
+        })
+    };
+    json!({
+        "mode": balance.mode,
+        "pinned_partitions": balance.pinned_partitions,
+        "bytes_left": bytes_left(&balance.moves),
+        "nodes": nodes_json(balance),
+        "moves": balance.moves.iter().map(one).collect::<Value>(),
+    })
+}
+
+/// One line that is redrawn on a terminal, and repeated now and then elsewhere. Each obstacle is named when it appears.
+pub(super) struct Progress {
+    started: Instant,
+    is_terminal: bool,
+    /// When, and the bytes that were left then.
+    samples: VecDeque<(Duration, u64)>,
+    obstacles: BTreeMap<String, String>,
+    last_line: Option<Duration>,
+}
+
+impl Progress {
+    pub(super) fn new() -> Self {
+        let (samples, obstacles, last_line) = Default::default();
+        Self { started: Instant::now(), is_terminal: io::stderr().is_terminal(), samples, obstacles, last_line }
+    }
+
+    /// `otherwise`: what the command waits for when nothing moves.
+    pub(super) fn show(&mut self, moves: &[Move], otherwise: &str) {
+        let now = self.started.elapsed();
+        let obstacles = obstacles(moves);
+        let new = obstacles.iter().filter(|(obstacle, _)| !self.obstacles.contains_key(*obstacle));
+        let mut text: String = new.map(|(_, line)| line.as_str()).collect();
+        self.obstacles = obstacles;
+        let line = if moves.is_empty() { otherwise.to_owned() } else { self.line(now, moves) };
+        if self.is_terminal {
+            text.push_str(&line);
+        } else if self.last_line.is_none_or(|last| now >= last + LINE_INTERVAL) {
+            self.last_line = Some(now);
+            text.push_str(&format!("{line}\n"));
+        }
+        self.write(&text);
+    }
+
+    fn line(&mut self, now: Duration, moves: &[Move]) -> String {
+        let left = bytes_left(moves);
+        self.samples.retain(|(at, _)| *at + RATE_WINDOW >= now);
+        self.samples.push_back((now, left));
+        let of = |wanted: &str| moves.iter().filter(|it| state(it) == wanted).count();
+        let states = ["running", "planned", "blocked"].into_iter().filter(|state| of(state) > 0);
+        let states: Vec<String> = states.map(|state| format!("{} {state}", of(state))).collect();
+        let mut line = format!("moves: {}; {} left", states.join(", "), size(left));
+        let (since, before) = self.samples[0];
+        let rate = (u128::from(before.saturating_sub(left)) * 1000).checked_div(now.saturating_sub(since).as_millis());
+        if let Some(rate) = rate.and_then(|rate| u64::try_from(rate).ok()).filter(|rate| *rate > 0) {
+            line.push_str(&format!(", {}/s, about {}", size(rate), span(Duration::from_secs(left.div_ceil(rate)))));
+        }
+        line
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn write(&self, text: &str) {
+        let erase = if self.is_terminal { "\r\x1b[K" } else { "" };
+        // The moves go on, whether anybody sees them or not.
+        drop(write!(io::stderr(), "{erase}{text}"));
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.write("");
+    }
+}
+
+/// Writes a line to standard error.
+pub(super) fn note(text: &str) {
+    // The change is made, whether anybody hears of it or not.
+    drop(writeln!(io::stderr(), "{text}"));
+}
+
+fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
+    let widths: [usize; N] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let line = |row: &[String; N]| {
+        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        format!("{}\n", cells.join("  ").trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
+fn size(bytes: u64) -> String {
+    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    units.into_iter().find(|(_, shift)| bytes >> shift > 0).map_or_else(
+        || format!("{bytes} B"),
+        |(unit, shift)| {
+            let tenths = (u128::from(bytes) * 10) >> shift;
+            format!("{}.{} {unit}", tenths / 10, tenths % 10)
+        },
+    )
+}
+
+pub(super) fn span(time: Duration) -> String {
+    match time.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
+}
+
+pub(super) fn joined(nodes: &[i32]) -> String {
+    nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
+}
+
+pub(super) fn count(number: usize, what: &str) -> String {
+    if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn moving(partition: i32, bytes_left: u64, obstacle: Option<&str>) -> Move {
+        Move {
+            topic: "orders".to_owned(),
+            partition,
+            from: vec![1, 2, 4],
+            to: vec![1, 2, 3],
+            cause: "removal".to_owned(),
+            running_for: Some(Duration::ZERO),
+            bytes: 1 << 30,
+            bytes_left,
+            obstacle: obstacle.map(str::to_owned),
+        }
+    }
+
+    #[test]
+    fn progress_has_a_rate_once_bytes_were_copied() {
+        let mut progress = Progress::new();
+        let mut line = |seconds, left| progress.line(Duration::from_secs(seconds), &[moving(0, left, None)]);
+        assert_eq!(line(0, 1 << 30), "moves: 1 running; 1.0 GiB left");
+        assert_eq!(line(8, 768 << 20), "moves: 1 running; 768.0 MiB left, 32.0 MiB/s, about 24 s");
+        assert_eq!(line(9, 2 << 30), "moves: 1 running; 2.0 GiB left", "producers are faster than the move");
+    }
+
+    #[test]
+    fn an_obstacle_is_named_even_if_its_moves_have_no_row() {
+        let moves = [moving(0, 1536, None), moving(1, 0, Some("no room")), moving(2, 0, Some("no room"))];
+        let expected = "PARTITION  FROM   TO     TO COPY  STATE    REASON\n\
+                        orders-0   1,2,4  1,2,3  1.5 KiB  running  a node leaves\n\
+                        and 2 more\n\
+                        blocked: orders-1 and 1 more: no room\n";
+        assert_eq!(moves_table(&moves, 1), expected);
+    }
+}

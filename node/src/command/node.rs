@@ -1,0 +1,273 @@
+//! `kauri node`: lists nodes, and cordons, drains, activates and removes them.
+//!
+//! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes on
+//! when the command ends.
+
+use std::time::Instant;
+
+use clap::{Args, Subcommand};
+use kauri_client::{
+    admin::{AdminError, Balance, NodeChange, NodeIntent},
+    tokio::admin,
+};
+use kauri_protocol::error::ErrorCode;
+use tokio::time::sleep;
+
+use super::{
+    cluster::{Cluster, block_on, failed},
+    failure::Failure,
+    moves::{self, Progress, ROWS_MAX, WATCH_INTERVAL, count, note},
+    say,
+};
+
+/// Lists, cordons, drains and removes the nodes of a cluster
+#[derive(Debug, Args)]
+#[command(after_help = "A node is added by starting it: `kauri server --join`.\n\n\
+                        Examples:\n  \
+                        kauri node list\n  \
+                        kauri node maintenance 2\n  \
+                        kauri node remove 4 --dry-run\n  \
+                        kauri node remove 4")]
+pub(super) struct NodeCommand {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    List(List),
+    /// Keeps new replicas off nodes; those that they have stay
+    #[command(after_help = "Examples:\n  kauri node cordon 4\n  kauri node activate 4      undoes it")]
+    Cordon(Nodes),
+    /// Moves all leaderships off nodes, and waits until they can be stopped
+    #[command(
+        after_help = "The cluster does not replace the replicas of a node in maintenance while it is down. The node's\n\
+                            next start ends the maintenance.\n\n\
+                            Examples:\n  \
+                            kauri node maintenance 2 && systemctl restart kauri\n  \
+                            kauri node activate 2      ends it without a restart\n\n\
+                            Exits with 0 when the nodes lead nothing that another node can lead; with 1 if that takes\n\
+                            longer than --timeout."
+    )]
+    Maintenance(Nodes),
+    /// Ends a cordon or a maintenance, or stops a removal
+    #[command(after_help = "Examples:\n  kauri node activate 4")]
+    Activate(Nodes),
+    Remove(Remove),
+}
+
+/// Lists the nodes with their state, replicas and disks
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kauri node list\n  kauri node list --bootstrap one.example.com:9092 --json")]
+struct List {
+    /// Print a JSON array
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+#[derive(Debug, Args)]
+struct Nodes {
+    #[arg(required = true, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
+    nodes: Vec<i32>,
+    /// Print all nodes afterwards, as a JSON array
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// Moves everything off nodes, and removes them from the cluster
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Name all nodes that are to leave in one command, so that no replica moves twice. A node may be\n\
+                        down. The process of a removed node ends with exit code 3.\n\n\
+                        Examples:\n  \
+                        kauri node remove 4 --dry-run\n  \
+                        kauri node remove 4 5\n  \
+                        kauri node remove 2 3 --lower-replicas\n  \
+                        kauri node activate 4      stops the removal\n\n\
+                        Exits with 0 when the nodes are removed; with 1 if it failed; with 3 if too few nodes would be left."
+)]
+struct Remove {
+    #[arg(required = true, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
+    nodes: Vec<i32>,
+    /// Accept that partitions lose replicas if fewer nodes stay than they have replicas
+    #[arg(long)]
+    lower_replicas: bool,
+    /// Only check and show the plan
+    #[arg(long)]
+    dry_run: bool,
+    /// Begin the removal, and do not watch it
+    #[arg(long, conflicts_with = "dry_run")]
+    no_wait: bool,
+    /// Print the plan as a JSON object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+impl NodeCommand {
+    pub(super) fn run(self) -> Result<(), Failure> {
+        block_on(async {
+            match self.action {
+                Action::List(list) => list.run().await,
+                Action::Cordon(nodes) => nodes.run(NodeIntent::Cordoned).await,
+                Action::Maintenance(nodes) => nodes.run(NodeIntent::Maintenance).await,
+                Action::Activate(nodes) => nodes.run(NodeIntent::Active).await,
+                Action::Remove(remove) => remove.run().await,
+            }
+        })
+    }
+}
+
+impl List {
+    async fn run(self) -> Result<(), Failure> {
+        let balance = describe(&self.cluster.admin()?, &[]).await?;
+        say(&if self.json { format!("{:#}\n", moves::nodes_json(&balance)) } else { moves::nodes_table(&balance) })
+    }
+}
+
+impl Nodes {
+    async fn run(self, intent: NodeIntent) -> Result<(), Failure> {
+        let (admin, named) = (self.cluster.admin()?, named(&self.nodes));
+        let change = NodeChange { nodes: self.nodes.clone(), intent, lower_replicas: false, validate_only: false };
+        alter(&admin, change).await?;
+        if intent == NodeIntent::Maintenance {
+            self.drain(&admin).await?;
+        } else {
+            note(&format!("{named}: {}", intent.name()));
+        }
+        if self.json { say(&format!("{:#}\n", moves::nodes_json(&describe(&admin, &[]).await?))) } else { Ok(()) }
+    }
+
+    async fn drain(&self, admin: &admin::Handle) -> Result<(), Failure> {
+        let started = Instant::now();
+        loop {
+            let leaders = leaders_left(&describe(admin, &[]).await?, &self.nodes);
+            if leaders == 0 {
+                break;
+            }
+            if started.elapsed() >= self.cluster.timeout() {
+                return Err(Failure::StillLeading { nodes: named(&self.nodes), leaders });
+            }
+            sleep(WATCH_INTERVAL / 5).await;
+        }
+        let topics = admin.list_topics().await.map_err(Failure::Cluster)?;
+        let partitions = topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values());
+        let stopped = partitions.filter(|partition| {
+            let others = partition.in_sync.iter().filter(|node| !self.nodes.contains(node)).count();
+            others < partition.in_sync.len() && others <= partition.replicas.len() / 2
+        });
+        note(&match stopped.count() {
+            0 => format!("{}: in maintenance, and ready to be stopped", named(&self.nodes)),
+            stopped => format!(
+                "{}: in maintenance; warning: {} would have no majority of replicas in sync after a stop",
+                named(&self.nodes),
+                count(stopped, "partition")
+            ),
+        });
+        Ok(())
+    }
+}
+
+/// What these nodes lead and other nodes can lead, the metadata group included.
+fn leaders_left(balance: &Balance, nodes: &[i32]) -> u64 {
+    let meant = nodes.iter().filter_map(|node| balance.nodes.get(node));
+    let has_successor =
+        balance.nodes.iter().any(|(id, node)| node.is_voter && node.down_for.is_none() && !nodes.contains(id));
+    meant.map(|node| node.leaders.saturating_sub(node.sole_replicas)).sum::<u64>()
+        + u64::from(has_successor && nodes.contains(&balance.controller))
+}
+
+impl Remove {
+    async fn run(self) -> Result<(), Failure> {
+        let (admin, named) = (self.cluster.admin()?, named(&self.nodes));
+        let change = |validate_only| NodeChange {
+            nodes: self.nodes.clone(),
+            intent: NodeIntent::Leaving,
+            lower_replicas: self.lower_replicas,
+            validate_only,
+        };
+        alter(&admin, change(true)).await?;
+        let plan = self.own_moves(describe(&admin, &self.nodes).await?);
+        say(&if self.json { format!("{:#}\n", moves::balance_json(&plan)) } else { self.plan_text(&plan) })?;
+        if self.dry_run {
+            note("nothing was changed; run it without --dry-run to begin");
+            return Ok(());
+        }
+        alter(&admin, change(false)).await?;
+        let ids = self.nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(" ");
+        if self.no_wait {
+            note(&format!("{named}: leaving; `kauri balance --watch` shows the progress"));
+            return Ok(());
+        }
+        note(&format!(
+            "{named}: leaving; Ctrl-C only stops watching, and `kauri node activate {ids}` stops the removal"
+        ));
+        let mut progress = Progress::new();
+        loop {
+            let balance = admin.describe_balance(&[]).await;
+            let balance = balance.map_err(failed("the removal goes on, but its progress could not be read"))?;
+            let mut left = balance.nodes.iter().filter(|(id, _)| self.nodes.contains(id)).peekable();
+            if left.peek().is_none() {
+                break;
+            }
+            if let Some((node, _)) = left.find(|(_, node)| node.intent != Some(NodeIntent::Leaving)) {
+                return Err(Failure::RemovalStopped(*node));
+            }
+            progress.show(&self.own_moves(balance).moves, "waiting for votes to move and files to be deleted");
+            sleep(WATCH_INTERVAL).await;
+        }
+        let took = moves::span(progress.elapsed());
+        drop(progress);
+        note(&format!("{named}: removed after {took}"));
+        Ok(())
+    }
+
+    /// Keeps the moves that the removal waits for.
+    fn own_moves(&self, mut balance: Balance) -> Balance {
+        balance.moves.retain(|it| it.from.iter().chain(&it.to).any(|node| self.nodes.contains(node)));
+        balance
+    }
+
+    fn plan_text(&self, plan: &Balance) -> String {
+        if plan.moves.is_empty() {
+            return format!("{}: no replica has to move\n", named(&self.nodes));
+        }
+        let lowered = plan.moves.iter().filter(|it| it.obstacle.is_none() && it.to.len() < it.from.len()).count();
+        let lowered = if lowered > 0 {
+            format!("; {} will have fewer replicas", count(lowered, "partition"))
+        } else {
+            String::new()
+        };
+        let table = moves::moves_table(&plan.moves, if self.dry_run { usize::MAX } else { ROWS_MAX });
+        format!("{table}\nto remove {}: {}{lowered}\n", named(&self.nodes), moves::total(&plan.moves))
+    }
+}
+
+pub(super) async fn describe(admin: &admin::Handle, leaving: &[i32]) -> Result<Balance, Failure> {
+    admin.describe_balance(leaving).await.map_err(failed("the controller could not be asked"))
+}
+
+async fn alter(admin: &admin::Handle, change: NodeChange) -> Result<(), Failure> {
+    let nodes = named(&change.nodes);
+    admin.alter_nodes(change).await.map_err(|error| match error {
+        AdminError::Refused { error: ErrorCode::PolicyViolation, message: Some(why) } => {
+            Failure::RemovalRefused { nodes, why: why.to_string() }
+        }
+        AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) } => {
+            Failure::NoNode(why.to_string())
+        }
+        AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_) => {
+            Failure::Administration { what: format!("{nodes} could not be changed"), error }
+        }
+    })
+}
+
+fn named(nodes: &[i32]) -> String {
+    let list = nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
+    if nodes.len() == 1 { format!("node {list}") } else { format!("nodes {list}") }
+}
