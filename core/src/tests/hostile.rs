@@ -8,14 +8,14 @@ use kauri_protocol::{
     header::request_frame,
     messages::{
         AlterConfigsRequest, ApiVersionsRequest, CreateAclsRequest, DeleteAclsRequest, DeleteGroupsRequest,
-        DeleteTopicsRequest, DescribeAclsRequest, DescribeClientQuotasRequest, DescribeClusterRequest,
-        DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest, DescribeQuorumRequest,
-        DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest, ElectLeadersRequest,
-        FindCoordinatorRequest, HeartbeatRequest, IncrementalAlterConfigsRequest, InitProducerIdRequest,
-        JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
+        DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest,
+        DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
+        DescribeQuorumRequest, DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest,
+        ElectLeadersRequest, FindCoordinatorRequest, HeartbeatRequest, IncrementalAlterConfigsRequest,
+        InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
         ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
         OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
-        SyncGroupRequest,
+        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         create_acls::AclCreation,
         delete_acls::DeleteAclsFilter,
@@ -36,7 +36,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{access, client::*, logins, world::World};
+use super::{
+    access,
+    client::*,
+    logins,
+    reassignments::{nodes_request, reassign_request},
+    world::World,
+};
 use crate::{ids::NodeId, io::Input, limits::CLIENT_STALL_CROWDED_MAX, rng::Stream};
 
 /// A request in every version that has all its fields.
@@ -108,6 +114,26 @@ fn frames_of_tools(frames: &mut Vec<Bytes>) {
     }
 }
 
+/// Moves and changes of nodes. A cluster of one node can carry none of them out.
+fn frames_of_moves(frames: &mut Vec<Bytes>) {
+    all(&ListPartitionReassignmentsRequest::default(), frames);
+    for nodes in [&[][..], &[1], &[1, 1], &[-1, 9, i32::MAX]] {
+        all(&reassign_request(TOPIC, 0, Some(nodes)), frames);
+        all(&nodes_request(nodes, "leaving"), frames);
+        all(&DescribeBalanceRequest { assume_leaving: nodes.to_vec() }, frames);
+    }
+    for intent in ["active", ""] {
+        all(&nodes_request(&[1], intent), frames);
+    }
+    for number in [-1, 0, 1] {
+        all(&reassign_request(TOPIC, number, None), frames);
+        all(&UnregisterBrokerRequest { broker_id: number }, frames);
+    }
+    for topics in [None, Some(vec![Str::from(TOPIC), Str::from("none")])] {
+        all(&UnpinPartitionsRequest { topics }, frames);
+    }
+}
+
 pub(super) fn frames() -> Vec<Bytes> {
     let mut frames = Vec::new();
     let version = |text: &str| Str::from(text);
@@ -146,7 +172,7 @@ pub(super) fn frames() -> Vec<Bytes> {
         let topic = DescribableLogDirTopic { topic: Str::from(topic), partitions: vec![-1, 0, 9] };
         all(&DescribeLogDirsRequest { topics: Some(vec![topic]) }, &mut frames);
     }
-    all(&ListPartitionReassignmentsRequest::default(), &mut frames);
+    frames_of_moves(&mut frames);
     frames_of_tools(&mut frames);
     frames_of_transactions(&mut frames);
     all(&describe_producers_request(&[-1, 0, 0, 9]), &mut frames);

@@ -25,6 +25,7 @@ mod logins;
 mod lost_majority;
 mod producer_expiry;
 mod quarantine;
+mod reassignments;
 mod recover;
 mod requests;
 mod restarts;
