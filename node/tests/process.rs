@@ -102,9 +102,10 @@ fn a_cluster_starts_serves_stops_and_starts_again_from_the_same_directory() {
     cluster.bootstrap.iter().for_each(|address| is_served(address));
     cluster.stop();
 
-    let sentence = fails(&["dev", "--nodes", "5", "--data-dir", directory.to_str().unwrap()], 2);
+    let sentence = fails(&["dev", "--nodes", "2", "--data-dir", directory.to_str().unwrap()], 2);
     let expected = format!(
-        "kauri: --nodes 5: {0} holds a cluster of 3; use --nodes 3, or another --data-dir",
+        "kauri: --nodes 2: {0} holds a cluster of 3; use --nodes 3 and shrink it with `kauri node remove`, \
+         or use another --data-dir",
         directory.display()
     );
     assert_eq!(sentence, expected);
@@ -118,6 +119,43 @@ fn a_cluster_starts_serves_stops_and_starts_again_from_the_same_directory() {
     );
     assert_eq!(sentence, expected);
     again.stop();
+}
+
+#[test]
+fn a_cluster_grows_at_a_start_and_outlives_the_removal_of_a_node() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().to_str().unwrap();
+    let run = |cluster: &Cluster, words: &str| {
+        let ran = kauri().args(words.split(' ')).args(["--bootstrap", &cluster.bootstrap[0]]).output().unwrap();
+        assert!(ran.status.success(), "{words}: {ran:?}");
+        String::from_utf8(ran.stdout).unwrap()
+    };
+    let alone = Cluster::start(&["--nodes", "1", "--data-dir", directory]);
+    prints(&alone, "hello\n", &["produce", "greetings"]);
+    alone.stop();
+
+    let grown = Cluster::start(&["--nodes", "4", "--data-dir", directory]);
+    // The command outlives the only node that it was told of.
+    run(&grown, "node remove 1");
+    grown.stop();
+
+    let again = Cluster::start(&["--data-dir", directory]);
+    assert_eq!(again.bootstrap.len(), 3);
+    assert_eq!(run(&again, "consume greetings --offset earliest --exit"), "hello\n");
+    run(&again, "topic reassign greetings --replication-factor 2");
+    assert!(run(&again, "balance --watch").contains("nothing moves"));
+    let described = run(&again, "topic describe greetings");
+    assert_eq!(described.split("replicas ").nth(1).unwrap().split(' ').next().unwrap().split(',').count(), 2);
+    again.stop();
+}
+
+#[test]
+fn a_node_without_a_cluster_key_joins_on_loopback_only() {
+    let join = ["server", "--check-config", "--node", "4", "--data-dir", "d", "--join", "192.0.2.1:9192"];
+    assert!(fails(&join, 3).contains("join 192.0.2.1:9192 can be reached from other machines"));
+    assert!(
+        fails(&[&join[..], &["--insecure", "true"]].concat(), 2).contains("cannot reach this one at 127.0.0.1:9192")
+    );
 }
 
 /// What a client command prints; it must succeed.

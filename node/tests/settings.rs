@@ -73,6 +73,11 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
         (Key::MetricsListen, "127.0.0.4:4", "\"127.0.0.4:4\""),
         (Key::MaxConnectionsPerAddress, "100", "100"),
         (Key::Rack, "b", "\"b\""),
+        (Key::Join, "a:1,b:2", "[\"a:1\", \"b:2\"]"),
+        (Key::PeerAdvertised, "one:9192", "\"one:9192\""),
+        (Key::Balance, "suggest", "\"suggest\""),
+        (Key::ReplaceDownAfter, "60000", "60_000"),
+        (Key::MoveBytesPerSecond, "1000000", "1_000_000"),
         (Key::AutoCreateTopics, "false", "false"),
         (Key::DefaultPartitions, "4", "4"),
         (Key::DefaultReplicationFactor, "2", "2"),
@@ -132,6 +137,20 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
     assert!(!from_file.config.auto_create_topics);
     assert_eq!(settings("", &variables, &[]).unwrap(), from_file);
     assert_eq!(settings("", &[], &flags).unwrap(), from_file);
+}
+
+#[test]
+fn a_node_that_joins_derives_its_peer_address() {
+    let place = |flags: &[(Key, &str)]| {
+        let settings = settings("node = 4\ndata_dir = \"d\"\njoin = [\"one:9192\"]", &[], flags).unwrap();
+        let [own] = &settings.config.peers[..] else { panic!("it knows only itself") };
+        assert_eq!((own.node, own.voter), (NodeId(4), false));
+        format!("{} {}", settings.peer_listen, own.address)
+    };
+    assert_eq!(place(&[]), "127.0.0.1:9192 127.0.0.1:9192");
+    assert_eq!(place(&[(Key::Listen, "0.0.0.0:9095"), (Key::Advertised, "four:1")]), "0.0.0.0:9195 four:9195");
+    assert_eq!(place(&[(Key::PeerAdvertised, "inner:7")]), "inner:7 inner:7");
+    assert_eq!(place(&[(Key::PeerAdvertised, "outer:7"), (Key::PeerListen, "0.0.0.0:8")]), "0.0.0.0:8 outer:7");
 }
 
 #[test]
@@ -240,7 +259,8 @@ fn each_mistake_is_one_sentence_that_says_where() {
         "node = 1",
         &[],
         &[],
-        "nodes is missing: set it in the configuration file, with KAURI_NODES, or with --nodes",
+        "nodes is missing: set it in the configuration file, with KAURI_NODES, or with --nodes; a node for a cluster \
+         that exists needs --join instead",
     );
 
     let error = Layer::from_file(Path::new("/nowhere/kauri.toml")).unwrap_err();

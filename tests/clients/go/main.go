@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
@@ -130,6 +131,7 @@ func main() {
 	must(err)
 	check(len(brokers) == 3, "%d brokers", len(brokers))
 	administer(ctx, admin, topic, middle)
+	reassign(ctx, admin, topic, brokers.NodeIDs())
 	deleted, err := admin.DeleteTopics(ctx, topic)
 	must(err)
 	must(deleted.Error())
@@ -180,6 +182,32 @@ func administer(ctx context.Context, admin *kadm.Client, topic string, middle in
 	gone, err := admin.DeleteGroups(ctx, group)
 	must(err)
 	must(gone.Error())
+}
+
+// reassign takes a replica from a partition, and gives it back.
+func reassign(ctx context.Context, admin *kadm.Client, topic string, nodes []int32) {
+	for _, target := range [][]int32{{nodes[2], nodes[0]}, nodes} {
+		var request kadm.AlterPartitionAssignmentsReq
+		request.Assign(topic, 0, target)
+		altered, err := admin.AlterPartitionAssignments(ctx, request)
+		must(err)
+		must(altered.Error())
+		for {
+			moving, err := admin.ListPartitionReassignments(ctx, kadm.TopicsSet{topic: {0: {}}})
+			must(err)
+			topics, err := admin.ListTopics(ctx, topic)
+			must(err)
+			if len(moving[topic]) == 0 && slices.Equal(topics[topic].Partitions[0].Replicas, target) {
+				break
+			}
+			time.Sleep(50 * time.Millisecond)
+		}
+	}
+	var request kadm.AlterPartitionAssignmentsReq
+	request.CancelAssign(topic, 0)
+	cancelled, err := admin.AlterPartitionAssignments(ctx, request)
+	must(err)
+	check(cancelled.Error() == kerr.NoReassignmentInProgress, "a cancellation of nothing: %v", cancelled.Error())
 }
 
 // read reads all partitions by assignment, each from an offset to its end.

@@ -68,6 +68,31 @@ impl Cluster {
         Self::start_on(nodes, setup, || free_ports(2 * nodes))
     }
 
+    /// Does not wait until the nodes serve: for those that need a login.
+    pub fn start_unchecked(nodes: usize, configuration: &str) -> Self {
+        let setup = Setup { configuration: configuration.to_owned(), ..Setup::default() };
+        let mut cluster = Self::configure(nodes, &setup, &free_ports(2 * nodes));
+        cluster.nodes.iter_mut().for_each(Node::start);
+        cluster
+    }
+
+    /// Starts a node with the next id, which joins through the first node, and waits until all nodes know it.
+    pub fn join(&mut self, configuration: &str) {
+        self.join_unchecked(configuration);
+        self.wait_until_ready();
+    }
+
+    pub fn join_unchecked(&mut self, configuration: &str) {
+        let (id, ports) = (self.nodes.last().expect("a cluster has nodes").id + 1, free_ports(2));
+        let (join, own) = (&self.nodes[0].peer_address, ports[1]);
+        let configuration = format!("join = [\"{join}\"]\npeer_listen = \"127.0.0.1:{own}\"\n{configuration}");
+        let mut node =
+            Node::configure(self.directory(), id, ports[0], &[], &Setup { configuration, ..Setup::default() });
+        node.peer_address = format!("127.0.0.1:{own}");
+        node.start();
+        self.nodes.push(node);
+    }
+
     /// On ports that are proposed anew for each attempt: those of clients first, then those of peers.
     fn start_on(nodes: usize, setup: &Setup, mut propose: impl FnMut() -> Vec<u16>) -> Self {
         for _ in 0..ATTEMPTS {

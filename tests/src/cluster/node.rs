@@ -19,6 +19,8 @@ pub struct Node {
     pub id: i32,
     /// Where clients reach it.
     pub address: String,
+    /// Where peers reach it.
+    pub(super) peer_address: String,
     /// Where it tells how it is, by HTTP: its port for clients on another address of this machine.
     pub metrics: String,
     pub data_directory: PathBuf,
@@ -50,10 +52,12 @@ impl Node {
         }
         let config = directory.join(format!("node-{id}.toml"));
         fs::write(&config, text).expect("a temporary directory takes files");
+        let own = peers.iter().find(|(peer, _)| *peer == id);
         Self {
             id,
             disk: setup.disks.map(|kind| PowerDisk::mount(&data_directory, kind)),
             address,
+            peer_address: own.map(|(_, port)| format!("127.0.0.1:{port}")).unwrap_or_default(),
             metrics,
             data_directory,
             log: directory.join(format!("node-{id}.log")),

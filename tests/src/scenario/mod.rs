@@ -10,6 +10,7 @@ mod connect;
 mod copiers;
 mod delivery;
 mod doctor;
+mod elastic;
 mod feed;
 mod flip;
 mod groups;
@@ -54,6 +55,7 @@ const SCENARIOS: &[Scenario] = &[
         run: many_groups::run,
     },
     Scenario { name: "wipe", about: "data directories lost under writers", run: wipe::run },
+    Scenario { name: "elastic", about: "nodes join, are drained and leave under writers", run: elastic::run },
     Scenario { name: "flip", about: "bad sectors on two of three nodes", run: flip::run },
     Scenario { name: "recover", about: "two of three data directories lost for good", run: recover::run },
     Scenario { name: "power-cut", about: "power cuts of one, two and all nodes under writers", run: power_cut::run },

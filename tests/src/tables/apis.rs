@@ -59,8 +59,8 @@ const KAFKA: &[KafkaApi] = &[
     api(31, "DeleteAcls", (1, 3), "Responds when every node that can be reached has dropped the rules."),
     api(32, "DescribeConfigs", (1, 4), "Topics and the asked broker. Groups, client metrics and loggers have no configurations."),
     api(33, "AlterConfigs", (0, 2), "Topics and [brokers](broker-configuration.md). In force for the next batch once the partition's leader has heard of it."),
-    api(34, "AlterReplicaLogDirs", (1, 2), "Replicas stay where they were placed."),
-    api(35, "DescribeLogDirs", (1, 4), "The asked broker. Of the file system only is told when it is full: then 0 bytes are usable."),
+    api(34, "AlterReplicaLogDirs", (1, 2), "A node has one data directory."),
+    api(35, "DescribeLogDirs", (1, 4), "The asked broker. Total and usable bytes are a few seconds old; 0 bytes are usable while writes fail for lack of space."),
     api(36, "SaslAuthenticate", (0, 2), ""),
     api(37, "CreatePartitions", (0, 3), "On nodes of the cluster's choice, or as the client names them. Not for internal topics, whose groups and transactional ids are found by the number of partitions."),
     api(38, "CreateDelegationToken", (1, 3), "There are no delegation tokens."),
@@ -70,8 +70,8 @@ const KAFKA: &[KafkaApi] = &[
     api(42, "DeleteGroups", (0, 2), ""),
     api(43, "ElectLeaders", (0, 2), "Waits until the preferred replicas lead. An unclean election does not exist."),
     api(44, "IncrementalAlterConfigs", (0, 1), "Topics and [brokers](broker-configuration.md). In force for the next batch once the partition's leader has heard of it."),
-    api(45, "AlterPartitionReassignments", (0, 1), "Replicas stay where they were placed."),
-    api(46, "ListPartitionReassignments", (0, 0), "Replicas stay where they were placed: there are none."),
+    api(45, "AlterPartitionReassignments", (0, 1), "At most 10,000 partitions in a request. The [balancer](elasticity.md#kafkas-tools) leaves a reassigned partition alone."),
+    api(46, "ListPartitionReassignments", (0, 0), "The balancer's moves too."),
     api(47, "OffsetDelete", (0, 0), ""),
     api(48, "DescribeClientQuotas", (0, 1), ""),
     api(49, "AlterClientQuotas", (0, 1), "Byte rates and the mutation rate, for users and client ids. No request_percentage, and no quotas of addresses."),
@@ -89,7 +89,7 @@ const KAFKA: &[KafkaApi] = &[
     api(61, "DescribeProducers", (0, 0), "What a replica remembers of idempotent producers, and their open transactions."),
     api(62, "BrokerRegistration", (0, 4), "Kafka's nodes talk to each other by it."),
     api(63, "BrokerHeartbeat", (0, 1), "Kafka's nodes talk to each other by it."),
-    api(64, "UnregisterBroker", (0, 0), "The nodes of a cluster are those of its configuration."),
+    api(64, "UnregisterBroker", (0, 0), "POLICY_VIOLATION while the node has replicas. `kauri node remove` moves them away first."),
     api(65, "DescribeTransactions", (0, 0), ""),
     api(66, "ListTransactions", (0, 2), "Version 2 filters by a regular expression."),
     api(67, "AllocateProducerIds", (0, 0), "Kafka's nodes talk to each other by it."),
@@ -105,8 +105,8 @@ const KAFKA: &[KafkaApi] = &[
     api(77, "ShareGroupDescribe", (1, 1), "There are no share groups."),
     api(78, "ShareFetch", (1, 2), "There are no share groups."),
     api(79, "ShareAcknowledge", (1, 2), "There are no share groups."),
-    api(80, "AddRaftVoter", (0, 1), "The nodes of a cluster are those of its configuration."),
-    api(81, "RemoveRaftVoter", (0, 0), "The nodes of a cluster are those of its configuration."),
+    api(80, "AddRaftVoter", (0, 1), "The cluster chooses the voters of the metadata group."),
+    api(81, "RemoveRaftVoter", (0, 0), "The cluster chooses the voters of the metadata group."),
     api(82, "UpdateRaftVoter", (0, 0), "Kafka's nodes talk to each other by it."),
     api(83, "InitializeShareGroupState", (0, 0), "Kafka's nodes talk to each other by it."),
     api(84, "ReadShareGroupState", (0, 0), "Kafka's nodes talk to each other by it."),
@@ -128,6 +128,12 @@ pub(super) fn page() -> String {
             API_TABLE.iter().find(|api| i16::from(api.key) == *key).map(|api| kauri_core::api::table::row(api.key));
         let ours = ours.map_or_else(|| "-".to_owned(), |row| range(row.versions.min, row.versions.max));
         writeln!(page, "| {key} | {name} | {} | {ours} | {note} |", range(*first, *last)).expect("it is a string");
+    }
+    page.push_str("\n## Kauri's own\n\n`kauri node` and `kauri balance` use these. Other clients skip keys that they do not know.\n\n");
+    page.push_str("| key | API | versions |\n|---|---|---|\n");
+    for api in API_TABLE.iter().filter(|api| api.is_own()) {
+        let (key, versions) = (i16::from(api.key), range(api.supported.min, api.supported.max));
+        writeln!(page, "| {key} | {} | {versions} |", api.name).expect("it is a string");
     }
     page
 }

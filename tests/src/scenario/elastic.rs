@@ -1,0 +1,247 @@
+//! Nodes join, are drained and leave while an idempotent producer writes with acks=all. Everything is done with the commands
+//! that an operator has. Afterwards every acknowledged record is in the log once and in order.
+//!
+//! The full form has 300 partitions, and measures a large move beside producers.
+
+use std::{
+    process::{Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use kauri_client::{
+    admin::{Balance, NodeIntent},
+    tokio::admin,
+};
+
+use super::{
+    Extent,
+    feed::{runtime, sdk_config},
+    metrics,
+    wipe::verify_log,
+    writer::Writer,
+};
+use crate::{
+    cluster::{self, Cluster},
+    kafka::Client,
+    patience::until,
+};
+
+const TOPIC: &str = "elastic";
+const PARTITIONS: i32 = 4;
+const PATIENCE: Duration = Duration::from_secs(300);
+const DRAIN_MAX: Duration = Duration::from_secs(5);
+const RECORDS: u64 = 500;
+/// Records of 1 KiB that the measured move finds, unless KAURI_MOVE_GIB says otherwise. Three quarters of them move.
+const BULK_GIB: u64 = 2;
+/// One measurement of latency.
+const SAMPLE_SECONDS: &str = "10";
+
+pub(super) fn run(extent: Extent) {
+    grow_drain_and_shrink(if extent == Extent::Full { 296 } else { 12 });
+    one_to_three_to_one();
+    join_with_a_cluster_key();
+    if extent == Extent::Full {
+        measure_a_move();
+    }
+}
+
+fn grow_drain_and_shrink(idle_partitions: i32) {
+    let mut cluster = Cluster::start(3);
+    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    client.create_topic(TOPIC, PARTITIONS, 3);
+    client.create_topic("idle", idle_partitions, 3);
+    let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
+    writer.wait_for(RECORDS, PATIENCE);
+
+    let started = Instant::now();
+    cluster.join("");
+    kauri(&cluster, "balance --watch", 0);
+    let replicas: Vec<u64> = balance(&cluster).nodes.values().map(|node| node.replicas).collect();
+    let even = 3 * u64::from((PARTITIONS + idle_partitions).unsigned_abs()) / 4;
+    assert_eq!(replicas, [even; 4], "replicas of each node");
+    println!("a fourth node joined: {replicas:?} replicas after {} ms", started.elapsed().as_millis());
+
+    until("leaders on node 2", PATIENCE, || (balance(&cluster).nodes[&2].leaders > 0).then_some(()));
+    writer.report();
+    let started = Instant::now();
+    kauri(&cluster, "node maintenance 2", 0);
+    let drained = started.elapsed();
+    assert!(drained <= DRAIN_MAX, "node 2 led partitions for {drained:?}");
+    assert!(kauri(&cluster, "doctor", 0).contains("node-in-maintenance"));
+    assert!(cluster.node(2).terminate().success());
+    let gap = writer.wait_for(RECORDS, PATIENCE).into_iter().max().unwrap_or_default();
+    cluster.node(2).start();
+    cluster.wait_until_ready();
+    assert_eq!(balance(&cluster).nodes[&2].intent, Some(NodeIntent::Active), "a start ends the maintenance");
+    println!(
+        "maintenance: no leader after {} ms; longest wait of a producer {} ms",
+        drained.as_millis(),
+        gap.as_millis()
+    );
+
+    assert!(kauri(&cluster, "node remove 1 2", 3).contains("--lower-replicas"));
+    assert!(kauri(&cluster, "node remove 1 --dry-run", 0).contains("a node leaves"));
+    assert_eq!(balance(&cluster).nodes[&1].intent, Some(NodeIntent::Active));
+
+    // The limit keeps the moves from ending before the kill.
+    kauri(&cluster, "balance --rate 1000", 0);
+    let started = Instant::now();
+    let removal = spawn(&cluster, "node remove 1");
+    let controller = until("a move under way", PATIENCE, || {
+        let balance = balance(&cluster);
+        balance.moves.iter().any(|it| it.running_for.is_some()).then_some(balance.controller)
+    });
+    cluster.node(controller).kill();
+    writer.wait_for(RECORDS, PATIENCE);
+    cluster.node(controller).start();
+    kauri(&cluster, "balance --rate 0", 0);
+    finish(removal, "node remove 1", 0);
+    await_end(&mut cluster, 1);
+    println!("node 1 removed after {} ms, with kill -9 of node {controller}", started.elapsed().as_millis());
+    verify(cluster, writer);
+}
+
+fn one_to_three_to_one() {
+    let mut cluster = Cluster::start(1);
+    kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
+    let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
+    writer.wait_for(RECORDS, PATIENCE);
+    let started = Instant::now();
+    cluster.join("");
+    cluster.join("");
+    until("three replicas and three voters", PATIENCE, || {
+        let balance = balance(&cluster);
+        let all = u64::from(PARTITIONS.unsigned_abs());
+        (balance.moves.is_empty() && balance.nodes.values().all(|node| node.is_voter && node.replicas == all))
+            .then_some(())
+    });
+    let grown = started.elapsed();
+    writer.wait_for(RECORDS, PATIENCE);
+    // The first node goes too, so no byte of the beginning is left.
+    kauri(&cluster, "node remove 1 2 --lower-replicas", 0);
+    await_end(&mut cluster, 1);
+    await_end(&mut cluster, 2);
+    println!("1 -> 3 nodes in {} ms, 3 -> 1 in {} ms", grown.as_millis(), (started.elapsed() - grown).as_millis());
+    cluster.node(3).kill();
+    cluster.node(3).start();
+    verify(cluster, writer);
+}
+
+fn join_with_a_cluster_key() {
+    let keys = tempfile::tempdir().expect("a temporary directory can be made");
+    let [key, other] = ["cluster.key", "other.key"].map(|name| {
+        let path = keys.path().join(name).display().to_string();
+        let made = Command::new(cluster::binary()).args(["key", "new", &path]).output().expect("the binary can be run");
+        assert!(made.status.success(), "kauri key new: {made:?}");
+        path
+    });
+    let mut cluster = Cluster::start_unchecked(1, &format!("cluster_key = {key:?}"));
+    let admin = |cluster: &Cluster, words: &str| kauri(cluster, &format!("{words} --cluster-key {key}"), 0);
+    admin(&cluster, "topic create secret");
+    admin(&cluster, "bench produce --topic secret --records 100");
+    cluster.join_unchecked(&format!("cluster_key = {other:?}"));
+    cluster.join_unchecked(&format!("cluster_key = {key:?}"));
+    let ids = |cluster: &Cluster| -> Vec<String> {
+        admin(cluster, "node list").lines().skip(1).map(|line| line[..1].to_owned()).collect()
+    };
+    until("node 3 in the cluster", PATIENCE, || (ids(&cluster).len() > 1).then_some(()));
+    admin(&cluster, "node remove 1 --lower-replicas");
+    await_end(&mut cluster, 1);
+    assert_eq!(ids(&cluster), ["3"], "node 2 has another key");
+    cluster.nodes.retain(|node| node.id == 3);
+    admin(&cluster, "consume secret --offset earliest --count 100");
+    println!("with a cluster key: a node joined and took over, and one with another key did not");
+}
+
+/// A fourth node is filled while producers write at half of the rate that they reached without a limit.
+fn measure_a_move() {
+    let gib =
+        std::env::var("KAURI_MOVE_GIB").map_or(BULK_GIB, |text| text.parse().expect("KAURI_MOVE_GIB is a number"));
+    let mut cluster = Cluster::start_with(3, "balance = \"suggest\"\nretention_check_interval_ms = 1000");
+    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    client.create_topic("bulk", 12, 3);
+    client.create_topic_with("load", 3, 3, &[("retention.bytes", "100000000"), ("segment.bytes", "33554432")]);
+    // These stay, so that the plan's bytes are all that has to move.
+    for (partition, nodes) in ["1,2,3", "2,3,1", "3,1,2"].iter().enumerate() {
+        kauri(&cluster, &format!("topic reassign load --partition {partition} --to {nodes}"), 0);
+    }
+    let filled = kauri(&cluster, &format!("bench produce --topic bulk --records {} --json", gib << 20), 0);
+    let rate = number(&filled, "records_per_second") / 2.0;
+    let load = format!("bench produce --topic load --rate {rate:.0} --seconds {SAMPLE_SECONDS} --json");
+    let p99 = |cluster: &Cluster| number(&kauri(cluster, &load, 0), "p99");
+    let before = [p99(&cluster), p99(&cluster), p99(&cluster)];
+
+    cluster.join("balance = \"suggest\"");
+    let needed = until("a plan", PATIENCE, || {
+        Some(balance(&cluster).moves.iter().map(|it| it.bytes).sum::<u64>()).filter(|bytes| *bytes > 0)
+    });
+    let (started, mut during) = (Instant::now(), Vec::new());
+    let mut moves = spawn(&cluster, "balance --mode auto --watch");
+    let took = thread::scope(|scope| {
+        let watcher = scope.spawn(|| (moves.wait().expect("a child can be waited for"), started.elapsed()));
+        while !watcher.is_finished() {
+            during.push(p99(&cluster));
+        }
+        let (status, took) = watcher.join().expect("waiting does not panic");
+        assert!(status.success(), "kauri balance --watch ended with {status}");
+        took.as_secs_f64()
+    });
+    let moved = metrics::read(cluster.node(4), "kauri_moved_bytes_total", &[]);
+    let (needed, in_gib) = (needed as f64, f64::from(1 << 30));
+    println!("{:.2} GiB moved in {took:.0} s: {:.1} GiB in 5 min", needed / in_gib, needed / in_gib * 300.0 / took);
+    println!(
+        "p99 of produce at {rate:.0} records/s in ms, each of {SAMPLE_SECONDS} s: before {before:.1?}, during {during:.1?}"
+    );
+    println!("bytes fetched: {:.3} times those needed", moved / needed);
+    assert!(moved <= 1.05 * needed, "{moved} bytes were fetched, and {needed} needed");
+    cluster.assert_all_running();
+}
+
+/// A member of the JSON object that `kauri bench` prints.
+fn number(output: &str, name: &str) -> f64 {
+    let (_, rest) = output.split_once(&format!("\"{name}\":")).unwrap_or_else(|| panic!("no {name} in {output}"));
+    rest.split([',', '}']).next().and_then(|text| text.parse().ok()).expect("it is a number")
+}
+
+/// The process of a removed node ends by itself, and the cluster forgets the node.
+fn await_end(cluster: &mut Cluster, id: i32) {
+    let status = until(&format!("the end of node {id}"), PATIENCE, || cluster.node(id).ended());
+    assert_eq!(status.code(), Some(3), "node {id} was removed");
+    cluster.nodes.retain(|node| node.id != id);
+}
+
+fn verify(mut cluster: Cluster, mut writer: Writer) {
+    writer.wait_for(RECORDS, PATIENCE);
+    let verified = writer.verify(&cluster, TOPIC, PARTITIONS);
+    cluster.assert_all_running();
+    for node in &mut cluster.nodes {
+        assert!(node.terminate().success(), "node {} stops after SIGTERM", node.id);
+        verify_log(&node.data_directory);
+    }
+    println!("{} records, {} acknowledged: each once and in order", verified.records, verified.acknowledged);
+}
+
+fn balance(cluster: &Cluster) -> Balance {
+    let described = async { admin::Handle::start(sdk_config(cluster), PATIENCE).describe_balance(&[]).await };
+    runtime().block_on(described).expect("the cluster has a controller")
+}
+
+/// Runs a command, which must end with this code. Returns standard output, followed by standard error.
+fn kauri(cluster: &Cluster, words: &str, code: i32) -> String {
+    finish(spawn(cluster, words), words, code)
+}
+
+fn spawn(cluster: &Cluster, words: &str) -> Child {
+    let mut command = Command::new("timeout");
+    command.arg((4 * PATIENCE).as_secs().to_string()).arg(cluster::binary()).args(words.split(' '));
+    command.args(["--bootstrap", &cluster.bootstrap()]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.spawn().expect("the binary can be run")
+}
+
+fn finish(command: Child, words: &str, code: i32) -> String {
+    let output = command.wait_with_output().expect("a child can be waited for");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.code(), Some(code), "kauri {words}:\n{text}");
+    text
+}
