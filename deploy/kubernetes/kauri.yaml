@@ -3,6 +3,8 @@
 #   kubectl apply -f deploy/kubernetes/kauri.yaml
 #   kubectl exec kauri-0 -- kauri user add bob
 # Clients in the cluster connect to kauri-0.kauri:9092,kauri-1.kauri:9092,kauri-2.kauri:9092.
+# To grow: set KAURI_JOIN below once the cluster has formed, and raise `replicas`. To shrink: run `kauri node remove` for the
+# highest ids, and lower `replicas` when it has finished. See docs/elasticity.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -86,6 +88,8 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - {name: KAURI_NODES, value: "0=kauri-0.kauri:9192,1=kauri-1.kauri:9192,2=kauri-2.kauri:9192"}
+            # Pods that KAURI_NODES does not list need this. Nodes that have it never form a cluster.
+            # - {name: KAURI_JOIN, value: "kauri-0.kauri:9192,kauri-1.kauri:9192,kauri-2.kauri:9192"}
             - {name: KAURI_ADVERTISED, value: "$(POD_NAME).kauri:9092"}
             - {name: KAURI_DATA_DIR, value: /var/lib/kauri/node}
             - {name: KAURI_CLUSTER_KEY, value: /etc/kauri/cluster.key}

@@ -20,3 +20,17 @@ tests:
             value: 2
           - labels: kauri:group_lag{group="shipping", topic="orders", partition="0"}
             value: 10
+  - interval: 1m
+    input_series:
+      - series: kauri_moves{instance="a", cause="removal", state="running"}
+        values: 2x40
+      - series: kauri_moved_bytes_total{instance="b"}
+        values: 0+1000x20 20000x20
+    alert_rule_test:
+      - alertname: KauriMoveStalled
+        eval_time: 25m
+      - alertname: KauriMoveStalled
+        eval_time: 35m
+        exp_alerts:
+          - exp_annotations:
+              summary: "2 moves have not advanced for 10 minutes: kauri balance says why"

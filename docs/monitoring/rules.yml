@@ -19,6 +19,14 @@ groups:
         for: 10m
         annotations:
           summary: "{{ $value }} partitions led by {{ $labels.instance }} lack a replica: one more failure may stop them"
+      - alert: KauriMoveStalled
+        # One move is blocked, or no move gets bytes. The labels are dropped because the controller may change.
+        expr: >
+          sum(kauri_moves{state="blocked"}) > 0
+          or (sum(kauri_moves) > 0 and sum(rate(kauri_moved_bytes_total[2m])) == 0)
+        for: 10m
+        annotations:
+          summary: "{{ $value }} moves have not advanced for 10 minutes: kauri balance says why"
       - alert: KauriLostPartitions
         expr: kauri_lost_partitions > 0
         annotations:
