@@ -12,7 +12,7 @@ use slog::Logger;
 use crate::{
     api,
     api::{Pending, Progress, table::AfterDisconnect},
-    broker::{Broker, Depth, Inspection},
+    broker::{Broker, Depth, Inspection, PlacementCounts},
     config::NodeConfig,
     ids::{ConnectionId, LinkId, OperationId, RequestId},
     io::{DiskError, DiskOutput, Effects, Exit, Input, Urgency},
@@ -343,6 +343,14 @@ impl Shard {
         match &self.phase {
             Phase::Running(broker) => broker.states_received(),
             Phase::Starting(_) | Phase::Over(_) => 0,
+        }
+    }
+
+    /// For a check that looks after every turn.
+    pub fn placement_counts(&self) -> PlacementCounts {
+        match &self.phase {
+            Phase::Running(broker) => broker.placement_counts(),
+            Phase::Starting(_) | Phase::Over(_) => PlacementCounts::default(),
         }
     }
 

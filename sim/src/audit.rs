@@ -32,7 +32,11 @@ impl<C: Core> World<C> {
         // What was lost of a log may have been the copy that was counted; and what a disaster left had no majority, and is
         // one only when it has been refilled.
         let counts = !self.copies.is_anyone_hurt_beyond_segments() && !self.aftermath.has_come;
-        let committed = if counts { self.committed(&views) } else { Vec::new() };
+        let (committed, of_moving) = match (counts, self.plan.elastic) {
+            (false, _) => (Vec::new(), Vec::new()),
+            (true, None) => (self.committed(&views), Vec::new()),
+            (true, Some(_)) => (Vec::new(), self.find_applied(AUDITED_ENTRIES)?),
+        };
         let platters = Platters::of(self.nodes.iter().map(Node::platter));
         let found = committed.into_iter().flat_map(|Committed { group, newest, voters }| {
             // At the index of its creation a log has no entry.
@@ -52,7 +56,7 @@ impl<C: Core> World<C> {
         };
         let applied = applied.flat_map(|(node, view)| self.applied(node, view, end(node)));
         let verdict = log_matching::check(platters.named())
-            .and_then(|()| committed_is_durable::check(found))
+            .and_then(|()| committed_is_durable::check(found.chain(of_moving)))
             .and_then(|()| applied_is_durable::check(applied));
         verdict.map_err(|failure| failure.at(self.schedule.now()))
     }
@@ -111,6 +115,10 @@ impl<C: Core> World<C> {
 
     /// How many replicas each partition is to have that any node knows.
     pub(crate) fn partition_replicas(&self) -> BTreeMap<GroupId, usize> {
+        if self.plan.elastic.is_some() {
+            let partitions = self.elasticity.moves.image().partitions();
+            return partitions.map(|partition| (partition.group, partition.replicas.len())).collect();
+        }
         let mut replicas = BTreeMap::new();
         for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
             for (topic, _, group) in process.core.partitions() {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::plan::{CrashKind, DiskFault, Fault};
+use crate::plan::{CrashKind, DiskFault, Fault, Operation};
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
@@ -132,6 +132,16 @@ kinds! {
     Held = "held",
     /// A wall clock jumped.
     ClockJump = "clock_jump",
+    /// A node was told that its disk has little free space.
+    LowDisk = "low_disk",
+    /// A partition got another target.
+    Reassigned = "reassigned",
+    /// A node got another intent.
+    NodeIntent = "node_intent",
+    /// A node joined a cluster that had formed.
+    NodeJoined = "node_joined",
+    /// A node was removed from its cluster.
+    NodeRemoved = "node_removed",
 }
 
 impl Fault {
@@ -154,6 +164,11 @@ impl Fault {
             Self::Poison { .. } => Bite::Held,
             Self::Disaster { .. } => Bite::Disaster,
             Self::ClockJump { .. } => Bite::ClockJump,
+            Self::LowDisk { .. } => Bite::LowDisk,
+            Self::Operator(Operation::Reassign { .. } | Operation::Cancel { .. } | Operation::Unpin) => {
+                Bite::Reassigned
+            }
+            Self::Operator(_) => Bite::NodeIntent,
         }
     }
 }

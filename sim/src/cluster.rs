@@ -3,11 +3,11 @@
 use std::{rc::Rc, sync::Arc};
 
 use kauri_core::{
-    broker::{self, GroupInspection, Inspection},
+    broker::{self, GroupInspection, Inspection, PlacementCounts},
     config::NodeConfig,
     ids::GroupId,
     io::{Effects, Input, Urgency},
-    metadata::Topic,
+    metadata::{MetadataImage, Topic},
     replication::group::{Membership, Role},
     shard::Shard,
     time::{Monotonic, Now},
@@ -101,8 +101,20 @@ impl Core for Shard {
         image.topics().flat_map(of_topic).collect()
     }
 
+    fn image(&self) -> Option<&MetadataImage> {
+        Self::image(self)
+    }
+
+    fn placement_counts(&self) -> PlacementCounts {
+        Self::placement_counts(self)
+    }
+
+    fn placement(&self) -> Option<Inspection> {
+        self.inspect(broker::Depth::Placement)
+    }
+
     fn members(&self) -> Vec<Members> {
-        let groups = self.inspect(broker::Depth::Deep).map(|inspection| inspection.groups).unwrap_or_default();
+        let groups = self.placement().map(|inspection| inspection.groups).unwrap_or_default();
         let members = |group: GroupInspection| {
             let membership = group.membership?;
             Some(Members {

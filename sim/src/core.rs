@@ -5,9 +5,11 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
+    broker::{Inspection, PlacementCounts},
     config::NodeConfig,
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
     io::{Effects, Input, Urgency},
+    metadata::MetadataImage,
     time::{Monotonic, Now},
 };
 use slog::Logger;
@@ -28,6 +30,18 @@ pub trait Core: Sized {
     fn partitions(&self) -> Vec<(String, i32, GroupId)>;
     /// The replicas of the node, and who belongs to their groups as far as they know.
     fn members(&self) -> Vec<Members>;
+    /// The metadata that the node has applied. This and the next two are for elastic plans only.
+    fn image(&self) -> Option<&MetadataImage> {
+        None
+    }
+    /// For a look after every turn: [`Core::placement`] shows something new when they change.
+    fn placement_counts(&self) -> PlacementCounts {
+        PlacementCounts::default()
+    }
+    /// The node with all its memberships and load reports.
+    fn placement(&self) -> Option<Inspection> {
+        None
+    }
 }
 
 /// What a replica knows of its group.

@@ -38,6 +38,7 @@ impl<C: Core> World<C> {
     pub(crate) fn disk_fault_begins(&mut self, entry: usize, node: usize, fault: DiskFault) -> Option<Span> {
         let now = self.schedule.now();
         let name = fault.name();
+        self.update_keepers();
         let dice = |draw| Dice::new(draw, name, node, 0);
         let spends = match &fault {
             DiskFault::LateSyncError { .. } | DiskFault::PhantomWrite { .. } => Some("its disk lies about a sync"),
@@ -130,6 +131,7 @@ impl<C: Core> World<C> {
                 self.crash(node, CrashKind::Power, down);
                 self.nodes[node].queue.disk_mut().replace_by(None);
                 self.copies.wiped(node);
+                self.directory_lost(node);
                 self.nodes[node].copies.clear();
                 let lost = self.nodes[node].view.groups.iter().map(|group| (group.group, group.replica));
                 self.lost.extend(lost);
@@ -277,6 +279,7 @@ impl<C: Core> World<C> {
         }
         self.bites.add(Bite::IncarnationBegan);
         self.copies.wiped(index);
+        self.directory_lost(index);
         self.nodes[index].copies.clear();
         let lost = self.nodes[index].view.groups.iter().map(|group| (group.group, group.replica));
         self.lost.extend(lost);

@@ -113,6 +113,10 @@ impl<C: Core> World<C> {
                 self.deliver();
                 Some(lasting)
             }
+            // Each report of the disk's space looks for it.
+            Fault::LowDisk { lasting, .. } => Some(lasting),
+            // The operator is a client, and reads the plan itself.
+            Fault::Operator(_) => None,
             Fault::Disaster { .. } => {
                 self.schedule.after(Span::ZERO, Event::Disaster { entry });
                 None
@@ -194,7 +198,9 @@ impl<C: Core> World<C> {
                 }
                 self.deliver();
             }
+            Fault::LowDisk { .. } => {}
             Fault::Crash { .. }
+            | Fault::Operator(_)
             | Fault::Aimed { .. }
             | Fault::Shutdown { .. }
             | Fault::Pause { .. }

@@ -15,6 +15,7 @@ pub mod digest;
 mod disaster;
 pub mod disk;
 mod disk_faults;
+mod elastic;
 pub mod failure;
 mod faults;
 pub mod history;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use kauri_core::{
-    config::{Endpoint, NodeConfig, PeerConfig},
+    config::{BalanceMode, Endpoint, NodeConfig, PeerConfig},
     ids::{ConnectionId, LinkId, NodeId, OperationId, RequestId},
     io::Input,
     security::Verified,
@@ -129,7 +129,7 @@ impl<C> Node<C> {
             turns: turns.clone(),
             slow_factor: 1,
             paused_until: Instant::default(),
-            off_until: Instant::default(),
+            off_until: Instant::default() + plan.nodes[index].joins.unwrap_or_default(),
             aim: None,
             copies: BTreeMap::new(),
             loud: None,
@@ -254,14 +254,28 @@ pub(crate) fn node_id(index: usize) -> NodeId {
     NodeId(i32::try_from(index + 1).expect("clusters are small"))
 }
 
+fn peer_address(node: usize) -> String {
+    format!("{}:{PEER_PORT}", client::host(node))
+}
+
+/// From its next start on the node forms no cluster: it asks all of the plan's machines to be taken in.
+pub(crate) fn configure_join(configuration: &mut NodeConfig, machines: usize) {
+    let own = configuration.node;
+    configuration.peers.retain(|peer| peer.node == own);
+    configuration.peers[0].voter = false;
+    configuration.cluster_nodes = 1;
+    configuration.join = (0..machines).map(peer_address).collect();
+}
+
 fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     let peers = plan
         .nodes
         .iter()
         .enumerate()
+        .filter(|(node, NodePlan { joins, .. })| joins.is_none() || *node == index)
         .map(|(node, NodePlan { voter, .. })| PeerConfig {
             node: node_id(node),
-            address: format!("{}:{PEER_PORT}", client::host(node)),
+            address: peer_address(node),
             voter: *voter,
         })
         .collect();
@@ -275,8 +289,10 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         preferred_leader_after,
         producers_expire,
         security,
+        racks: _,
     } = plan.configuration;
     let mut configuration = NodeConfig::new(node_id(index), peers, advertised, 0);
+    configuration.rack = plan.configuration.rack_of(index);
     configuration.auto_create_topics = false;
     configuration.security = security.then(security::configuration);
     configuration.wal_file_bytes = wal_file_bytes;
@@ -286,6 +302,13 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     configuration.segment_bytes = segment_bytes;
     configuration.preferred_leader_after = std::time::Duration::from_nanos(preferred_leader_after.0);
     configuration.scrub_interval = SCRUB_INTERVAL;
+    configuration.balance = plan.elastic.map_or(BalanceMode::Off, |elastic| elastic.balance);
+    if let Some(elastic) = plan.elastic {
+        configuration.replace_down_after = std::time::Duration::from_nanos(elastic.replace_down_after.0);
+    }
+    if plan.nodes[index].joins.is_some() {
+        configure_join(&mut configuration, plan.nodes.len());
+    }
     // Idle groups of Raft cost time, and find nothing.
     configuration.coordinator_partitions = COORDINATOR_PARTITIONS;
     configuration.group_initial_delay = std::time::Duration::from_millis(500);

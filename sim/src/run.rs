@@ -10,6 +10,7 @@ use crate::{
     check,
     client::Client,
     core::Core,
+    elastic,
     failure::Failure,
     history::Outcome as SendOutcome,
     panic,
@@ -96,8 +97,16 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     let chaos_ends = Instant::default() + plan.chaos;
     world.run_until(chaos_ends)?;
     let mut until = chaos_ends;
-    let is_quiet = |world: &World<C>| world.have_clients_healed() && (plan.budget.over || world.is_refilled().is_ok());
-    while until < chaos_ends + plan.heal && !is_quiet(world) {
+    let is_quiet = |world: &World<C>| {
+        world.have_clients_healed() && (plan.budget.over || world.is_refilled().is_ok()) && world.is_at_rest().is_ok()
+    };
+    // The last move may begin at the end of the time to heal.
+    let rest = if plan.elastic.is_some() && plan.heal > Span::ZERO { elastic::REST } else { Span::ZERO };
+    let has_time = |world: &World<C>| {
+        let heal_ends = chaos_ends + plan.heal;
+        world.now() < heal_ends || world.now() < heal_ends + rest && world.have_clients_healed()
+    };
+    while has_time(world) && !is_quiet(world) {
         until = until + HEAL_STEP;
         world.run_until(until)?;
     }
@@ -110,7 +119,7 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     let mut segments = check_segments(world, *healed);
     // Replicas whose copies are damaged in the same chunk wait for each other, up to ten seconds at a time. And what was
     // written a moment ago not everybody has read yet.
-    while *healed && (segments.is_err() || !is_quiet(world)) && until < chaos_ends + plan.heal {
+    while *healed && (segments.is_err() || !is_quiet(world)) && has_time(world) {
         until = until + HEAL_STEP;
         world.run_until(until)?;
         segments = check_segments(world, *healed);
@@ -125,6 +134,7 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     }
     check::may_stop::within_budget(&world.stopped())?;
     check::progress_after_heal::check(&world.clients_wait_for())?;
+    world.is_at_rest()?;
     world.is_refilled()?;
     if plan.is_full() {
         check::floor::check(world.now().since(Instant::default()), world.history().written())?;

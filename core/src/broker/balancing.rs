@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use slog::{info, warn};
 
-use super::{Broker, replica::ProposalOrigin};
+use super::{Broker, LoadInspection, PlacementCounts, replica::ProposalOrigin};
 use crate::{
     codec::{CodecError, Decoder, Encode},
     config::BalanceMode,
@@ -54,6 +54,7 @@ pub(super) struct Balancing {
     loads: BTreeMap<NodeId, Load>,
     /// When each node's disk was first and last seen full.
     full: BTreeMap<NodeId, (Monotonic, Monotonic)>,
+    pub(super) counts: PlacementCounts,
 }
 
 /// What a node reports.
@@ -134,6 +135,15 @@ impl Load {
 impl Balancing {
     pub(super) fn set_disk(&mut self, space: DiskSpace) {
         self.disk = Some(space);
+    }
+
+    pub(super) fn inspect_loads(&self) -> Vec<LoadInspection> {
+        let inspect = |(node, load): (&NodeId, &Load)| LoadInspection {
+            node: *node,
+            free_bytes: load.disk.map(|disk| disk.free_bytes),
+            replicas: load.replicas.clone(),
+        };
+        self.loads.iter().map(inspect).collect()
     }
 
     /// The node may have missed the last report.
@@ -267,6 +277,7 @@ impl Broker {
         // A partition that lacks a leader now is planned when it has one.
         let lacks_leaders = !self.image.partitions().all(|partition| self.reachable_leader(partition.group).is_some());
         self.balancing.has_work = !partitions.is_empty() || lacks_leaders && self.image.has_resized();
+        self.balancing.counts.plans += u64::from(!partitions.is_empty());
         for partition in &partitions {
             match &partition.change {
                 Change::To(nodes, cause) => {

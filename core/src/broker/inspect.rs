@@ -2,7 +2,10 @@
 
 use super::{Broker, RepairCounts, ScrubCounts};
 use crate::{
-    ids::{BootNumber, CheckpointNumber, GroupId, LogIndex, NodeId, Offset, PartitionIndex, ReplicaId, Term, TopicId},
+    ids::{
+        BootNumber, CheckpointNumber, DirectoryId, GroupId, LogIndex, NodeId, Offset, PartitionIndex, ReplicaId, Term,
+        TopicId,
+    },
     log::segment::Content,
     replication::group::{Membership, Role},
 };
@@ -12,6 +15,7 @@ use crate::{
 pub struct Inspection {
     pub node: NodeId,
     pub boot: BootNumber,
+    pub directory: DirectoryId,
     pub groups: Vec<GroupInspection>,
     /// Groups that get ticks. The others hibernate.
     pub active_groups: usize,
@@ -39,6 +43,26 @@ pub struct Inspection {
     /// The newest checkpoint that counts.
     pub checkpoint: Option<CheckpointNumber>,
     pub outstanding: Outstanding,
+    /// What nodes have reported to the balancer on this one. Empty at [`Depth::Shallow`].
+    pub loads: Vec<LoadInspection>,
+}
+
+/// A node's last report to the balancer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoadInspection {
+    pub node: NodeId,
+    pub free_bytes: Option<u64>,
+    /// The bytes of its replicas.
+    pub replicas: Vec<(GroupId, u64)>,
+}
+
+/// Counts since the start. They are cheap to read, and tell when a closer look shows something new.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PlacementCounts {
+    /// Membership changes that replicas on this node have applied.
+    pub memberships: u64,
+    /// Commands that the balancer on this node has proposed to move partitions.
+    pub plans: u64,
 }
 
 /// How much waits for something, by what remembers it. All zero on a node that nobody asks anything.
@@ -69,6 +93,8 @@ pub struct Outstanding {
 pub enum Depth {
     /// Positions and roles: cheap enough for every turn.
     Shallow,
+    /// All memberships and the load reports as well.
+    Placement,
     /// Hashes of states and contents as well, which read all of them.
     Deep,
 }
@@ -82,7 +108,7 @@ pub struct GroupInspection {
     pub role: Role,
     pub term: Term,
     pub leader: Option<ReplicaId>,
-    /// Who belongs to the group as of `applied`. Only of a leader, or if looked at deeply.
+    /// Who belongs to the group as of `applied`. At [`Depth::Shallow`] only of a leader.
     pub membership: Option<Membership>,
     /// A change of members is proposed and not in force, or joint.
     pub changing: bool,
@@ -110,6 +136,10 @@ impl Broker {
         self.transfers.received
     }
 
+    pub(crate) fn placement_counts(&self) -> PlacementCounts {
+        self.balancing.counts
+    }
+
     /// `requests`: how many are started and not answered.
     pub(crate) fn inspect(&self, depth: Depth, requests: usize) -> Inspection {
         let groups = self.replicas.iter().map(|(id, replica)| {
@@ -133,7 +163,7 @@ impl Broker {
                 role: group.role(),
                 term: group.term(),
                 leader: group.leader(),
-                membership: (deep || group.is_leader()).then(|| group.membership().clone()),
+                membership: (depth != Depth::Shallow || group.is_leader()).then(|| group.membership().clone()),
                 changing: group.is_changing(),
                 serving: replica.is_serving(),
                 commit: group.commit_index(),
@@ -153,6 +183,8 @@ impl Broker {
         Inspection {
             node: self.config.node,
             boot: self.identity.boot,
+            directory: self.identity.directory,
+            loads: if depth == Depth::Shallow { Vec::new() } else { self.balancing.inspect_loads() },
             groups: groups.collect(),
             active_groups: self.active.iter(&self.replicas).count(),
             entry_bytes: self.replicas.values().map(|replica| replica.group.cached_bytes()).sum(),

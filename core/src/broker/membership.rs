@@ -233,6 +233,7 @@ impl Broker {
             "voters" => ?change.membership.voters.iter().map(|id| id.0).collect::<Vec<_>>(),
             "learners" => ?change.membership.learners.iter().map(|id| id.0).collect::<Vec<_>>());
         self.checkpoints.changed = true;
+        self.balancing.counts.memberships += 1;
         self.remove_if_retired(id);
     }
 }

@@ -67,7 +67,7 @@ use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use controller_client::read_index::Quorum;
 pub use event::Event;
-pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
+pub use inspect::{Depth, GroupInspection, Inspection, LoadInspection, Outstanding, PlacementCounts};
 pub use logs::{RepairCounts, ScrubCounts};
 pub(crate) use machine::{ApplyFailure, Machine, Partition, State, entry_of};
 pub(crate) use quarantine::{Hold, Met, Transferred};

@@ -29,6 +29,7 @@ pub mod never_sent;
 pub mod offsets_dense;
 pub mod one_owner;
 pub mod order;
+pub mod placement_converges;
 pub mod progress_after_heal;
 pub mod real_time_order;
 pub mod recovered_keeps_best_copy;

@@ -27,14 +27,15 @@ const HELP: &str = "\
 kauri-sim: deterministic simulation of complete Kauri clusters
 
 Many runs:
-  kauri-sim run --seeds A..B [--jobs N] [--twice] [--against PROGRAM] [--reach-all] [--json] [--junit FILE]
+  kauri-sim run --seeds A..B [--elastic] [--jobs N] [--twice] [--against PROGRAM] [--reach-all] [--json] [--junit FILE]
       Runs the seeds A to B-1 on all cores and checks each. --twice runs every seed twice and compares the hashes;
       without it every 64th seed runs twice in this process and once in another. --against runs every seed in another
       build of kauri-sim too, and compares the hashes. The first failures are printed with the command that replays them.
       --junit writes a report that CI systems show as tests. With --reach-all the command also fails if no run
-      reaches one of the expected states; a few hundred seeds reach them all.
+      reaches one of the expected states; a few hundred seeds reach them all. --elastic runs only the seeds whose
+      clusters change their size, a quarter of all.
   kauri-sim mutants [--seeds A..B] [--only NAME[,...]] [--plans DIRECTORY] [--budget SECONDS] [--campaigns N] [--jobs N]
-                    [--json]
+                    [--elastic] [--json]
       Plants each known bug and says which seed is the first to find it; 200 seeds and twenty minutes for all of them
       unless told otherwise. Each of N campaigns uses new seeds, to give a mean and a 90th percentile. A bug that
       no seed finds is looked for with the plans in DIRECTORY. Fails if one is not found.

@@ -48,6 +48,8 @@ const TURN: Duration = Duration::from_secs(20);
 struct Options {
     jobs: usize,
     media: Option<String>,
+    /// Seeds whose plans are not elastic are skipped.
+    elastic: bool,
 }
 
 /// A plan from a file.
@@ -81,7 +83,11 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
     };
     let budget = arguments.number("--budget")?.unwrap_or(BUDGET_SECONDS);
     let campaigns: u64 = arguments.number("--campaigns")?.unwrap_or(1);
-    let options = Options { jobs: arguments::jobs(&mut arguments)?, media: arguments::swarm(&mut arguments)? };
+    let options = Options {
+        jobs: arguments::jobs(&mut arguments)?,
+        media: arguments::swarm(&mut arguments)?,
+        elastic: arguments.flag("--elastic"),
+    };
     let plans = arguments.option("--plans")?.map(|directory| kept_plans(&directory)).transpose()?.unwrap_or_default();
     let json = arguments.flag("--json");
     let only = arguments.option("--only")?;
@@ -185,6 +191,9 @@ impl Search {
                         // Seeds below one that failed are run all the same: the lowest counts.
                         if lock().as_ref().is_some_and(|(known, _)| *known < seed) {
                             return;
+                        }
+                        if options.elastic && !Plan::is_elastic_seed(seed) {
+                            continue;
                         }
                         let plan = arguments::draw(seed, options.media.as_deref());
                         let mut outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());

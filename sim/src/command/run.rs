@@ -35,6 +35,8 @@ use super::{
 const REPEATED: u64 = 64;
 /// Failures that are printed for people; the rest is counted.
 const PRINTED: u64 = 10;
+/// The elastic seeds of a larger range are estimated for the progress line.
+const COUNTED_MAX: u64 = 1_000_000;
 
 /// What is said to be wrong if two runs of a seed end with different hashes.
 const DETERMINISM: &str = "determinism";
@@ -52,6 +54,8 @@ struct Options {
     junit: Option<PathBuf>,
     /// Whether it is a failure that no run came to some state.
     reach_all: bool,
+    /// Seeds whose plans are not elastic are skipped.
+    elastic: bool,
 }
 
 /// One seed's outcome, and whether its runs agreed.
@@ -73,6 +77,7 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
         against: arguments.option("--against")?.map(PathBuf::from),
         junit: arguments.option("--junit")?.map(PathBuf::from),
         reach_all: arguments.flag("--reach-all"),
+        elastic: arguments.flag("--elastic"),
     };
     arguments.end()?;
     if let Some(name) = &options.mutant {
@@ -108,14 +113,21 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
     let (verdicts, results) = mpsc::channel();
     let mut summary = Summary::default();
     let mut cases = Vec::new();
-    let mut progress = Progress::new(options.seeds.end - options.seeds.start);
+    let mut progress = Progress::new(match options.elastic {
+        // Counting a huge range would take as long as running a part of it.
+        true if options.seeds.end - options.seeds.start > COUNTED_MAX => (options.seeds.end - options.seeds.start) / 4,
+        true => options.seeds.clone().filter(|seed| Plan::is_elastic_seed(*seed)).count() as u64,
+        false => options.seeds.end - options.seeds.start,
+    });
     thread::scope(|scope| {
         for _ in 0..arguments::threads(options.jobs, &options.seeds) {
             let verdicts = verdicts.clone();
             let next = &next;
             scope.spawn(move || {
                 while let Some(seed) = arguments::take_seed(next, options.seeds.end) {
-                    if verdicts.send(run_seed(seed, options)).is_err() {
+                    if (!options.elastic || Plan::is_elastic_seed(seed))
+                        && verdicts.send(run_seed(seed, options)).is_err()
+                    {
                         return;
                     }
                 }

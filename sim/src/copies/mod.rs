@@ -114,6 +114,8 @@ pub(crate) struct Copies {
     /// What pinpoint damage hit, by node.
     pieces: Vec<(usize, Piece)>,
     forfeited: BTreeMap<GroupId, String>,
+    /// While replicas move: the nodes whose copies of a group count. Others may be deleted at any time.
+    keepers: Option<BTreeSet<(GroupId, usize)>>,
 }
 
 /// All platters at one moment.
@@ -439,9 +441,14 @@ impl<'a> Platters<'a> {
 
     /// How many nodes hold the entry that most of them hold at this index.
     pub(crate) fn copies(&self, group: GroupId, index: LogIndex) -> usize {
+        self.copies_among(group, index, |_| true)
+    }
+
+    /// As [`Platters::copies`], of some nodes only.
+    pub(crate) fn copies_among(&self, group: GroupId, index: LogIndex, counts: impl Fn(usize) -> bool) -> usize {
         let mut behind = 0;
         let mut held: BTreeMap<_, usize> = BTreeMap::new();
-        for (disk, log) in self.disks.iter().zip(&self.logs) {
+        for (_, (disk, log)) in self.disks.iter().zip(&self.logs).enumerate().filter(|(node, _)| counts(*node)) {
             if log.begins_behind(group, index) {
                 behind += 1;
             } else if let Some(entry) = log.intact(disk, group, index).next() {
@@ -538,8 +545,23 @@ impl Copies {
     /// A disk that was dealt to is empty now: what was damaged on it is gone, too, and what will be there is intact.
     pub(crate) fn wiped(&mut self, node: usize) {
         assert!(self.spent.contains(&node), "a node that loses its disk counts for nothing any more");
+        self.forget(node);
+    }
+
+    /// The disk of a removed node is empty now.
+    pub(crate) fn forget(&mut self, node: usize) {
         self.hurt.remove(&node);
         self.pieces.retain(|(hurt, _)| *hurt != node);
+    }
+
+    pub(crate) fn set_keepers(&mut self, keepers: BTreeSet<(GroupId, usize)>) {
+        self.keepers = Some(keepers);
+    }
+
+    /// Whether a node has an intact copy that will stay.
+    fn keeps(&self, platters: &Platters<'_>, node: usize, piece: &Piece) -> bool {
+        self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(piece.group(), node)))
+            && platters.has(node, piece)
     }
 
     fn settle(&mut self, excess: Option<Excess>) -> Result<(), Excess> {
@@ -559,7 +581,7 @@ impl Copies {
     fn missing(&self, platters: &Platters<'_>, node: usize, pieces: &[Piece]) -> Option<Excess> {
         let is_missing = |piece: &&Piece| {
             !(0..platters.disks.len())
-                .any(|other| other != node && !self.spent.contains(&other) && platters.has(other, piece))
+                .any(|other| other != node && !self.spent.contains(&other) && self.keeps(platters, other, piece))
                 && !platters.is_outvoted(node, piece)
         };
         let missing: Vec<&Piece> = pieces.iter().filter(is_missing).collect();
@@ -601,7 +623,7 @@ impl Copies {
         let mut why = String::new();
         for (hurt, piece) in &self.pieces {
             let piece = &platters.now(*hurt, piece);
-            let is_left = |other: usize| !spent(other) && platters.has(other, piece);
+            let is_left = |other: usize| !spent(other) && self.keeps(platters, other, piece);
             if *hurt != node && platters.holds(node, piece) && !(0..platters.disks.len()).any(is_left) {
                 groups.insert(piece.group());
                 why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");

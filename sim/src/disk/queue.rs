@@ -249,6 +249,12 @@ impl Queue {
         let used = self.disk.room_used();
         self.troubles.set_capacity(room.map(|room| used + room));
     }
+
+    /// The bytes of all files, and by how many they may grow if that is limited.
+    pub(crate) fn space(&self) -> (u64, Option<u64>) {
+        let used = self.disk.room_used();
+        (used, self.troubles.capacity().map(|capacity| capacity.saturating_sub(used)))
+    }
 }
 
 /// The moment at which the operation is done; None if it cannot change the disk.

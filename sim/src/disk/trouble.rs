@@ -66,6 +66,10 @@ impl Troubles {
         self.capacity = capacity.map(|capacity| self.capacity.map_or(capacity, |known| known.min(capacity)));
     }
 
+    pub(super) fn capacity(&self) -> Option<u64> {
+        self.capacity
+    }
+
     /// The process is gone, and with it the descriptors that an error could be reported to.
     pub(super) fn process_ended(&mut self) {
         self.unreported = false;

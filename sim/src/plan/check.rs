@@ -53,6 +53,7 @@ impl Plan {
         }
         self.check_topics()?;
         self.check_faults()?;
+        self.check_elastic()?;
         let mut paths = BTreeSet::new();
         for (from, to, _) in &self.network.delays {
             let (from, to) = (*from, *to);
@@ -70,13 +71,27 @@ impl Plan {
         let mut names = BTreeSet::from([GROUPS_TOPIC.into(), TRANSACTIONS_TOPIC.into()]);
         for topic in &self.workload.topics {
             let name = TopicName::new(&topic.name).map_err(|_| PlanError::Topic(topic.name.clone()))?;
-            if topic.replicas as usize > self.nodes.len() {
+            if topic.replicas as usize > self.founders() {
                 return Err(PlanError::Topic(topic.name.clone()));
             }
             let is_of_a_client = CLIENT_TOPICS.iter().any(|begins| topic.name.starts_with(begins));
             if is_of_a_client || !names.insert(name.collision_key()) {
                 return Err(PlanError::TopicNameTaken(topic.name.clone()));
             }
+        }
+        Ok(())
+    }
+
+    fn check_elastic(&self) -> Result<(), PlanError> {
+        let has = |is_meant: fn(&Fault) -> bool| self.faults.iter().any(|timed| is_meant(&timed.fault));
+        if self.elastic.is_none() {
+            let changes = self.nodes.iter().any(|node| node.joins.or(node.returns).is_some())
+                || has(|fault| matches!(fault, Fault::Operator(_) | Fault::LowDisk { .. }));
+            return if changes { Err(PlanError::NotElastic) } else { Ok(()) };
+        }
+        let joins_as_voter = self.nodes.iter().any(|node| node.voter && node.joins.is_some());
+        if joins_as_voter || self.budget.over || has(|fault| matches!(fault, Fault::Disaster { .. })) {
+            return Err(PlanError::Elastic);
         }
         Ok(())
     }
@@ -128,7 +143,9 @@ impl Fault {
             | Self::SlowDisk { node, .. }
             | Self::DiskStall { node, .. }
             | Self::Disk { node, .. }
+            | Self::LowDisk { node, .. }
             | Self::ClockJump { node, .. } => (vec![*node], Vec::new()),
+            Self::Operator(operation) => (operation.nodes().to_vec(), Vec::new()),
             Self::Cut { ways, .. } | Self::Clog { ways, .. } | Self::Loss { ways, .. } => {
                 (Vec::new(), ways.iter().flat_map(|(from, to)| [*from, *to]).collect())
             }

@@ -35,13 +35,14 @@ struct Moment {
 impl Plan {
     pub(crate) fn agreed_time(&self) -> AgreedTime {
         let mut clocks: Vec<i64> = self.nodes.iter().map(|node| node.wall_offset_milliseconds).collect();
-        let mut moments = vec![Moment::of(&clocks)];
+        let moment = if self.elastic.is_some() { Moment::of_any } else { Moment::of };
+        let mut moments = vec![moment(&clocks)];
         let mut faults: Vec<_> = self.faults.iter().collect();
         faults.sort_by_key(|timed| timed.at);
         for timed in faults {
             if let Fault::ClockJump { node, milliseconds } = timed.fault {
                 clocks[node] = clocks[node].saturating_add(milliseconds);
-                moments.push(Moment::of(&clocks));
+                moments.push(moment(&clocks));
             }
         }
         AgreedTime(moments)
@@ -49,6 +50,18 @@ impl Plan {
 }
 
 impl Moment {
+    /// In a cluster that changes its size, any node may be the majority.
+    fn of_any(clocks: &[i64]) -> Self {
+        let alone = clocks.iter().map(|clock| Self::of(&[*clock]));
+        let worst = alone.reduce(|a, b| Self {
+            agreed: a.agreed.max(b.agreed),
+            stamped: a.stamped.min(b.stamped),
+            is_right: a.is_right && b.is_right,
+            is_exact: a.is_exact && b.is_exact,
+        });
+        worst.expect("a plan has a node")
+    }
+
     fn of(clocks: &[i64]) -> Self {
         let mut clocks = clocks.to_vec();
         clocks.sort_unstable();

@@ -7,7 +7,7 @@ use super::{
     AuditorPlan, ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget,
     DiskFault, Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan,
     ProbePlan, ProducerPlan, Swarm, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan,
-    Workload,
+    Workload, elastic::Shape,
 };
 use kauri_core::{
     limits::OFFSETS_RETENTION,
@@ -49,9 +49,13 @@ impl Plan {
 
     /// The plan of a seed with these kinds of damage to disks.
     pub fn draw_with(seed: u64, swarm: &Swarm) -> Self {
-        let (mut plan, is_peaceful) = Self::draw_sized(seed, None);
+        let shape = Shape::draw(seed);
+        let (mut plan, is_peaceful) = Self::draw_sized(seed, shape.map(|shape| shape.nodes));
         if !is_peaceful {
-            plan.add_media_faults(swarm);
+            plan.add_media_faults(&shape.map_or_else(|| swarm.clone(), |shape| shape.narrow(swarm)));
+        }
+        if let Some(shape) = shape {
+            plan.make_elastic(shape);
         }
         // Keepers and trimmers know what their topics hold, and a disaster may take that away.
         let has_disaster = plan.faults.iter().any(|fault| matches!(fault.fault, Fault::Disaster { .. }));
@@ -121,6 +125,7 @@ impl Plan {
             seed,
             nodes: (0..nodes).map(|node| draw_node(seed, node, node < voters)).collect(),
             configuration: draw_configuration(seed),
+            elastic: None,
             network: draw_network(seed),
             workload: workload(seed, nodes),
             budget: DiskBudget::default(),
@@ -143,6 +148,8 @@ fn draw_node(seed: u64, node: usize, voter: bool) -> NodePlan {
     let year: i64 = 365 * 86_400_000;
     NodePlan {
         voter,
+        joins: None,
+        returns: None,
         disk: DiskSpeed {
             operation: Span::microseconds(*dice.pick(&[20, 50, 100, 500])),
             sync: Span::microseconds(*dice.pick(&[200, 500, 2_000, 10_000])),
@@ -179,6 +186,7 @@ fn draw_configuration(seed: u64) -> Configuration {
         preferred_leader_after: Span::seconds(*dice.pick(&[2, 2, 15])),
         producers_expire: None,
         security: false,
+        racks: 0,
     }
 }
 
@@ -639,7 +647,7 @@ mod tests {
         let plans: Vec<Plan> = (0..2_000).map(Plan::draw).collect();
         let share = |wanted: fn(&Plan) -> bool| plans.iter().filter(|plan| wanted(plan)).count() * 100 / plans.len();
         assert!(plans.iter().all(|plan| plan.partitions() + 1 >= 12));
-        assert!(plans.iter().all(|plan| matches!(plan.nodes.len(), 1 | 3..=5)));
+        assert!(plans.iter().all(|plan| matches!(plan.nodes.len(), 1 | 3..=5) || plan.elastic.is_some()));
         assert!(share(|plan| plan.nodes.len() == 1) <= 5);
         assert!(share(|plan| plan.faults.is_empty()) <= 5);
         assert!(share(|plan| plan.nodes.len() == 5) >= 20);

@@ -9,9 +9,9 @@ use std::{fmt, ops::RangeInclusive};
 use kauri_core::limits::{PREFERRED_LEADER_AFTER_MAX, REPLICAS_MAX, SEGMENT_BYTES_MAX, SHARD_TAIL_BYTES_MAX};
 
 use super::{
-    CommitterPlan, Configuration, ConsumerPlan, DiskBudget, DiskFault, Fault, HostilePlan, KeeperPlan, MemberPlan,
-    NetworkPlan, NodePlan, PipelinedPlan, Plan, ProbePlan, ProducerPlan, TimedFault, TopicPlan, TrimmerPlan, TurnCost,
-    UpdaterPlan, Workload,
+    CommitterPlan, Configuration, ConsumerPlan, DiskBudget, DiskFault, Elastic, Fault, HostilePlan, KeeperPlan,
+    MemberPlan, NetworkPlan, NodePlan, PipelinedPlan, Plan, ProbePlan, ProducerPlan, TimedFault, TopicPlan,
+    TrimmerPlan, TurnCost, UpdaterPlan, Workload,
 };
 use crate::{
     dice::Chance,
@@ -109,7 +109,7 @@ impl Part<'_> {
 
 /// The first number that lies beyond its limits, if one does.
 pub(super) fn check(plan: &Plan) -> Result<(), OutOfRange> {
-    let Plan { seed: _, nodes, configuration, network, workload, budget, rare: _, chaos, heal, faults } = plan;
+    let Plan { seed: _, nodes, configuration, elastic, network, workload, budget, rare: _, chaos, heal, faults } = plan;
     let whole = Part(&"the plan");
     whole.keep_time("chaos", *chaos)?;
     whole.keep_time("heal", *heal)?;
@@ -118,6 +118,10 @@ pub(super) fn check(plan: &Plan) -> Result<(), OutOfRange> {
     let partitions = workload.topics.iter().map(|topic| u64::from(topic.partitions)).sum();
     whole.keep("the number of partitions", partitions, 1..=PARTITIONS_MAX)?;
     check_configuration(configuration)?;
+    if let Some(Elastic { balance: _, replace_down_after, disk_bytes }) = *elastic {
+        Part(&"elastic").keep("replace_down_after", replace_down_after, Span::seconds(3)..=TIME_MAX)?;
+        Part(&"elastic").keep("disk_bytes", disk_bytes, 0..=DISK_BYTES_MAX)?;
+    }
     check_network(network)?;
     for (number, node) in nodes.iter().enumerate() {
         check_node(&Part(&format_args!("node {number}")), node)?;
@@ -139,6 +143,7 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
         preferred_leader_after,
         producers_expire,
         security: _,
+        racks: _,
     } = *configuration;
     let part = Part(&"configuration");
     // What is too little for files to be written at all depends on each other.
@@ -173,9 +178,20 @@ fn check_network(network: &NetworkPlan) -> Result<(), OutOfRange> {
 }
 
 fn check_node(part: &Part<'_>, node: &NodePlan) -> Result<(), OutOfRange> {
-    let NodePlan { voter: _, disk, power: _, wall_offset_milliseconds, wall_drift_ppm, monotonic_rate_ppm, turns } =
-        node;
+    let NodePlan {
+        voter: _,
+        joins,
+        returns,
+        disk,
+        power: _,
+        wall_offset_milliseconds,
+        wall_drift_ppm,
+        monotonic_rate_ppm,
+        turns,
+    } = node;
     let DiskSpeed { operation, sync, bytes_per_microsecond, depth, sector_bytes } = disk;
+    part.keep_time("joins", joins.unwrap_or_default())?;
+    part.keep_time("returns", returns.unwrap_or_default())?;
     part.keep("operation", *operation, Span::ZERO..=DISK_TIME_MAX)?;
     part.keep("sync", *sync, Span::ZERO..=DISK_TIME_MAX)?;
     part.keep("bytes_per_microsecond", *bytes_per_microsecond, 1..=SPEED_MAX)?;
@@ -311,6 +327,11 @@ fn check_fault(timed: &TimedFault) -> Result<(), OutOfRange> {
             part.keep_time("for", *lasting)?;
         }
         Fault::Disk { node: _, fault } => check_disk_fault(&part, fault)?,
+        Fault::LowDisk { node: _, free, lasting } => {
+            part.keep("free", *free, 0..=DISK_BYTES_MAX)?;
+            part.keep_time("for", *lasting)?;
+        }
+        Fault::Operator(operation) => part.keep_time("for", operation.lasting().unwrap_or_default())?,
         Fault::Reset { a: _, b: _ } | Fault::Disaster { left: _ } => {}
         Fault::ClockJump { node: _, milliseconds } => part.keep("milliseconds", *milliseconds, CLOCK_MILLISECONDS)?,
     }

@@ -10,6 +10,7 @@ mod disk_fault;
 mod draw;
 #[cfg(test)]
 mod edit_tests;
+mod elastic;
 mod fields;
 mod limits;
 mod media;
@@ -26,6 +27,7 @@ use crate::{
 };
 
 pub use disk_fault::{DiskFault, Place};
+pub use elastic::{Elastic, Operation, PartitionChoice};
 pub use fields::LineError;
 pub use limits::OutOfRange;
 pub use media::{DiskBudget, MediaKind, Swarm, UnknownKind};
@@ -37,6 +39,7 @@ pub struct Plan {
     pub seed: u64,
     pub nodes: Vec<NodePlan>,
     pub configuration: Configuration,
+    pub elastic: Option<Elastic>,
     pub network: NetworkPlan,
     pub workload: Workload,
     pub budget: DiskBudget,
@@ -55,6 +58,10 @@ pub struct Plan {
 pub struct NodePlan {
     /// Votes in the metadata group.
     pub voter: bool,
+    /// It does not form the cluster: it starts at this time, and joins.
+    pub joins: Option<Span>,
+    /// If it is removed, it joins again with an empty disk so long after its process has ended.
+    pub returns: Option<Span>,
     pub disk: DiskSpeed,
     pub power: PowerMode,
     pub wall_offset_milliseconds: i64,
@@ -89,6 +96,14 @@ pub struct Configuration {
     pub producers_expire: Option<Span>,
     /// Nodes have a cluster key: clients need a certificate or a login, and ACLs are enforced.
     pub security: bool,
+    /// Nodes are in so many racks, in turn, and readers fetch from followers in theirs. 0: nobody has a rack.
+    pub racks: usize,
+}
+
+impl Configuration {
+    pub fn rack_of(&self, node: usize) -> Option<String> {
+        node.checked_rem(self.racks).map(|rack| format!("rack-{rack}"))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -378,6 +393,14 @@ pub enum Fault {
         node: usize,
         milliseconds: i64,
     },
+    /// A file system reports so many free bytes at most, as if something else filled it. Writes still succeed.
+    LowDisk {
+        node: usize,
+        free: u64,
+        lasting: Span,
+    },
+    /// The operator of an elastic cluster sends a request.
+    Operator(Operation),
 }
 
 impl Fault {
@@ -393,7 +416,9 @@ impl Fault {
             | Self::Cut { lasting, .. }
             | Self::Clog { lasting, .. }
             | Self::Loss { lasting, .. }
+            | Self::LowDisk { lasting, .. }
             | Self::Poison { lasting, .. } => *lasting,
+            Self::Operator(operation) => operation.lasting().unwrap_or_default(),
             Self::Disk { fault, .. } => fault.lasting(),
             Self::Disaster { .. } | Self::Reset { .. } | Self::ClockJump { .. } => Span::ZERO,
         }
@@ -406,7 +431,6 @@ impl Plan {
     }
 
     pub fn clients(&self) -> usize {
-        // One more that creates the topics.
         let Workload {
             topics: _,
             producers,
@@ -425,7 +449,9 @@ impl Plan {
         let with_records = producers.len() + consumers.len() + probes.len();
         let with_topics = keepers.len() + trimmers.len() + updaters.len() + transactors.len();
         let intruders = hostiles.len() + usize::from(auditor.is_some());
-        1 + with_records + with_topics + members.len() + committers.len() + pipelined.len() + intruders
+        // One that creates the topics, and the operator.
+        let administrators = 1 + usize::from(self.elastic.is_some());
+        administrators + with_records + with_topics + members.len() + committers.len() + pipelined.len() + intruders
     }
 
     /// Whether it is as large as what seeds draw: smaller ones were written or cut down by somebody, and prove what they are

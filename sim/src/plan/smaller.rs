@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 
-use super::{Fault, Plan, TimedFault};
+use super::{Fault, NodePlan, Plan, TimedFault};
 use crate::time::Span;
 
 impl Plan {
@@ -18,7 +18,9 @@ impl Plan {
     /// Ending so early, without the faults that would begin later.
     pub fn ending_at(&self, chaos: Span, heal: Span) -> Self {
         let faults = self.faults.iter().filter(|fault| fault.at < chaos).cloned().collect();
-        Self { chaos: chaos.min(self.chaos), heal: heal.min(self.heal), faults, ..self.clone() }
+        let start = |node: &NodePlan| NodePlan { joins: node.joins.map(|at| at.min(chaos)), ..node.clone() };
+        let nodes = self.nodes.iter().map(start).collect();
+        Self { chaos: chaos.min(self.chaos), heal: heal.min(self.heal), nodes, faults, ..self.clone() }
     }
 
     /// As it is, with time for all of its faults to end, and for the cluster to recover.
@@ -33,16 +35,19 @@ impl Plan {
         let is_disaster = |fault: &TimedFault| matches!(fault.fault, Fault::Disaster { .. });
         let mut plan = self.without_site(node)?;
         plan.nodes.remove(node);
-        let nodes = u32::try_from(plan.nodes.len()).expect("clusters are small");
+        let nodes = u32::try_from(plan.founders()).expect("clusters are small");
         for topic in &mut plan.workload.topics {
             topic.replicas = topic.replicas.min(nodes);
         }
         (plan.nodes.iter().any(|node| node.voter) && !self.faults.iter().any(is_disaster)).then_some(plan)
     }
 
-    /// Without one of the clients that [`Plan::clients`] counts. None if it is the one that creates the topics, or the last
-    /// that writes or reads.
+    /// Without one of the clients that [`Plan::clients`] counts. None if it is the one that creates the topics, the
+    /// operator, or the last that writes or reads.
     pub fn without_client(&self, client: usize) -> Option<Self> {
+        if self.elastic.is_some() && client + 1 == self.clients() {
+            return None;
+        }
         let mut plan = self.without_site(self.nodes.len() + client)?;
         let workload = &mut plan.workload;
         let mut place = client.checked_sub(1)?;
@@ -165,6 +170,7 @@ impl Fault {
             | Self::SlowDisk { node, .. }
             | Self::DiskStall { node, .. }
             | Self::Disk { node, .. }
+            | Self::LowDisk { node, .. }
             | Self::ClockJump { node, .. } => {
                 *node = number(*node)?;
                 true
@@ -173,6 +179,7 @@ impl Fault {
                 *ways = ways.iter().filter_map(|(from, to)| Some((number(*from)?, number(*to)?))).collect();
                 !ways.is_empty()
             }
+            Self::Operator(operation) => operation.nodes_mut().is_none_or(all),
             Self::Reset { a, b } => {
                 (*a, *b) = (number(*a)?, number(*b)?);
                 true

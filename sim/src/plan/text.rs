@@ -9,8 +9,9 @@ use kauri_core::{
 
 use super::{
     AuditorPlan, ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget,
-    DiskFault, Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan,
-    ProbePlan, ProducerPlan, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan, Workload,
+    DiskFault, Elastic, Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, Operation,
+    PipelinedPlan, Plan, ProbePlan, ProducerPlan, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost,
+    UpdaterPlan, Workload,
     check::WAL_FILE_BYTES_MIN,
     disk_fault,
     fields::{Fields, LineError},
@@ -70,6 +71,10 @@ pub enum PlanError {
     Disaster,
     #[error("an auditor needs security=true in the configuration, and a plan without a disaster")]
     Auditor,
+    #[error("joining nodes, low-disk and the operator's entries need a line that begins with \"elastic\"")]
+    NotElastic,
+    #[error("an elastic plan has no disaster and is not over budget, and a node that joins has voter=false")]
+    Elastic,
 }
 
 impl fmt::Display for Plan {
@@ -86,6 +91,7 @@ impl fmt::Display for Plan {
             preferred_leader_after,
             producers_expire,
             security,
+            racks,
         } = self.configuration;
         write!(
             f,
@@ -99,7 +105,14 @@ impl fmt::Display for Plan {
         if security {
             write!(f, " security=true")?;
         }
+        if racks > 0 {
+            write!(f, " racks={racks}")?;
+        }
         writeln!(f)?;
+        if let Some(Elastic { balance, replace_down_after, disk_bytes }) = self.elastic {
+            let balance = balance.name();
+            writeln!(f, "elastic balance={balance} replace_down_after={replace_down_after} disk_bytes={disk_bytes}")?;
+        }
         let PathQuality { delay, loss, fragment, bytes_per_microsecond } = &self.network.quality;
         writeln!(
             f,
@@ -183,7 +196,17 @@ impl fmt::Display for TimedFault {
 
 impl fmt::Display for NodePlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { voter, disk, power, wall_offset_milliseconds, wall_drift_ppm, monotonic_rate_ppm, turns } = self;
+        let Self {
+            voter,
+            joins,
+            returns,
+            disk,
+            power,
+            wall_offset_milliseconds,
+            wall_drift_ppm,
+            monotonic_rate_ppm,
+            turns,
+        } = self;
         let DiskSpeed { operation, sync, bytes_per_microsecond, depth, sector_bytes } = disk;
         let TurnCost { turn, input, inputs_max } = turns;
         write!(
@@ -192,7 +215,9 @@ impl fmt::Display for NodePlan {
              depth={depth} sector={sector_bytes} power={} wall={wall_offset_milliseconds} drift={wall_drift_ppm} rate={monotonic_rate_ppm} \
              turn={turn} input={input} inputs_max={inputs_max}",
             power.letter()
-        )
+        )?;
+        joins.map_or(Ok(()), |at| write!(f, " joins={at}"))?;
+        returns.map_or(Ok(()), |after| write!(f, " returns={after}"))
     }
 }
 
@@ -208,7 +233,7 @@ impl fmt::Display for Ways<'_> {
     }
 }
 
-fn joined(nodes: &[usize]) -> String {
+pub(super) fn joined(nodes: &[usize]) -> String {
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     nodes.join(",")
 }
@@ -242,6 +267,8 @@ impl fmt::Display for Fault {
                 write!(f, "poison nodes={} number={number} for={lasting}", joined(nodes))
             }
             Self::Disaster { left } => write!(f, "disaster left={}", joined(left)),
+            Self::LowDisk { node, free, lasting } => write!(f, "low-disk node={node} free={free} for={lasting}"),
+            Self::Operator(operation) => write!(f, "{operation}"),
             Self::Reset { a, b } => write!(f, "reset a={a} b={b}"),
             Self::ClockJump { node, milliseconds } => write!(f, "clock-jump node={node} milliseconds={milliseconds}"),
         }
@@ -342,7 +369,7 @@ fn ways(text: &str) -> Option<Vec<(usize, usize)>> {
     text.split(',').map(way).collect()
 }
 
-fn list(text: &str) -> Option<Vec<usize>> {
+pub(super) fn list(text: &str) -> Option<Vec<usize>> {
     text.split(',').map(|number| number.parse().ok()).collect()
 }
 
@@ -384,9 +411,10 @@ fn fault<'a>(kind: &str, words: impl Iterator<Item = &'a str>) -> Result<Fault, 
         "disaster" => Fault::Disaster { left: f.take_with("left", list)? },
         "reset" => Fault::Reset { a: f.take("a")?, b: f.take("b")? },
         "clock-jump" => Fault::ClockJump { node: f.take("node")?, milliseconds: f.take("milliseconds")? },
+        "low-disk" => Fault::LowDisk { node: f.take("node")?, free: f.take("free")?, lasting: f.take("for")? },
         other => match DiskFault::parse(other, &mut f)? {
             Some(fault) => Fault::Disk { node: f.take("node")?, fault },
-            None => return Err(LineError::Kind(other.to_owned())),
+            None => Fault::Operator(Operation::parse(other, &mut f)?.ok_or_else(|| LineError::Kind(other.to_owned()))?),
         },
     };
     f.end()?;
@@ -400,6 +428,7 @@ struct Parts {
     chaos: Option<Span>,
     heal: Option<Span>,
     configuration: Option<Configuration>,
+    elastic: Option<Elastic>,
     quality: Option<PathQuality>,
     sockets: Option<SocketLimits>,
     delays: Vec<(usize, usize, crate::network::Delay)>,
@@ -451,6 +480,7 @@ impl Parts {
                     preferred_leader_after: f.take_or("preferred_leader_after", Span::seconds(2))?,
                     producers_expire: f.take_if_there("producers_expire")?,
                     security: f.take_or("security", false)?,
+                    racks: f.take_or("racks", 0)?,
                 };
                 once(&mut self.configuration, "configuration", configuration)?;
             }
@@ -462,6 +492,14 @@ impl Parts {
                     bytes_per_microsecond: f.take("bytes_per_microsecond")?,
                 };
                 once(&mut self.quality, "network", quality)?;
+            }
+            "elastic" => {
+                let elastic = Elastic {
+                    balance: f.take("balance")?,
+                    replace_down_after: f.take("replace_down_after")?,
+                    disk_bytes: f.take("disk_bytes")?,
+                };
+                once(&mut self.elastic, "elastic", elastic)?;
             }
             "sockets" => {
                 let sockets = SocketLimits {
@@ -556,6 +594,8 @@ fn node(f: &mut Fields<'_>) -> Result<NodePlan, LineError> {
     let power = |text: &str| PowerMode::ALL.into_iter().find(|mode| mode.letter().to_string() == text);
     Ok(NodePlan {
         voter: f.take("voter")?,
+        joins: f.take_if_there("joins")?,
+        returns: f.take_if_there("returns")?,
         disk: DiskSpeed {
             operation: f.take("operation")?,
             sync: f.take("sync")?,
@@ -588,6 +628,7 @@ impl FromStr for Plan {
             seed: parts.seed.ok_or(PlanError::Missing("seed"))?,
             nodes: parts.nodes,
             configuration: parts.configuration.ok_or(PlanError::Missing("configuration"))?,
+            elastic: parts.elastic,
             network: NetworkPlan {
                 quality: parts.quality.ok_or(PlanError::Missing("network"))?,
                 delays: parts.delays,

@@ -223,6 +223,8 @@ impl Nemesis {
             | Fault::Disk { .. }
             | Fault::Poison { .. }
             | Fault::Disaster { .. }
+            | Fault::LowDisk { .. }
+            | Fault::Operator(_)
             | Fault::ClockJump { .. } => false,
         }
     }

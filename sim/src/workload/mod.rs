@@ -1,6 +1,6 @@
 //! The clients of a plan: one that creates the topics, idempotent producers, consumers, probes, keepers of topics, trimmers
 //! of logs, keepers of values, members of a group, producers that conclude what client libraries do, transactional
-//! producers, clients that break the protocol, and an auditor of security.
+//! producers, clients that break the protocol, an auditor of security, and the operator of an elastic cluster.
 //!
 //! Some are Kauri's SDK, the very state machines that applications run; some speak the protocol directly. All write down
 //! what they did and saw. Invariant: no client looks into a node.
@@ -108,6 +108,9 @@ fn numbered_from(plan: &Plan, first: usize, suffix: &str) -> Vec<Box<dyn Client>
     }
     if let Some(auditor) = &plan.workload.auditor {
         clients.push(Box::new(plain::auditor::Auditor::new(plan, auditor)));
+    }
+    if plan.elastic.is_some() {
+        clients.push(Box::new(plain::operator::Operator::new(plan)));
     }
     clients
 }

@@ -26,6 +26,7 @@ use crate::{
     digest::Digest,
     disaster::Aftermath,
     disk::{Disk, queue::Slot},
+    elastic::{DISK_REPORT, Elasticity},
     failure::Failure,
     history::History,
     network::{Arrival, Network, Port, Socket, Wake},
@@ -89,6 +90,8 @@ pub(crate) enum Event {
     Heal,
     /// What is committed is compared with what is durable.
     Audit,
+    /// The nodes of an elastic cluster hear the space of their disks.
+    DiskReport,
 }
 
 impl From<Wake> for Event {
@@ -114,6 +117,7 @@ pub struct World<C> {
     /// Replicas that lay on disks that were wiped.
     pub(crate) lost: BTreeSet<(GroupId, ReplicaId)>,
     pub(crate) aftermath: Aftermath,
+    pub(crate) elasticity: Elasticity,
     /// Entries of the plan that have begun and will end.
     pub(crate) in_force: BTreeSet<usize>,
     pub(crate) trace: Trace,
@@ -139,7 +143,11 @@ impl<C: Core> World<C> {
         }
         let mut boots = crate::dice::Dice::new(plan.seed, "first start", 0, 0);
         for node in 0..plan.nodes.len() {
-            schedule.after(boots.span(Span::ZERO, Span::milliseconds(500)), Event::Boot { node });
+            let at = plan.nodes[node].joins.unwrap_or_else(|| boots.span(Span::ZERO, Span::milliseconds(500)));
+            schedule.after(at, Event::Boot { node });
+        }
+        if plan.elastic.is_some() {
+            schedule.after(DISK_REPORT, Event::DiskReport);
         }
         let client_alarms: Vec<Alarm> =
             (0..clients.len()).map(|client| schedule.alarm(Event::Client { client })).collect();
@@ -162,6 +170,7 @@ impl<C: Core> World<C> {
             copies: Copies::new(plan.budget),
             lost: BTreeSet::new(),
             aftermath: Aftermath::default(),
+            elasticity: Elasticity::new(plan.nodes.len()),
             in_force: BTreeSet::new(),
             plan,
             schedule,
@@ -264,6 +273,7 @@ impl<C: Core> World<C> {
             Event::Unclog { entry, way } => self.unclog(entry, way),
             Event::Disaster { entry } => self.disaster(entry)?,
             Event::Aftermath => self.aftermath(),
+            Event::DiskReport => self.report_disks(),
             Event::Heal => self.heal(),
             Event::Audit => {
                 self.audit()?;

@@ -47,6 +47,7 @@ impl<C: Core> World<C> {
         let logger = self.logger.new(slog::o!("node" => node, "start" => start));
         self.nodes[node].start(C::start(configuration, logger), now);
         self.inside.node_started(node);
+        self.elasticity.node_started(node);
         self.network.listen(Site(node), &mut self.schedule);
         self.schedule_turn(node, now);
         self.deliver();
@@ -77,6 +78,12 @@ impl<C: Core> World<C> {
         self.nodes[node].end(kind, &mut self.bites);
         self.schedule.clear(self.turn_alarms[node]);
         self.schedule.after(down, Event::Boot { node });
+    }
+
+    /// The process of a node has asked to end; it starts again after `down`.
+    pub(crate) fn kill_exited(&mut self, node: usize, down: Span) {
+        self.network.kill_process(Site(node), &mut self.schedule, &mut self.bites);
+        self.end_process(node, CrashKind::Process, down);
     }
 
     /// Makes sure that a turn comes at `at` or before.
@@ -150,6 +157,7 @@ impl<C: Core> World<C> {
         if urgency == Urgency::Now {
             let is_vain = taken == 0 && effects.is_empty();
             self.inside.rests_when_idle.turn(index, now, is_vain).map_err(|failure| failure.at(now))?;
+            self.follow_moves(index).map_err(|failure| failure.at(now))?;
             self.carry_out(index)?;
             self.audit_switch(index)?;
             self.watch_replicas(index);
@@ -183,6 +191,9 @@ impl<C: Core> World<C> {
         (repaired..node.view.entries_repaired).for_each(|_| self.bites.add(Bite::EntryRepaired));
         (held..node.view.held).for_each(|_| self.bites.add(Bite::Held));
         (before..node.view.states_received).for_each(|_| self.bites.add(Bite::StateTransfer));
+        if self.plan.elastic.is_some() {
+            self.elasticity.moves.look(index, &node.view).map_err(|failure| failure.at(self.schedule.now()))?;
+        }
         let is_damaged = self.copies.is_hurt(index) || self.copies.is_over_budget();
         self.inside.look(index, &node.view, is_damaged).map_err(|failure| failure.at(self.schedule.now()))
     }
@@ -288,13 +299,15 @@ impl<C: Core> World<C> {
     fn exited(&mut self, index: usize, exit: &Exit) -> Result<(), Failure> {
         let now = self.schedule.now();
         self.trace.event(now, Kind::Process, || trace::Event::Exited { node: index, why: exit.to_string() });
+        if self.ends_removed(index, exit) {
+            return Ok(());
+        }
         match exit {
             Exit::Stopped if self.nodes[index].stopping.is_some() => {
                 let down = self.nodes[index].stopping.take().unwrap_or(RESTART);
                 self.bites.add(Bite::Shutdown);
-                self.network.kill_process(Site(index), &mut self.schedule, &mut self.bites);
                 // A process that stopped cleanly has nothing in flight; if it has, its sync is its own concern.
-                self.end_process(index, CrashKind::Process, down);
+                self.kill_exited(index, down);
                 Ok(())
             }
             exit if self.may_end(index, exit) => {

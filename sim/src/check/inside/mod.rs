@@ -10,6 +10,7 @@ pub mod election_safety;
 pub mod equal_state_hash;
 pub mod log_matching;
 pub mod missing_only_if_lost;
+pub mod moves;
 pub mod positions_monotonic;
 pub mod promoted_has_caught_up;
 pub mod rests_when_idle;

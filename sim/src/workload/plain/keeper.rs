@@ -89,7 +89,7 @@ impl Keeper {
             kafka: Kafka::new(format!("keeper-{number}"), plan.nodes.len(), partitions, dice),
             pause: keeper.pause,
             // A topic with fewer may be gone with a disk.
-            replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
+            replicas: plan.replication_factor(),
             create_version,
             delete_version,
             metadata_version,

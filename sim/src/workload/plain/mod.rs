@@ -11,6 +11,7 @@ pub(super) mod hostile;
 mod kafka;
 pub(super) mod keeper;
 pub(super) mod member;
+pub(super) mod operator;
 pub(super) mod pipelined;
 pub(super) mod probe;
 pub(super) mod producer;

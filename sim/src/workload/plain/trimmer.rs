@@ -129,7 +129,7 @@ impl Trimmer {
             kafka: Kafka::new(format!("trimmer-{number}{suffix}"), plan.nodes.len(), partitions, dice),
             value_bytes: usize::try_from(value_bytes).expect("small"),
             // A topic with fewer may be gone with a disk.
-            replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
+            replicas: plan.replication_factor(),
             keeps_little,
             ages: Ages::new(plan, dated),
             create_version,

@@ -111,7 +111,7 @@ impl Updater {
             keys: updater.keys,
             value_bytes: usize::try_from(updater.value_bytes).expect("small"),
             // A topic with fewer may be gone with a disk.
-            replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
+            replicas: plan.replication_factor(),
             remembers_deleted: updater.remembers_deleted,
             may_forget: !updater.remembers_deleted || plan.agreed_time().may_leap(DELETED_RETENTION),
             create_version,

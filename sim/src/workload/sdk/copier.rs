@@ -86,7 +86,7 @@ impl Copiers {
             writer: Process::new(Producer::new(cluster.clone(), ProducerConfig::default()), 1),
             reader: Process::new(Consumer::new(cluster.clone(), reading()), 2),
             copiers: Vec::new(),
-            replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
+            replicas: plan.replication_factor(),
             assignor: *dice.pick(&[Assignor::Range, Assignor::CooperativeSticky]),
             may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION),
             act_at: Instant::default() + Span::seconds(3),

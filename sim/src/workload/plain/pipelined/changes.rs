@@ -31,6 +31,7 @@ use super::{
 use crate::{
     client::{ClientEffects, ClientInput, ClientSocket},
     dice::Dice,
+    plan::Plan,
     time::{Instant, Span},
 };
 
@@ -116,6 +117,7 @@ pub(super) struct Changes {
     heard: Vec<Heard<(Step, usize)>>,
     dice: Dice,
     nodes: usize,
+    replicas: i16,
     pause: Span,
     create_version: i16,
     alter_version: i16,
@@ -135,13 +137,14 @@ pub(super) struct Changes {
 
 impl Changes {
     /// `sockets`: the first number of its connections.
-    pub(super) fn new(name: &str, nodes: usize, pause: Span, mut dice: Dice, sockets: ClientSocket) -> Self {
+    pub(super) fn new(name: &str, plan: &Plan, pause: Span, mut dice: Dice, sockets: ClientSocket) -> Self {
         let topic = |number| Owned { name: Str::from(format!("{name}-{number}")), exists: false };
         Self {
             wire: Wire::new(name, PATIENCE).with_sockets_from(sockets),
             name: name.to_owned(),
             heard: Vec::new(),
-            nodes,
+            nodes: plan.nodes.len(),
+            replicas: plan.replication_factor(),
             pause,
             create_version: version(&mut dice, CreateTopicsRequest::API),
             alter_version: version(&mut dice, IncrementalAlterConfigsRequest::API),
@@ -274,7 +277,7 @@ impl Changes {
                     name,
                     num_partitions: i32::try_from(self.dice.range(1, 2)).expect("few"),
                     // A topic with fewer may be gone with a disk.
-                    replication_factor: i16::try_from(self.nodes.min(3)).expect("few"),
+                    replication_factor: self.replicas,
                     configs: vec![keep_forever()],
                     ..Default::default()
                 };

@@ -183,7 +183,7 @@ impl PipelinedProducer {
             dice,
             wire: Wire::new(&name, patience),
             heard: Vec::new(),
-            changes: Changes::new(&name, nodes, changes, changing, CHANGES),
+            changes: Changes::new(&name, plan, changes, changing, CHANGES),
             topics: Topics::new(kind == ClientLibrary::Librdkafka, FIRST_PARTITION + number * NUMBERS),
             library: library(kind, backoff),
             identity: None,

@@ -149,7 +149,7 @@ impl Transactor {
         Self {
             partitions: *dice.pick(&[1, 2, 4]),
             // A topic with fewer may be gone with a disk.
-            replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
+            replicas: plan.replication_factor(),
             is_compacted: dice.coin(),
             timeout: if idle.is_some() { LONGEST_TIMEOUT } else { *dice.pick(&timeouts) },
             idle,

@@ -1,0 +1,186 @@
+//! What must hold at each step of a move, and of each plan of the balancer.
+//!
+//! Follows the newest image and the newest memberships that any node has applied. The properties:
+//!
+//! - `keeps_voters`: a group never has fewer voters than the smaller one of its old and its new number.
+//! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
+//! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
+//! - `planned_within_disk`: the balancer sends no node more than its free space, by the reports that it has.
+//! - `balance_evens`: moves for the sake of replica counts make no topic less even.
+
+use std::collections::BTreeMap;
+
+use kauri_core::{
+    broker::{Inspection, LoadInspection},
+    ids::{AssignmentNumber, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
+    metadata::{MetadataImage, MoveCause, NodeIntent, Partition, Topic},
+    replication::group::Membership,
+};
+
+use crate::{core::NodeView, failure::Failure};
+
+/// See the module head.
+#[derive(Debug, Default)]
+pub struct Moves {
+    image: MetadataImage,
+    /// With the index that the replica had applied.
+    memberships: BTreeMap<GroupId, (LogIndex, Membership)>,
+    /// The number of voters of each target that a group may still follow.
+    factors: BTreeMap<GroupId, BTreeMap<AssignmentNumber, usize>>,
+    /// The reports from which each balancer planned last, and the version of its image then.
+    plans: BTreeMap<NodeId, (ImageVersion, Vec<LoadInspection>)>,
+    /// The replicas of each node's process at the last look.
+    replicas: BTreeMap<usize, Vec<(GroupId, ReplicaId)>>,
+}
+
+impl Moves {
+    /// The newest one that any node has applied.
+    pub fn image(&self) -> &MetadataImage {
+        &self.image
+    }
+
+    /// The newest one of a group, and an index at which it is in force.
+    pub fn membership(&self, group: GroupId) -> Option<&(LogIndex, Membership)> {
+        self.memberships.get(&group)
+    }
+
+    pub fn node_started(&mut self, node: usize) {
+        self.replicas.remove(&node);
+    }
+
+    /// The balancer on a node has proposed moves.
+    pub fn planned(&mut self, version: ImageVersion, inspection: Inspection) {
+        self.plans.insert(inspection.node, (version, inspection.loads));
+    }
+
+    /// Takes an image that is newer than [`Moves::image`], and returns the one before.
+    pub fn follow_image(&mut self, new: &MetadataImage) -> Result<MetadataImage, Failure> {
+        let old = std::mem::replace(&mut self.image, new.clone());
+        let voters = new.nodes().filter(|node| node.voter).count();
+        self.factors.entry(GroupId::METADATA).or_default().insert(new.metadata_assignment(), voters);
+        for partition in new.partitions() {
+            self.factors.entry(partition.group).or_default().insert(partition.assignment, partition.replicas.len());
+            moves_to_active_nodes(&old, new, partition)?;
+        }
+        self.factors.retain(|group, _| !new.is_deleted(*group));
+        self.memberships.retain(|group, _| !new.is_deleted(*group));
+        new.topics().try_for_each(|topic| balance_evens(&old, topic))?;
+        // Of two controllers that planned from one image, only one succeeds.
+        let mut plans = self.plans.values().filter(|(version, _)| *version == old.version());
+        if let (Some((_, loads)), None) = (plans.next(), plans.next()) {
+            loads.iter().try_for_each(|load| planned_within_disk(&old, new, loads, load))?;
+        }
+        Ok(old)
+    }
+
+    /// Takes the memberships of a node's replicas.
+    pub fn follow_memberships(&mut self, inspection: &Inspection) -> Result<(), Failure> {
+        for replica in &inspection.groups {
+            let Some(new) = replica.membership.as_ref().filter(|new| !new.voters.is_empty()) else { continue };
+            let (group, known) = (replica.group, self.memberships.get(&replica.group));
+            if known.is_some_and(|(applied, _)| *applied >= replica.applied) {
+                continue;
+            }
+            let created = || Some(self.image.partition_of_group(group)?.created_with().len());
+            let before = known.map(|(_, old)| old.voters.len()).or_else(created);
+            let factors = self.factors.entry(group).or_default();
+            *factors = factors.split_off(&new.assignment);
+            if let (Some(before), Some(target)) = (before, factors.get(&new.assignment))
+                && new.voters.len() < before.min(*target)
+            {
+                let voters = &new.voters;
+                let explanation =
+                    format!("group {group} goes from {before} to {target} voters, and has only {voters:?}");
+                return Err(Failure::new("keeps_voters", explanation));
+            }
+            self.memberships.insert(group, (replica.applied, new.clone()));
+        }
+        Ok(())
+    }
+
+    pub fn look(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
+        let now: Vec<(GroupId, ReplicaId)> = view.groups.iter().map(|group| (group.group, group.replica)).collect();
+        let before = self.replicas.remove(&node).unwrap_or_default();
+        for (group, replica) in before.into_iter().filter(|replica| now.binary_search(replica).is_err()) {
+            let Some(partition) = self.image.partition_of_group(group) else { continue };
+            let votes = self.membership(group).is_some_and(|(_, membership)| membership.is_voter(replica));
+            if votes || partition.all_replicas().any(|named| named.id == replica) {
+                let why = if votes { "votes" } else { "the metadata still names" };
+                let explanation = format!("node {node} has deleted replica {replica} of group {group}, which {why}");
+                return Err(Failure::new("deleted_only_if_retired", explanation));
+            }
+        }
+        self.replicas.insert(node, now);
+        Ok(())
+    }
+}
+
+fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &Partition) -> Result<(), Failure> {
+    let Some(before) = old.partition_of_group(partition.group) else { return Ok(()) };
+    let was_there = |node| before.is_on(node) || before.moving.as_ref().is_some_and(|it| it.from.contains(&node));
+    let is_active = |image: &MetadataImage, node| image.node(node).is_some_and(|it| it.intent == NodeIntent::Active);
+    let mut nodes = partition.replicas.iter().map(|replica| replica.node);
+    match nodes.find(|node| !was_there(*node) && !is_active(old, *node) && !is_active(new, *node)) {
+        None => Ok(()),
+        Some(node) => {
+            let explanation =
+                format!("group {} moves to the node with id {node}, which is not active", partition.group);
+            Err(Failure::new("moves_to_active_nodes", explanation))
+        }
+    }
+}
+
+fn balance_evens(old: &MetadataImage, topic: &Topic) -> Result<(), Failure> {
+    let before = old.topic_by_name(topic.name.as_str());
+    let Some(before) = before.filter(|it| it.id == topic.id && it.partitions.len() == topic.partitions.len()) else {
+        return Ok(());
+    };
+    let mut changed = before.partitions.iter().zip(&topic.partitions).filter(|(old, new)| old.nodes() != new.nodes());
+    if !changed.all(|(_, new)| new.moving.as_ref().is_some_and(|moving| moving.cause == MoveCause::Replicas)) {
+        return Ok(());
+    }
+    let counts = |topic: &Topic| {
+        let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        topic.partitions.iter().flat_map(Partition::nodes).for_each(|node| *counts.entry(node).or_default() += 1);
+        counts
+    };
+    let squares = |counts: &BTreeMap<NodeId, usize>| counts.values().map(|count| count * count).sum::<usize>();
+    let (before, after) = (counts(before), counts(topic));
+    if squares(&after) <= squares(&before) {
+        return Ok(());
+    }
+    let explanation = format!("the balancer takes the replicas of {} from {before:?} to {after:?}", topic.name);
+    Err(Failure::new("balance_evens", explanation))
+}
+
+/// `load` is one of `loads`.
+fn planned_within_disk(
+    old: &MetadataImage,
+    new: &MetadataImage,
+    loads: &[LoadInspection],
+    load: &LoadInspection,
+) -> Result<(), Failure> {
+    let (node, Some(free)) = (load.node, load.free_bytes) else { return Ok(()) };
+    let bytes_on = |node: NodeId, group: GroupId| {
+        let replicas = loads.iter().filter(|load| load.node == node).flat_map(|load| &load.replicas);
+        replicas.filter(|(of, _)| *of == group).map(|(_, bytes)| *bytes).sum::<u64>()
+    };
+    let (mut coming, mut planned) = (0, 0);
+    for partition in new.partitions().filter(|partition| partition.adding().any(|added| added == node)) {
+        let (group, Some(before)) = (partition.group, old.partition_of_group(partition.group)) else { continue };
+        let bytes = before.all_replicas().map(|replica| bytes_on(replica.node, group)).max().unwrap_or_default();
+        let left = bytes.saturating_sub(bytes_on(node, group));
+        let is_operators = |cause| matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
+        if before.is_on(node) {
+            coming += left;
+        } else if partition.moving.as_ref().is_some_and(|moving| !is_operators(moving.cause)) {
+            planned += left;
+        }
+    }
+    if planned == 0 || coming + planned <= free {
+        return Ok(());
+    }
+    let explanation =
+        format!("the node with id {node} has {free} bytes free and {coming} on their way, and gets {planned} more");
+    Err(Failure::new("planned_within_disk", explanation))
+}

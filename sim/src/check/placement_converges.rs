@@ -1,0 +1,97 @@
+//! After the chaos an elastic cluster comes to rest, and then its placement is what the metadata says and what it should be.
+//!
+//! Nothing is marked as moving, and every node is active. Each group has exactly the replicas of its target, and all of them
+//! know that membership. No node has a replica or a file of a partition that is not on it. The voters of the metadata group
+//! are the chosen ones. With `balance = auto` a partition that no operator placed is in as many racks as it can be.
+
+use std::collections::BTreeSet;
+
+use kauri_core::{
+    broker::Inspection,
+    ids::{GroupId, NodeId, ReplicaId},
+    io::Directory,
+    metadata::{MetadataImage, Node, NodeIntent, Partition, voters::choose_voters},
+};
+
+use crate::{disk::Disk, failure::Failure};
+
+/// A node that is switched on.
+pub struct Machine<'a> {
+    pub id: NodeId,
+    /// `None`: its process does not run, or still starts.
+    pub inspection: Option<Inspection>,
+    pub disk: &'a Disk,
+}
+
+/// `image`: the newest one. `is_balanced`: the balancer is on.
+pub fn check(image: &MetadataImage, machines: &[Machine<'_>], is_balanced: bool) -> Result<(), Failure> {
+    check_targets(image, is_balanced)
+        .and_then(|()| machines.iter().try_for_each(|machine| check_machine(image, machine)))
+        .and_then(|()| match image.nodes().find(|node| machines.iter().all(|machine| machine.id != node.id)) {
+            Some(node) => Err(format!("the node with id {} has ended for good, and is a member", node.id)),
+            None => Ok(()),
+        })
+        .map_err(|explanation| Failure::new("placement_converges", explanation))
+}
+
+fn check_targets(image: &MetadataImage, is_balanced: bool) -> Result<(), String> {
+    if let Some(partition) = image.partitions().find(|partition| partition.moving.is_some()) {
+        let Partition { group, replicas, moving, .. } = partition;
+        let target: Vec<_> = replicas.iter().map(|replica| (replica.id.0, replica.node.0)).collect();
+        return Err(format!("group {group} still moves to {target:?} (replica, node id): {moving:?}"));
+    }
+    if let Some(Node { id, intent, .. }) = image.nodes().find(|node| node.intent != NodeIntent::Active) {
+        let replicas = image.replicas_on(*id);
+        return Err(format!("the node with id {id} is still {}, and has {replicas} replicas", intent.name()));
+    }
+    if let Some(node) = image.nodes().find(|node| !node.is_live()) {
+        return Err(format!("the node with id {} counts as down", node.id));
+    }
+    let voters: Vec<NodeId> = image.nodes().filter(|node| node.voter).map(|node| node.id).collect();
+    let chosen = choose_voters(image, |_| false);
+    if voters != chosen {
+        return Err(format!("the voters of the metadata group are {voters:?}, and should be {chosen:?}"));
+    }
+    let racks = |nodes: &mut dyn Iterator<Item = &Node>| nodes.filter_map(Node::rack).collect::<BTreeSet<_>>().len();
+    for partition in image.partitions().filter(|partition| is_balanced && !partition.is_pinned) {
+        let used = racks(&mut image.nodes().filter(|node| partition.is_on(node.id)));
+        let possible = racks(&mut image.nodes()).min(partition.replicas.len());
+        if used < possible {
+            return Err(format!("group {} is in {used} racks, and could be in {possible}", partition.group));
+        }
+    }
+    Ok(())
+}
+
+fn check_machine(image: &MetadataImage, Machine { id, inspection, disk }: &Machine<'_>) -> Result<(), String> {
+    let inspection = inspection.as_ref().ok_or_else(|| format!("the node with id {id} does not run"))?;
+    let node = image.node(*id).filter(|node| node.directory == inspection.directory);
+    let node = node.ok_or_else(|| format!("the node with id {id} runs, and its directory is no member"))?;
+    let placed = image.partitions().filter_map(|it| Some((it.group, it.replica_in(*id, node.directory)?)));
+    let placed: BTreeSet<(GroupId, ReplicaId)> = placed.chain([(GroupId::METADATA, node.metadata_replica)]).collect();
+    let running = inspection.groups.iter().map(|replica| (replica.group, replica.replica)).collect();
+    if let Some(found @ (group, replica)) = placed.symmetric_difference(&running).next() {
+        let what = if placed.contains(found) { "lacks" } else { "still has" };
+        return Err(format!("the node with id {id} {what} replica {replica} of group {group}"));
+    }
+    for replica in &inspection.groups {
+        let (voters, learners): (BTreeSet<ReplicaId>, _) = match image.partition_of_group(replica.group) {
+            Some(partition) => (partition.replicas.iter().map(|replica| replica.id).collect(), BTreeSet::new()),
+            None => {
+                let of = |voter| image.nodes().filter(|it| it.voter == voter).map(|it| it.metadata_replica).collect();
+                (of(true), of(false))
+            }
+        };
+        let (group, known) = (replica.group, replica.membership.as_ref());
+        if known.is_none_or(|known| known.is_joint() || known.voters != voters || known.learners != learners) {
+            return Err(format!(
+                "group {group} is to have the voters {voters:?}, and on node id {id} it has {known:?}"
+            ));
+        }
+    }
+    let is_placed = |group| placed.iter().any(|(of, _)| *of == group);
+    match disk.names().find(|file| matches!(file.directory(), Directory::Group(group) if !is_placed(group))) {
+        Some(file) => Err(format!("the node with id {id} still has {}", file.path())),
+        None => Ok(()),
+    }
+}

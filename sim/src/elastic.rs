@@ -1,0 +1,241 @@
+//! The machines of an elastic cluster: they start late, report their disks, and are switched off when they are removed.
+//!
+//! Also feeds the checks of moves. Invariant: nothing here happens in a plan that is not elastic. Does not ask the cluster
+//! for anything: the operator, a client, does.
+
+use kauri_core::{
+    broker::PlacementCounts,
+    config::BalanceMode,
+    ids::{DirectoryId, GroupId, LogIndex, NodeId, ReplicaId},
+    io::{DiskSpace, Exit, Input},
+    metadata::{MetadataImage, Node as Member},
+};
+
+use crate::{
+    bites::Bite,
+    check::{
+        inside::{committed_is_durable, moves::Moves},
+        placement_converges::{self, Machine},
+    },
+    copies::Platters,
+    core::{Core, NodeView},
+    dice::Dice,
+    failure::Failure,
+    node::{self, Node, node_id},
+    plan::{CrashKind, Fault},
+    time::{Instant, Span},
+    world::{Event, World},
+};
+
+/// Between two reports of a disk's space.
+pub(crate) const DISK_REPORT: Span = Span::seconds(2);
+/// A cluster is at rest when no target has changed for this long. An idle balancer plans every ten seconds.
+pub(crate) const REST: Span = Span::seconds(15);
+/// A supervisor starts a removed node again after this.
+const RESTART: Span = Span::seconds(2);
+const NEVER: Instant = Instant(u64::MAX);
+
+/// What the world knows of an elastic cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Elasticity {
+    pub(crate) moves: Moves,
+    /// When a target or the set of nodes last changed.
+    changed_at: Instant,
+    /// Of each node's process, at its last turn.
+    counts: Vec<PlacementCounts>,
+    /// The data directory of each node's last process.
+    directories: Vec<Option<DirectoryId>>,
+}
+
+impl Elasticity {
+    pub(crate) fn new(nodes: usize) -> Self {
+        Self { counts: vec![PlacementCounts::default(); nodes], directories: vec![None; nodes], ..Self::default() }
+    }
+
+    pub(crate) fn node_started(&mut self, node: usize) {
+        self.counts[node] = PlacementCounts::default();
+        self.moves.node_started(node);
+    }
+}
+
+impl<C: Core> World<C> {
+    /// To be called after each turn.
+    pub(crate) fn follow_moves(&mut self, index: usize) -> Result<(), Failure> {
+        let Some(process) = self.nodes[index].process.as_ref().filter(|_| self.plan.elastic.is_some()) else {
+            return Ok(());
+        };
+        let (core, state) = (&process.core, &mut self.elasticity);
+        let Some(image) = core.image() else { return Ok(()) };
+        if image.version() > state.moves.image().version() {
+            let old = state.moves.follow_image(image)?;
+            let is_moved = |group, number| old.partition_of_group(group).is_some_and(|it| it.assignment != number);
+            let moved = image.partitions().filter(|it| is_moved(it.group, it.assignment)).count();
+            (0..moved).for_each(|_| self.bites.add(Bite::Reassigned));
+            let has_new_intent = |node: &Member| old.node(node.id).is_some_and(|it| it.intent != node.intent);
+            self.bites.add_if(image.nodes().any(has_new_intent), Bite::NodeIntent);
+            if old.cluster().is_some() {
+                self.bites.add_if(image.nodes().any(|node| old.node(node.id).is_none()), Bite::NodeJoined);
+                self.bites.add_if(old.nodes().any(|node| image.node(node.id).is_none()), Bite::NodeRemoved);
+            }
+            if moved > 0 || old.metadata_assignment() != image.metadata_assignment() {
+                state.changed_at = self.schedule.now();
+            }
+        }
+        let counts = core.placement_counts();
+        let before = std::mem::replace(&mut state.counts[index], counts);
+        if (counts != before || state.directories[index].is_none())
+            && let Some(inspection) = core.placement()
+        {
+            state.directories[index] = Some(inspection.directory);
+            state.moves.follow_memberships(&inspection)?;
+            if counts.plans != before.plans {
+                state.moves.planned(image.version(), inspection);
+            }
+        }
+        Ok(())
+    }
+
+    /// Every node hears the space of its disk, as from its driver.
+    pub(crate) fn report_disks(&mut self) {
+        let elastic = self.plan.elastic.expect("only elastic plans have this event");
+        for index in 0..self.nodes.len() {
+            let (used, room) = self.nodes[index].queue.space();
+            let usual = (elastic.disk_bytes + self.plan.configuration.wal_budget_bytes).saturating_sub(used);
+            let low = self.faults_in_force().filter_map(|fault| match fault {
+                Fault::LowDisk { node, free, .. } if *node == index => Some(*free),
+                _ => None,
+            });
+            let low = low.min();
+            self.bites.add_if(low.is_some() && self.nodes[index].process.is_some(), Bite::LowDisk);
+            let free_bytes = [room, low].into_iter().flatten().fold(usual, u64::min);
+            self.input(index, Input::DiskSpace(DiskSpace { total_bytes: used + usual, free_bytes }));
+            if self.is_stranded(index) {
+                self.note(Some(index), || "it is removed and knows no member: it is switched off".to_owned());
+                self.crash(index, CrashKind::Process, Span::ZERO);
+                self.switch_off(index);
+                self.deliver();
+            }
+        }
+        self.schedule.after(DISK_REPORT, Event::DiskReport);
+    }
+
+    fn is_removed(&self, index: usize) -> bool {
+        let removed = self.elasticity.moves.image().removed_directories();
+        self.elasticity.directories[index].is_some_and(|directory| removed.contains_key(&directory))
+    }
+
+    /// A removed node cannot hear of its removal if all nodes that it knows have been removed as well.
+    fn is_stranded(&self, index: usize) -> bool {
+        let node = &self.nodes[index];
+        let Some(own) = node.process.as_ref().and_then(|process| process.core.image()) else { return false };
+        let known = own.nodes().map(|known| known.id).chain(node.configuration.peers.iter().map(|peer| peer.node));
+        let mut known = known.filter(|id| *id != node_id(index));
+        self.is_removed(index) && known.all(|id| self.elasticity.moves.image().node(id).is_none())
+    }
+
+    /// Whether a process ends because its node was removed. Then the machine is switched off, or it tries once more.
+    pub(crate) fn ends_removed(&mut self, index: usize, exit: &Exit) -> bool {
+        if !matches!(exit, Exit::Refused(_)) || !self.is_removed(index) {
+            return false;
+        }
+        let tries_again = Dice::new(self.plan.seed, "removed", index, self.nodes[index].starts as usize).below(4) == 0;
+        self.kill_exited(index, RESTART);
+        if !tries_again {
+            self.switch_off(index);
+        }
+        true
+    }
+
+    /// The machine of a removed node loses its disk. It joins again if the plan says so.
+    fn switch_off(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        node.end(CrashKind::Power, &mut self.bites);
+        node.queue.disk_mut().replace_by(None);
+        node.copies.clear();
+        (node.view, node.loud) = (NodeView::default(), None);
+        node::configure_join(&mut node.configuration, self.plan.nodes.len());
+        node.off_until = self.plan.nodes[index].returns.map_or(NEVER, |after| self.schedule.now() + after);
+        if node.off_until != NEVER {
+            self.schedule.at(node.off_until, Event::Boot { node: index });
+        }
+        self.copies.forget(index);
+        self.elasticity.directories[index] = None;
+    }
+
+    /// A node has lost its data directory. Its first configuration finds the cluster only while other founders stay.
+    pub(crate) fn directory_lost(&mut self, index: usize) {
+        self.elasticity.directories[index] = None;
+        let founders = || (0..self.plan.nodes.len()).filter(|node| self.plan.nodes[*node].joins.is_none());
+        let member = self.elasticity.moves.image().node(node_id(index));
+        if founders().any(|node| self.plan.may_remove(node)) && member.is_some_and(|it| it.registration.is_some()) {
+            node::configure_join(&mut self.nodes[index].configuration, self.plan.nodes.len());
+        }
+    }
+
+    /// Whether the placement has converged, and has not changed for [`REST`].
+    pub(crate) fn is_at_rest(&self) -> Result<(), Failure> {
+        let Some(elastic) = self.plan.elastic else { return Ok(()) };
+        let machines = self.nodes.iter().filter(|node| node.off_until != NEVER).map(|node| Machine {
+            id: node_id(node.index),
+            inspection: node.process.as_ref().and_then(|process| process.core.placement()),
+            disk: node.queue.disk(),
+        });
+        let image = self.elasticity.moves.image();
+        placement_converges::check(image, &machines.collect::<Vec<_>>(), elastic.balance == BalanceMode::Auto)?;
+        let changed_at = self.elasticity.changed_at;
+        if self.now().since(changed_at.max(Instant::default() + self.plan.chaos)) < REST {
+            return Err(Failure::new("placement_rests", format!("targets still change, the last one at {changed_at}")));
+        }
+        Ok(())
+    }
+
+    /// Where the entries lie that groups have applied, counting only the disks of their voters.
+    pub(crate) fn find_applied(&mut self, entries: u64) -> Result<Vec<committed_is_durable::Found>, Failure> {
+        for inspection in self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.placement()) {
+            self.elasticity.moves.follow_memberships(&inspection)?;
+        }
+        let (moves, platters) = (&self.elasticity.moves, Platters::of(self.nodes.iter().map(Node::platter)));
+        let image = moves.image();
+        let mut found = Vec::new();
+        for group in image.partitions().map(|partition| partition.group).chain([GroupId::METADATA]) {
+            let Some((applied, membership)) = moves.membership(group) else { continue };
+            // While a change is joint, the outgoing voters have committed what the incoming ones may still lack.
+            let voters = if membership.is_joint() { &membership.voters_outgoing } else { &membership.voters };
+            let has_vote =
+                |index: usize| voters.iter().any(|voter| node_of(image, group, *voter) == Some(node_id(index)));
+            // One voter more or less overlaps with the majority that committed an entry, and need not contain it.
+            let is_even_after_change = voters.len().is_multiple_of(2) && membership.assignment.0 > 0;
+            let oldest = applied.0.saturating_sub(entries).max(LogIndex::TRUNCATED_AT_CREATION.next().0);
+            found.extend((oldest..=applied.0).map(LogIndex).map(|index| committed_is_durable::Found {
+                group,
+                index,
+                copies: platters.copies_among(group, index, has_vote),
+                voters: voters.len() - usize::from(is_even_after_change),
+            }));
+        }
+        Ok(found)
+    }
+
+    /// The nodes whose copies of each group's entries stay: they vote, and the target names them.
+    pub(crate) fn update_keepers(&mut self) {
+        if self.plan.elastic.is_none() {
+            return;
+        }
+        let (moves, nodes) = (&self.elasticity.moves, self.nodes.len());
+        let image = moves.image();
+        let votes = |group, replica| moves.membership(group).is_none_or(|(_, it)| it.voters.contains(&replica));
+        let metadata =
+            image.nodes().filter(|node| node.voter).map(|it| (GroupId::METADATA, it.metadata_replica, it.id));
+        let placed = image.partitions().flat_map(|of| of.replicas.iter().map(|it| (of.group, it.id, it.node)));
+        let keepers = metadata.chain(placed).filter(|(group, replica, _)| votes(*group, *replica));
+        let keepers = keepers.filter_map(|(group, _, id)| Some((group, (0..nodes).find(|it| node_id(*it) == id)?)));
+        self.copies.set_keepers(keepers.collect());
+    }
+}
+
+fn node_of(image: &MetadataImage, group: GroupId, replica: ReplicaId) -> Option<NodeId> {
+    match image.partition_of_group(group) {
+        Some(partition) => partition.all_replicas().find(|it| it.id == replica).map(|it| it.node),
+        None => image.nodes().find(|node| node.metadata_replica == replica).map(|node| node.id),
+    }
+}

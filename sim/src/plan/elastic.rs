@@ -1,0 +1,386 @@
+//! Clusters that change their size and move replicas: the settings, the operator's entries, and how a seed draws them.
+//!
+//! Invariant: in a plan that damages disks every group keeps at least three voters, so the budget of one lost node holds
+//! whatever moves. Does not know what the cluster makes of an entry: it may refuse any of them.
+
+use std::fmt;
+
+use kauri_core::{
+    config::BalanceMode,
+    coordinator::{group::GROUPS_TOPIC, transaction::TRANSACTIONS_TOPIC},
+};
+
+use super::{
+    CrashKind, Fault, MediaKind, Plan, Swarm, TimedFault,
+    draw::{CHAOS, LAST_END, QUIET_START},
+    fields::{Fields, LineError},
+    text::{joined, list},
+};
+use crate::{dice::Dice, time::Span};
+
+/// The settings of an elastic cluster. A plan without them runs with `balance = off` and has no operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Elastic {
+    pub balance: BalanceMode,
+    pub replace_down_after: Span,
+    /// What each node's file system has beside the budget of the WAL. It is reported, and not enforced.
+    pub disk_bytes: u64,
+}
+
+/// What the operator asks of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// The nodes get no new replicas until they are made active again.
+    Cordon { nodes: Vec<usize>, lasting: Span },
+    /// They hand their leaderships over as well.
+    Maintenance { nodes: Vec<usize>, lasting: Span },
+    /// The nodes leave. `undo`: they are made active again after this time, if they are still members.
+    Remove { nodes: Vec<usize>, lowers_replicas: bool, undo: Option<Span> },
+    /// A partition gets these nodes.
+    Reassign { of: PartitionChoice, nodes: Vec<usize> },
+    /// The move of a partition is cancelled.
+    Cancel { of: PartitionChoice },
+    /// The balancer may move all partitions again.
+    Unpin,
+}
+
+/// A partition among those of all topics whose names begin with `topic`. Clients create and delete topics, so the number
+/// wraps around.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionChoice {
+    pub topic: String,
+    pub number: usize,
+}
+
+impl Operation {
+    pub fn nodes(&self) -> &[usize] {
+        match self {
+            Self::Cordon { nodes, .. }
+            | Self::Maintenance { nodes, .. }
+            | Self::Remove { nodes, .. }
+            | Self::Reassign { nodes, .. } => nodes,
+            Self::Cancel { .. } | Self::Unpin => &[],
+        }
+    }
+
+    pub(super) fn nodes_mut(&mut self) -> Option<&mut Vec<usize>> {
+        match self {
+            Self::Cordon { nodes, .. }
+            | Self::Maintenance { nodes, .. }
+            | Self::Remove { nodes, .. }
+            | Self::Reassign { nodes, .. } => Some(nodes),
+            Self::Cancel { .. } | Self::Unpin => None,
+        }
+    }
+
+    /// After which time its nodes are made active again.
+    pub fn lasting(&self) -> Option<Span> {
+        match self {
+            Self::Cordon { lasting, .. } | Self::Maintenance { lasting, .. } => Some(*lasting),
+            Self::Remove { undo, .. } => *undo,
+            Self::Reassign { .. } | Self::Cancel { .. } | Self::Unpin => None,
+        }
+    }
+
+    /// `None`: no operation has this name.
+    pub(super) fn parse(kind: &str, f: &mut Fields<'_>) -> Result<Option<Self>, LineError> {
+        let choice = |f: &mut Fields<'_>| Ok(PartitionChoice { topic: f.take("topic")?, number: f.take("partition")? });
+        Ok(Some(match kind {
+            "cordon" => Self::Cordon { nodes: f.take_with("nodes", list)?, lasting: f.take("for")? },
+            "maintenance" => Self::Maintenance { nodes: f.take_with("nodes", list)?, lasting: f.take("for")? },
+            "remove" => Self::Remove {
+                nodes: f.take_with("nodes", list)?,
+                lowers_replicas: f.take_or("lower_replicas", false)?,
+                undo: f.take_if_there("undo")?,
+            },
+            "reassign" => Self::Reassign { of: choice(f)?, nodes: f.take_with("nodes", list)? },
+            "cancel" => Self::Cancel { of: choice(f)? },
+            "unpin" => Self::Unpin,
+            _ => return Ok(None),
+        }))
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let nodes = joined(self.nodes());
+        match self {
+            Self::Cordon { lasting, .. } => write!(f, "cordon nodes={nodes} for={lasting}"),
+            Self::Maintenance { lasting, .. } => write!(f, "maintenance nodes={nodes} for={lasting}"),
+            Self::Remove { lowers_replicas, undo, .. } => {
+                write!(f, "remove nodes={nodes} lower_replicas={lowers_replicas}")?;
+                undo.map_or(Ok(()), |after| write!(f, " undo={after}"))
+            }
+            Self::Reassign { of, .. } => write!(f, "reassign {of} nodes={nodes}"),
+            Self::Cancel { of } => write!(f, "cancel {of}"),
+            Self::Unpin => f.write_str("unpin"),
+        }
+    }
+}
+
+impl fmt::Display for PartitionChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "topic={} partition={}", self.topic, self.number)
+    }
+}
+
+/// What a seed decides about an elastic cluster before anything else is drawn.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shape {
+    /// The first so many nodes form the cluster.
+    founders: usize,
+    pub(super) nodes: usize,
+    /// Disks may be damaged and wiped.
+    has_damage: bool,
+}
+
+/// The last operation begins so long before the end of the chaos.
+const LAST_OPERATION: Span = Span::seconds(3);
+
+impl Shape {
+    /// A quarter of all seeds have one.
+    pub(super) fn draw(seed: u64) -> Option<Self> {
+        let mut dice = Dice::new(seed, "plan elastic shape", 0, 0);
+        if dice.below(4) > 0 {
+            return None;
+        }
+        let sizes = [(1, 5), (1, 5), (1, 3), (2, 4), (3, 3), (3, 4), (3, 4), (3, 5), (3, 5), (4, 5), (5, 5), (4, 7)];
+        let (founders, nodes) = *dice.pick(&sizes);
+        Some(Self { founders, nodes, has_damage: founders >= 3 && dice.coin() })
+    }
+
+    /// The kinds of damage that are left to such a seed. It is never over budget, and has no disaster.
+    pub(super) fn narrow(self, swarm: &Swarm) -> Swarm {
+        let is_harmless = |kind: &MediaKind| matches!(kind, MediaKind::FullDisk | MediaKind::Poison);
+        let is_left = |kind: &MediaKind| is_harmless(kind) || self.has_damage && *kind != MediaKind::Disaster;
+        Swarm { media: swarm.media.iter().copied().filter(is_left).collect(), one_over_budget_in: 0 }
+    }
+}
+
+impl Plan {
+    /// Whether the plan of this seed is elastic.
+    pub fn is_elastic_seed(seed: u64) -> bool {
+        Shape::draw(seed).is_some()
+    }
+
+    /// The nodes that form the cluster.
+    pub fn founders(&self) -> usize {
+        self.nodes.iter().filter(|node| node.joins.is_none()).count()
+    }
+
+    /// Of the topics that clients create for themselves. It is possible at the start and at the end; a topic with fewer
+    /// replicas may be gone with a disk.
+    pub fn replication_factor(&self) -> i16 {
+        let stays = |node: &usize| self.nodes[*node].returns.is_some() || !self.may_remove(*node);
+        let staying = (0..self.nodes.len()).filter(stays).count();
+        i16::try_from(self.founders().min(staying).clamp(1, 3)).expect("at most 3")
+    }
+
+    /// Whether an entry asks for the removal of this node.
+    pub(crate) fn may_remove(&self, node: usize) -> bool {
+        let removes =
+            |operation: &Operation| matches!(operation, Operation::Remove { nodes, .. } if nodes.contains(&node));
+        self.operations().any(|(_, operation)| removes(operation))
+    }
+
+    /// The operator's entries, with their times.
+    pub(crate) fn operations(&self) -> impl Iterator<Item = (Span, &Operation)> {
+        self.faults.iter().filter_map(|timed| match &timed.fault {
+            Fault::Operator(operation) => Some((timed.at, operation)),
+            _ => None,
+        })
+    }
+
+    /// Makes a plan elastic that was drawn for all nodes of the shape.
+    pub(super) fn make_elastic(&mut self, shape: Shape) {
+        let mut dice = Dice::new(self.seed, "plan elastic", 0, 0);
+        self.elastic = Some(Elastic {
+            balance: if dice.below(4) == 0 { BalanceMode::Off } else { BalanceMode::Auto },
+            replace_down_after: Span::seconds(*dice.pick(&[6, 6, 15, 30])),
+            disk_bytes: *dice.pick(&[128 << 20, 1 << 30]),
+        });
+        self.configuration.racks = *dice.pick(&[0, 0, 2, 3]);
+        let voters = if shape.founders == 5 && dice.coin() { 5 } else { shape.founders.min(3) };
+        for (number, node) in self.nodes.iter_mut().enumerate() {
+            node.voter = number < voters;
+            let latest = Span::seconds(*dice.pick(&[10, 30, if shape.founders == 1 { 30 } else { 80 }]));
+            node.joins = (number >= shape.founders).then(|| dice.span(Span::ZERO, latest));
+        }
+        for topic in &mut self.workload.topics {
+            let founders = u32::try_from(shape.founders).expect("few");
+            topic.replicas = if shape.has_damage { 3 } else { topic.replicas.min(founders) };
+        }
+        self.budget.disks = self.budget.disks.min(1);
+        self.tame_clocks(&mut dice);
+        self.draw_removals(shape);
+        self.draw_intents();
+        self.draw_reassignments(shape);
+        self.draw_low_disks();
+        self.draw_long_crash();
+        self.faults.sort_by_key(|fault| fault.at);
+    }
+
+    /// Any node may be the majority at some time, so one wrong clock takes the groups out of the workload.
+    fn tame_clocks(&mut self, dice: &mut Dice) {
+        let most = *dice.pick(&[1_000, 1_000, 3_600_000, i64::MAX]);
+        for node in self.nodes.iter_mut().filter(|node| node.wall_offset_milliseconds.abs() > most) {
+            node.wall_offset_milliseconds = 0;
+        }
+        self.faults.retain(
+            |timed| !matches!(timed.fault, Fault::ClockJump { milliseconds, .. } if milliseconds.abs() >= most),
+        );
+    }
+
+    fn add(&mut self, at: Span, fault: Fault) {
+        if at + fault.lasting() <= CHAOS - LAST_END {
+            self.faults.push(TimedFault { at, fault });
+        }
+    }
+
+    /// The nodes that have started and are not to be removed for good by then, in a random order.
+    fn likely_members(&self, at: Span, dice: &mut Dice) -> Vec<usize> {
+        let is_gone = |node: usize| {
+            let removes = |operation: &Operation| matches!(operation, Operation::Remove { nodes, undo: None, .. } if nodes.contains(&node));
+            self.nodes[node].returns.is_none() && self.operations().any(|(when, it)| when <= at && removes(it))
+        };
+        let has_started = |node: usize| self.nodes[node].joins.is_none_or(|joins| joins < at);
+        let mut nodes: Vec<usize> =
+            (0..self.nodes.len()).filter(|node| has_started(*node) && !is_gone(*node)).collect();
+        dice.shuffle(&mut nodes);
+        nodes
+    }
+
+    fn draw_removals(&mut self, shape: Shape) {
+        let mut dice = Dice::new(self.seed, "plan removals", 0, 0);
+        // From one node to many, and back to one.
+        let shrinks_to_one = shape.founders == 1 && dice.below(4) > 0;
+        let (mut at, mean) = match shrinks_to_one {
+            true => (Span::seconds(45), Span::seconds(6)),
+            false => (QUIET_START, Span::seconds(*dice.pick(&[10, 25, 60]))),
+        };
+        loop {
+            at += Span::milliseconds(1) + dice.exponential(mean);
+            if at > CHAOS - LAST_OPERATION {
+                return;
+            }
+            let mut nodes = self.likely_members(at, &mut dice);
+            let count = *dice.pick(&[1, 1, 2, 4]);
+            nodes.truncate(count.min(nodes.len().saturating_sub(if shape.has_damage { 3 } else { 1 })));
+            if nodes.is_empty() {
+                continue;
+            }
+            let undo = (!shrinks_to_one && dice.below(3) == 0).then(|| dice.exponential(Span::seconds(2)));
+            for node in &nodes {
+                // An undo may come too late.
+                if undo.is_some() || !shrinks_to_one && dice.coin() {
+                    self.nodes[*node].returns = Some(dice.span(Span::ZERO, Span::seconds(8)));
+                }
+            }
+            if dice.below(4) == 0 {
+                let (before, down) = (dice.span(Span::ZERO, QUIET_START), dice.span(QUIET_START, Span::seconds(25)));
+                self.add(at - before, Fault::Crash { nodes: vec![nodes[0]], kind: CrashKind::Power, down });
+            }
+            let lowers_replicas = !shape.has_damage && (shrinks_to_one || dice.below(4) > 0);
+            self.add(at, Fault::Operator(Operation::Remove { nodes, lowers_replicas, undo }));
+        }
+    }
+
+    fn draw_intents(&mut self) {
+        let mut dice = Dice::new(self.seed, "plan intents", 0, 0);
+        for _ in 0..*dice.pick(&[0, 0, 1, 3]) {
+            let at = dice.span(QUIET_START, CHAOS - LAST_OPERATION);
+            let mut nodes = self.likely_members(at, &mut dice);
+            nodes.truncate(*dice.pick(&[1, 1, 2]));
+            let lasting = dice.heavy_tail(Span::seconds(2), Span::seconds(30));
+            if dice.coin() {
+                self.add(at, Fault::Operator(Operation::Cordon { nodes, lasting }));
+                continue;
+            }
+            if dice.coin() {
+                let down = dice.exponential(Span::seconds(3));
+                self.add(at + dice.span(Span::ZERO, lasting), Fault::Shutdown { node: nodes[0], down });
+            }
+            self.add(at, Fault::Operator(Operation::Maintenance { nodes, lasting }));
+        }
+    }
+
+    /// Bursts of entries about one partition: later ones meet the move of earlier ones at any of its steps.
+    fn draw_reassignments(&mut self, shape: Shape) {
+        let mut dice = Dice::new(self.seed, "plan reassignments", 0, 0);
+        if dice.below(4) == 0 {
+            return;
+        }
+        let mean = Span::seconds(*dice.pick(&[2, 4, 10]));
+        let topics =
+            ["", "", "topic-", "topic-", GROUPS_TOPIC, TRANSACTIONS_TOPIC, "trimmer-", "updater-", "transactor-"];
+        let mut at = QUIET_START + dice.exponential(mean);
+        while at < CHAOS - LAST_OPERATION {
+            let of = PartitionChoice { topic: (*dice.pick(&topics)).to_owned(), number: dice.index(32) };
+            let (mut when, mut targets) = (at, Vec::<Vec<usize>>::new());
+            for _ in 0..*dice.pick(&[1, 2, 2, 3, 5]) {
+                let operation = match dice.below(3) {
+                    0 if !targets.is_empty() => Operation::Cancel { of: of.clone() },
+                    1 if targets.len() > 1 => {
+                        Operation::Reassign { of: of.clone(), nodes: dice.pick(&targets).clone() }
+                    }
+                    _ => {
+                        let mut nodes = self.likely_members(when, &mut dice);
+                        nodes.truncate(if shape.has_damage { 3 } else { *dice.pick(&[1, 1, 2, 3, 3, 3, 4, 5]) });
+                        targets.push(nodes.clone());
+                        Operation::Reassign { of: of.clone(), nodes }
+                    }
+                };
+                if !shape.has_damage || matches!(operation.nodes().len(), 0 | 3) {
+                    self.add(when, Fault::Operator(operation));
+                }
+                let pause = Span::milliseconds(*dice.pick(&[200, 600, 2_000]));
+                when += dice.exponential(pause);
+            }
+            if dice.below(8) == 0 {
+                self.add(when, Fault::Operator(Operation::Unpin));
+            }
+            at += Span::milliseconds(1) + dice.exponential(mean);
+        }
+    }
+
+    fn draw_low_disks(&mut self) {
+        let mut dice = Dice::new(self.seed, "plan low disks", 0, 0);
+        for _ in 0..*dice.pick(&[0, 0, 1, 3]) {
+            let at = dice.span(Span::ZERO, Span::seconds(50));
+            let (node, free) = (dice.index(self.nodes.len()), 1 << dice.range(14, 23));
+            let lasting = dice.span(Span::seconds(20), CHAOS - LAST_END - at);
+            self.add(at, Fault::LowDisk { node, free, lasting });
+        }
+    }
+
+    /// A node is down for long enough to be replaced.
+    fn draw_long_crash(&mut self) {
+        let mut dice = Dice::new(self.seed, "plan long crash", 0, 0);
+        if dice.below(3) == 0 {
+            let (at, down) =
+                (dice.span(QUIET_START, Span::seconds(60)), dice.span(Span::seconds(10), Span::seconds(35)));
+            self.add(at, Fault::Crash { nodes: vec![dice.index(self.nodes.len())], kind: CrashKind::Power, down });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quarter_of_the_seeds_are_elastic_and_those_with_damage_keep_three_replicas() {
+        let plans: Vec<Plan> = (0..1_000).map(Plan::draw).filter(|plan| plan.elastic.is_some()).collect();
+        assert!((200..300).contains(&plans.len()), "{}", plans.len());
+        for plan in plans.iter().filter(|plan| plan.budget.disks > 0) {
+            assert_eq!(plan.replication_factor(), 3, "seed {}", plan.seed);
+            for (_, operation) in plan.operations() {
+                match operation {
+                    Operation::Reassign { nodes, .. } => assert_eq!(nodes.len(), 3),
+                    Operation::Remove { lowers_replicas, .. } => assert!(!lowers_replicas),
+                    _ => {}
+                }
+            }
+        }
+    }
+}

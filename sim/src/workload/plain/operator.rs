@@ -1,0 +1,275 @@
+//! The operator of an elastic cluster: sends the plan's removals, cordons, reassignments and cancellations.
+//!
+//! Intents of nodes are sent in order, each until it is answered. A reassignment is sent once, whatever became of the one
+//! before it. The cluster may refuse any of them with the error that Kafka has for the reason. Invariant: after the chaos
+//! every node that is not to leave is active.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use kauri_core::metadata::NodeIntent;
+use kauri_protocol::{
+    ErrorCode, Message as _, Reader, Str,
+    messages::{
+        AlterNodesRequest, AlterNodesResponse, AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
+        DescribeBalanceRequest, DescribeBalanceResponse, MetadataRequest, MetadataResponse, UnpinPartitionsRequest,
+        UnpinPartitionsResponse,
+        alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
+    },
+};
+
+use super::{
+    super::partitions::Partitions,
+    kafka::{Kafka, Told, version},
+    wire,
+};
+use crate::{
+    client::{Client, ClientEffects, ClientInput, node_of},
+    dice::Dice,
+    history::{History, Partition},
+    node::node_id,
+    plan::{Operation, PartitionChoice, Plan},
+    time::{Instant, Span},
+};
+
+const RETRY: Span = Span::milliseconds(200);
+/// Between two looks at the topics and the nodes.
+const LOOK: Span = Span::seconds(2);
+
+#[derive(Clone, Copy, Debug)]
+enum What {
+    Look,
+    Intent,
+    Reassign,
+    Unpin,
+    Describe,
+}
+
+#[derive(Clone, Debug)]
+struct Intent {
+    at: Instant,
+    nodes: Vec<usize>,
+    wanted: NodeIntent,
+    lowers_replicas: bool,
+}
+
+pub(in crate::workload) struct Operator {
+    kafka: Kafka<What>,
+    /// In the order of their times.
+    intents: VecDeque<Intent>,
+    moves: VecDeque<(Instant, Operation)>,
+    /// Nodes whose last intent is to be active. A request that got no response may have overtaken that one.
+    active: BTreeSet<usize>,
+    /// `None` while the first intent is under way.
+    intent_at: Option<Instant>,
+    look_at: Option<Instant>,
+    /// From the last Metadata response.
+    brokers: Vec<usize>,
+    partitions: Vec<(Str, i32)>,
+    /// The topics of the plan exist. Until then the cluster has to keep nodes enough for them.
+    has_topics: bool,
+    is_healing: bool,
+    last_error: Option<ErrorCode>,
+}
+
+impl Operator {
+    pub(in crate::workload) fn new(plan: &Plan) -> Self {
+        let (mut intents, mut moves) = (Vec::new(), VecDeque::new());
+        for (at, operation) in plan.operations() {
+            let at = Instant::default() + at;
+            let (wanted, lowers_replicas) = match operation {
+                Operation::Cordon { .. } => (NodeIntent::Cordoned, false),
+                Operation::Maintenance { .. } => (NodeIntent::Maintenance, false),
+                Operation::Remove { lowers_replicas, .. } => (NodeIntent::Leaving, *lowers_replicas),
+                Operation::Reassign { .. } | Operation::Cancel { .. } | Operation::Unpin => {
+                    moves.push_back((at, operation.clone()));
+                    continue;
+                }
+            };
+            intents.push(Intent { at, nodes: operation.nodes().to_vec(), wanted, lowers_replicas });
+            if let Some(lasting) = operation.lasting() {
+                intents.extend(operation.nodes().iter().map(|node| Intent::activate(at + lasting, *node)));
+            }
+        }
+        intents.sort_by_key(|intent| intent.at);
+        let dice = Dice::new(plan.seed, "operator", 0, 0);
+        Self {
+            kafka: Kafka::new("operator".to_owned(), plan.nodes.len(), Partitions::of(&plan.workload), dice),
+            active: (0..plan.nodes.len()).filter(|node| ends_active(&intents, *node)).collect(),
+            intents: intents.into(),
+            moves,
+            intent_at: Some(Instant::default()),
+            look_at: Some(Instant::default() + LOOK),
+            brokers: Vec::new(),
+            partitions: Vec::new(),
+            has_topics: false,
+            is_healing: false,
+            last_error: None,
+        }
+    }
+
+    /// Mostly one that was up a moment ago.
+    fn node(&mut self) -> usize {
+        match self.brokers.is_empty() || self.kafka.dice.below(8) == 0 {
+            true => self.kafka.any_node(),
+            false => *self.kafka.dice.pick(&self.brokers),
+        }
+    }
+
+    fn next_intent_at(&self) -> Option<Instant> {
+        Some(self.intent_at?.max(self.intents.front()?.at)).filter(|_| self.has_topics)
+    }
+
+    fn next_look_at(&self) -> Option<Instant> {
+        self.look_at.filter(|_| !self.is_healing || !self.intents.is_empty())
+    }
+
+    fn send_intent(&mut self, now: Instant, history: &mut History) {
+        let (node, Intent { nodes, wanted, lowers_replicas, .. }) = (self.node(), &self.intents[0]);
+        history.note(|| format!("operator: asks node {node} to make nodes {nodes:?} {}", wanted.name()));
+        let request = AlterNodesRequest {
+            node_ids: ids(nodes),
+            intent: Str::from_static(wanted.name()),
+            lower_replicas: *lowers_replicas,
+            validate_only: false,
+        };
+        self.intent_at = None;
+        self.kafka.request(now, node, &request, 0, What::Intent);
+        let node = self.node();
+        self.kafka.request(now, node, &DescribeBalanceRequest { assume_leaving: request.node_ids }, 0, What::Describe);
+    }
+
+    fn send_move(&mut self, now: Instant, operation: &Operation, history: &mut History) {
+        let node = self.node();
+        let (of, replicas) = match operation {
+            Operation::Reassign { of, nodes } => (of, Some(ids(nodes))),
+            Operation::Cancel { of } => (of, None),
+            _ => return self.kafka.request(now, node, &UnpinPartitionsRequest { topics: None }, 0, What::Unpin),
+        };
+        let Some((name, partition_index)) = self.choose(of) else { return };
+        history.note(|| format!("operator: asks node {node} for {operation}, which is {name}/{partition_index}"));
+        let topic = ReassignableTopic { name, partitions: vec![ReassignablePartition { partition_index, replicas }] };
+        let request = AlterPartitionReassignmentsRequest { topics: vec![topic], ..Default::default() };
+        let version = version(&mut self.kafka.dice, AlterPartitionReassignmentsRequest::API);
+        self.kafka.request(now, node, &request, version, What::Reassign);
+    }
+
+    fn choose(&self, PartitionChoice { topic, number }: &PartitionChoice) -> Option<(Str, i32)> {
+        let fitting: Vec<_> = self.partitions.iter().filter(|(name, _)| name.starts_with(topic.as_str())).collect();
+        Some(fitting[number.checked_rem(fitting.len())?].clone())
+    }
+
+    fn look(&mut self, response: &MetadataResponse) {
+        self.brokers = response.brokers.iter().filter_map(|broker| node_of(&broker.host)).collect();
+        let topics = response.topics.iter().filter_map(|topic| Some((topic.name.as_ref()?, &topic.partitions)));
+        let partitions = topics.flat_map(|(name, all)| all.iter().map(|it| (name.clone(), it.partition_index)));
+        self.partitions = partitions.collect();
+        self.partitions.sort();
+        let planned = &self.kafka.partitions;
+        let known = self.partitions.iter().filter_map(|(name, index)| planned.find(name, *index));
+        self.has_topics |= known.count() == planned.all().count();
+    }
+
+    fn answered(&mut self, what: What, version: i16, body: &mut Reader) -> Result<(), String> {
+        let (error, refusals): (_, &[ErrorCode]) = match what {
+            What::Look => return wire::read(body, version).map(|response| self.look(&response)),
+            What::Intent => {
+                let error = wire::read::<AlterNodesResponse>(body, version)?.error_code;
+                if !error.is_retriable() {
+                    self.intents.pop_front();
+                }
+                (error, &[ErrorCode::BrokerIdNotRegistered, ErrorCode::PolicyViolation])
+            }
+            What::Reassign => {
+                let response: AlterPartitionReassignmentsResponse = wire::read(body, version)?;
+                let result = response.responses.first().and_then(|topic| topic.partitions.first());
+                let error = result.map_or(response.error_code, |result| result.error_code);
+                (error, &[ErrorCode::InvalidReplicaAssignment, ErrorCode::NoReassignmentInProgress])
+            }
+            What::Unpin => (wire::read::<UnpinPartitionsResponse>(body, version)?.error_code, &[]),
+            What::Describe => (wire::read::<DescribeBalanceResponse>(body, version)?.error_code, &[]),
+        };
+        self.last_error = Some(error);
+        match error == ErrorCode::None || error.is_retriable() || refusals.contains(&error) {
+            true => Ok(()),
+            false => Err(format!("{what:?} got {error}")),
+        }
+    }
+}
+
+impl Intent {
+    fn activate(at: Instant, node: usize) -> Self {
+        Self { at, nodes: vec![node], wanted: NodeIntent::Active, lowers_replicas: false }
+    }
+}
+
+fn ends_active(intents: &[Intent], node: usize) -> bool {
+    intents.iter().rfind(|intent| intent.nodes.contains(&node)).is_some_and(|last| last.wanted == NodeIntent::Active)
+}
+
+fn ids(nodes: &[usize]) -> Vec<i32> {
+    nodes.iter().map(|node| node_id(*node).0).collect()
+}
+
+impl Client for Operator {
+    fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
+        if matches!(input, ClientInput::Heal) {
+            self.is_healing = true;
+            // Of the intents that are late by now, only those that make nodes active are still sent.
+            let late = self.intents.split_off(usize::from(self.intent_at.is_none()));
+            self.intents.extend(late.into_iter().filter(|intent| intent.wanted == NodeIntent::Active));
+            self.intents.extend(self.active.iter().map(|node| Intent::activate(now, *node)));
+            self.moves.clear();
+        }
+        self.kafka.handle(input, history);
+    }
+
+    fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
+        while let Some(told) = self.kafka.next(now, history) {
+            let (Told::Answer { what, .. } | Told::Lost { what }) = told;
+            if let Told::Answer { version, mut body, .. } = told {
+                if let Err(error) = self.answered(what, version, &mut body) {
+                    history.refuse(format!("operator: {error}"));
+                }
+                if matches!(what, What::Intent | What::Reassign) {
+                    history.note(|| format!("operator: {what:?} got {:?}", self.last_error));
+                }
+            }
+            match what {
+                What::Look => self.look_at = Some(now + if self.has_topics { LOOK } else { RETRY }),
+                What::Intent => self.intent_at = Some(now + RETRY),
+                What::Reassign | What::Unpin | What::Describe => {}
+            }
+        }
+        if self.next_look_at().is_some_and(|at| at <= now) {
+            let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
+            let node = self.node();
+            self.look_at = None;
+            self.kafka.request(now, node, &request, MetadataRequest::API.supported.max, What::Look);
+        }
+        if self.next_intent_at().is_some_and(|at| at <= now) {
+            self.send_intent(now, history);
+        }
+        while self.moves.front().is_some_and(|(at, _)| *at <= now) {
+            let (_, operation) = self.moves.pop_front().expect("it is due");
+            self.send_move(now, &operation, history);
+        }
+        self.kafka.poll(now, effects);
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        let moves = self.moves.front().map(|(at, _)| *at);
+        [self.next_look_at(), self.next_intent_at(), moves, self.kafka.next_deadline()].into_iter().flatten().min()
+    }
+
+    fn has_healed(&self, _history: &History) -> bool {
+        self.is_healing && self.intents.is_empty()
+    }
+
+    fn stuck(&self, _history: &History) -> Vec<Partition> {
+        Vec::new()
+    }
+
+    fn waits_for(&self, _history: &History) -> String {
+        format!("the operator could not set {:?}; the last error was {:?}", self.intents.front(), self.last_error)
+    }
+}
