@@ -88,7 +88,7 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(kauri_base
                 draft.block(number, from, Obstacle::NoLeader);
             } else if let Some(to) = best_slot(draft, number, Some(from), |_| true) {
                 draft.move_replica(number, from, to, cause);
-            } else if cause == MoveCause::Removal && slots.len() > staying && staying_here == staying {
+            } else if cause == MoveCause::Removal && (1..slots.len()).contains(&staying) && staying_here == staying {
                 // The operator has accepted this: see `SetNodeIntent::lowers_replicas`.
                 draft.assign(number, slots.iter().copied().filter(|slot| *slot != from).collect(), cause);
             } else {
