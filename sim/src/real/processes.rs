@@ -91,7 +91,7 @@ impl Nodes {
             let advertised = advertise(node, clients[node])?;
             let mut text = format!(
                 "node = {node}\ndata_dir = {:?}\nlisten = \"{}\"\nadvertised = \"{advertised}\"\npeer_listen = \"{}\"\nwal_file_bytes = {WAL_FILE_BYTES}\n\
-                 wal_budget_bytes = {}\nsegment_bytes = {}\nretention_check_interval_ms = 1000\n{configuration}",
+                 wal_budget_bytes = {}\nsegment_bytes = {}\nretention_check_interval_ms = 1000\nbalance = \"off\"\n{configuration}",
                 directory.join(format!("node-{node}")),
                 clients[node],
                 peers[node],

@@ -117,6 +117,8 @@ pub(super) struct Changes {
     heard: Vec<Heard<(Step, usize)>>,
     dice: Dice,
     nodes: usize,
+    /// A node that does not respond may never come back.
+    may_lose_nodes: bool,
     replicas: i16,
     pause: Span,
     create_version: i16,
@@ -144,6 +146,7 @@ impl Changes {
             name: name.to_owned(),
             heard: Vec::new(),
             nodes: plan.nodes.len(),
+            may_lose_nodes: plan.elastic.is_some(),
             replicas: plan.replication_factor(),
             pause,
             create_version: version(&mut dice, CreateTopicsRequest::API),
@@ -208,6 +211,8 @@ impl Changes {
             self.act_at = now + RETRY;
             if let Heard::Answer { what: (step, node), version, body } = heard {
                 self.answered(now, (step, node), version, body, &mut changes)?;
+            } else if self.may_lose_nodes {
+                self.steps[0].0 = self.dice.index(self.nodes);
             }
         }
         if self.asked {
