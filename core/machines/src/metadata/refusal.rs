@@ -121,7 +121,7 @@ pub enum Refusal {
     UnknownPartition,
     #[error("the partition is not being reassigned")]
     NoReassignment,
-    #[error("the partition has got another target since this one was planned")]
+    #[error("the nodes or the partition have changed since these replicas were chosen: try again")]
     OutdatedPlan,
 }
 
@@ -170,7 +170,8 @@ impl Refusal {
             Self::NodeNotActive(_) => ErrorCode::InvalidReplicaAssignment,
             Self::UnknownPartition => ErrorCode::UnknownTopicOrPartition,
             Self::NoReassignment => ErrorCode::NoReassignmentInProgress,
-            Self::OutdatedPlan => ErrorCode::ReassignmentInProgress,
+            // Admin clients retry after this one.
+            Self::OutdatedPlan => ErrorCode::NotController,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }

@@ -193,17 +193,27 @@ impl MetadataState {
     }
 
     /// Whether each partition can have its replicas on these nodes, all partitions the same number of them.
-    pub(super) fn check_nodes(&self, partitions: &[Vec<NodeId>], replicas: usize) -> Result<(), Refusal> {
+    /// `are_pinned`: the client chose the nodes. Otherwise a node did, from an older image, and a retry succeeds.
+    pub(super) fn check_nodes(
+        &self,
+        partitions: &[Vec<NodeId>],
+        replicas: usize,
+        are_pinned: bool,
+    ) -> Result<(), Refusal> {
+        let changed = |refusal| if are_pinned { refusal } else { Refusal::OutdatedPlan };
         for nodes in partitions {
             let distinct: BTreeSet<&NodeId> = nodes.iter().collect();
             let known = nodes.iter().all(|node| self.image.nodes.contains_key(node));
-            let count_legal = nodes.len() == replicas && (1..=REPLICAS_MAX).contains(&replicas);
-            if !count_legal || distinct.len() != nodes.len() || !known {
+            let count_legal = nodes.len() == partitions[0].len() && (1..=REPLICAS_MAX).contains(&nodes.len());
+            if !count_legal || distinct.len() != nodes.len() {
                 return Err(Refusal::InvalidReplicaAssignment);
+            }
+            if !known || nodes.len() != replicas {
+                return Err(changed(Refusal::InvalidReplicaAssignment));
             }
             // Placement avoids such a node too, so that only a race or an explicit assignment ends here.
             if let Some(node) = nodes.iter().find(|node| self.image.nodes[node].intent == NodeIntent::Leaving) {
-                return Err(Refusal::NodeNotActive(*node));
+                return Err(changed(Refusal::NodeNotActive(*node)));
             }
         }
         Ok(())

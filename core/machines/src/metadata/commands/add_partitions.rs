@@ -60,7 +60,7 @@ impl AddPartitions {
         if image.topics.partition_count + self.partitions.len() > CLUSTER_PARTITIONS_MAX {
             return Err(Refusal::TooManyPartitions);
         }
-        state.check_nodes(&self.partitions, topic.partitions[0].replicas.len())
+        state.check_nodes(&self.partitions, topic.partitions[0].replicas.len(), self.are_pinned)
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {

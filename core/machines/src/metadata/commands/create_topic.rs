@@ -86,7 +86,7 @@ impl CreateTopic {
         if image.topics.partition_count + self.partitions.len() > CLUSTER_PARTITIONS_MAX {
             return Err(Refusal::TooManyPartitions);
         }
-        state.check_nodes(&self.partitions, self.partitions[0].len())?;
+        state.check_nodes(&self.partitions, self.partitions[0].len(), self.chosen == Chosen::Nodes)?;
         let configs = self.configs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         Ok((name, TopicConfigs::new(configs)?))
     }

@@ -321,7 +321,8 @@ fn what_is_wrong_with_a_topic_is_named() {
     assert_eq!(replica.apply(create("b", 1, &[&[1]])), Err(Refusal::TopicIdInUse(topic_id(1))));
     assert_eq!(replica.apply(create("b", 0, &[&[1]])), Err(Refusal::TopicIdInUse(topic_id(0))));
     assert_eq!(replica.apply(create("b", 2, &[])), Err(Refusal::InvalidPartitions));
-    for assignment in [&[&[][..]][..], &[&[1, 1]], &[&[1, 2], &[1]], &[&[4]], &[&[1, 2, 3, 4, 5, 6]]] {
+    assert_eq!(replica.apply(create("b", 2, &[&[4]])), Err(Refusal::OutdatedPlan), "the node was removed meanwhile");
+    for assignment in [&[&[][..]][..], &[&[1, 1]], &[&[1, 2], &[1]], &[&[1, 2, 3, 4, 5, 6]]] {
         assert_eq!(replica.apply(create("b", 2, assignment)), Err(Refusal::InvalidReplicaAssignment));
     }
     let MetadataCommand::CreateTopic(mut command) = create("b", 2, &[&[1]]) else { unreachable!() };
@@ -386,7 +387,7 @@ fn a_topic_gets_more_partitions_and_keeps_those_it_has() {
     let before = replica.image();
     assert_eq!(replica.apply(add(1, 2, &[&[3, 1], &[1, 2]])), Ok(MetadataOutcome::PartitionsAdded(topic_id(1))));
     assert_eq!(replica.apply(add(1, 2, &[&[3, 1]])), Err(Refusal::HasPartitions(4)), "somebody was faster");
-    assert_eq!(replica.apply(add(2, 1, &[&[3]])), Err(Refusal::InvalidReplicaAssignment), "others have two replicas");
+    assert_eq!(replica.apply(add(2, 1, &[&[3]])), Err(Refusal::OutdatedPlan), "others have two replicas");
     assert_eq!(replica.apply(add(7, 1, &[&[3]])), Err(Refusal::UnknownTopic(topic_id(7))));
     let image = replica.image();
     let groups = |image: &MetadataImage| {
