@@ -407,6 +407,12 @@ fn every_kind_of_fault_bites_in_some_seed() {
         Bite::Held,
         Bite::Disaster,
         Bite::IncarnationBegan,
+        // Its nodes and replicas stay where they are.
+        Bite::LowDisk,
+        Bite::Reassigned,
+        Bite::NodeIntent,
+        Bite::NodeJoined,
+        Bite::NodeRemoved,
     ];
     let idle: Vec<&str> = Bite::ALL
         .iter()
