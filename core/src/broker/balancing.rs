@@ -263,7 +263,8 @@ impl Broker {
             node.intent == NodeIntent::Leaving
                 && !node.voter
                 && !group.membership().is_voter(node.metadata_replica)
-                && group.is_membership_known()
+                // The entry of the removal then carries the commit index of that membership to the voters' disks.
+                && !group.is_changing()
                 && load.is_none_or(|load| load.replicas.is_empty() && !load.is_deleting)
                 && self.image.replicas_on(node.id) == 0
         };

@@ -186,13 +186,15 @@ impl Broker {
             };
             let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
             let has_caught_up = |member| group.has_caught_up(member);
-            match target.next(GroupView {
-                own,
-                membership,
-                removed,
-                has_caught_up: &has_caught_up,
-                is_in_sync: &is_in_sync,
-            }) {
+            let view = GroupView { own, membership, removed, has_caught_up: &has_caught_up, is_in_sync: &is_in_sync };
+            let next = match target.next(view) {
+                // A report gets replicas deleted. Any further entry makes the membership known.
+                Some(Next::Report(_)) if !group.is_membership_known() => {
+                    (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))
+                }
+                next => next,
+            };
+            match next {
                 Some(Next::Change(steps)) if proposed < CHANGES_MAX => {
                     match replica.group.propose_membership(&steps, target.number) {
                         Ok((_, index)) => {
@@ -215,7 +217,7 @@ impl Broker {
                         .expect("this replica leads, and the successor is another voter");
                     dirty.insert(*id);
                 }
-                Some(Next::Report(report)) if group.is_membership_known() && reports.len() < REASSIGNMENTS_MAX => {
+                Some(Next::Report(report)) if reports.len() < REASSIGNMENTS_MAX => {
                     if let MoveReport::Spent(_) = report {
                         sometimes!(SpentReplicaReported);
                     }

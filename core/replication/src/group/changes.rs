@@ -14,8 +14,7 @@ use raft::{
     prelude::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType},
 };
 
-use super::{Group, MembershipApplied, ProposeError, ReplicationState, Role, ready::membership_change};
-use crate::peer::campaign::majority_up;
+use super::{Group, Membership, MembershipApplied, ProposeError, ReplicationState, Role, ready::membership_change};
 
 /// One step of a change. Several steps become one joint change, so that replicas may be swapped at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,14 +172,16 @@ impl Group {
         })
     }
 
-    /// Whether a majority of the voters knows that this membership is committed. Until then an election may need the votes
-    /// of replicas that were removed. False on a replica that does not lead.
+    /// Whether a majority of the voters has it on disk that this membership is committed. Until then an election after a
+    /// restart may need the votes of replicas that were removed. False on a replica that does not lead.
+    ///
+    /// A commit index is written only along with entries. So the proof is a committed entry that this leader appended after
+    /// it had applied the membership.
     pub fn is_membership_known(&self) -> bool {
-        let knows = |voter| {
-            self.progress_of(voter)
-                .is_some_and(|progress| voter == self.replica || progress.committed >= self.membership_since)
-        };
-        !self.is_changing() && self.is_leader() && majority_up(self.membership.voters.iter().copied(), knows)
+        self.is_leader()
+            && !self.is_changing()
+            && self.node.raft.commit_to_current_term()
+            && self.commit_index() > self.last_at_membership
     }
 
     /// Whether a change of members is under way as far as this replica knows: proposed and not applied, or not ended.
@@ -246,6 +247,9 @@ impl Group {
             }
         }
         self.known.extend(membership.members());
+        if (Membership { assignment: membership.assignment, ..self.membership.clone() }) != membership {
+            self.last_at_membership = self.last_index();
+        }
         self.membership = membership;
         self.membership_since = index;
         // raft-rs lets a leader that is no longer a voter go on, and panics when it next counts itself.

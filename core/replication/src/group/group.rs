@@ -37,6 +37,8 @@ pub struct Group {
     pub(super) membership: Membership,
     /// The entry that made the membership, or a later one.
     pub(super) membership_since: LogIndex,
+    /// Where the log ended when the members last changed here, or at the start.
+    pub(super) last_at_membership: LogIndex,
     pub(super) applied_memberships: Vec<MembershipApplied>,
     /// Replicas whose messages are listened to.
     pub(super) known: BTreeSet<ReplicaId>,
@@ -105,6 +107,7 @@ impl Group {
         let mut group = Self {
             group: start.group,
             replica: start.replica,
+            last_at_membership: LogIndex(node.raft.raft_log.last_index()),
             node,
             logger,
             timeout: ElectionTimeout::new(timeouts),
