@@ -31,6 +31,7 @@ use super::{
 use crate::{
     client::{ClientEffects, ClientInput, ClientSocket},
     dice::Dice,
+    plan::Plan,
     time::{Instant, Span},
 };
 
@@ -116,6 +117,9 @@ pub(super) struct Changes {
     heard: Vec<Heard<(Step, usize)>>,
     dice: Dice,
     nodes: usize,
+    /// A node that does not respond may never come back.
+    may_lose_nodes: bool,
+    replicas: i16,
     pause: Span,
     create_version: i16,
     alter_version: i16,
@@ -135,13 +139,15 @@ pub(super) struct Changes {
 
 impl Changes {
     /// `sockets`: the first number of its connections.
-    pub(super) fn new(name: &str, nodes: usize, pause: Span, mut dice: Dice, sockets: ClientSocket) -> Self {
+    pub(super) fn new(name: &str, plan: &Plan, pause: Span, mut dice: Dice, sockets: ClientSocket) -> Self {
         let topic = |number| Owned { name: Str::from(format!("{name}-{number}")), exists: false };
         Self {
             wire: Wire::new(name, PATIENCE).with_sockets_from(sockets),
             name: name.to_owned(),
             heard: Vec::new(),
-            nodes,
+            nodes: plan.nodes.len(),
+            may_lose_nodes: plan.elastic.is_some(),
+            replicas: plan.replication_factor(),
             pause,
             create_version: version(&mut dice, CreateTopicsRequest::API),
             alter_version: version(&mut dice, IncrementalAlterConfigsRequest::API),
@@ -205,6 +211,8 @@ impl Changes {
             self.act_at = now + RETRY;
             if let Heard::Answer { what: (step, node), version, body } = heard {
                 self.answered(now, (step, node), version, body, &mut changes)?;
+            } else if self.may_lose_nodes {
+                self.steps[0].0 = self.dice.index(self.nodes);
             }
         }
         if self.asked {
@@ -274,7 +282,7 @@ impl Changes {
                     name,
                     num_partitions: i32::try_from(self.dice.range(1, 2)).expect("few"),
                     // A topic with fewer may be gone with a disk.
-                    replication_factor: i16::try_from(self.nodes.min(3)).expect("few"),
+                    replication_factor: self.replicas,
                     configs: vec![keep_forever()],
                     ..Default::default()
                 };
