@@ -57,6 +57,8 @@ pub struct NodeConfig {
     /// Peer addresses (`host:port`) of nodes of a cluster that exists. A node that has any never forms a cluster, and needs
     /// only itself in `peers`.
     pub join: Vec<String>,
+    /// An empty node waits this long before it forms a cluster. The cluster that it formed alone may have grown, and dials it.
+    pub formation_delay: Duration,
     /// The nodes of the cluster that do not leave. It is the number of `peers` until the metadata is known.
     pub cluster_nodes: usize,
     /// The controller's value counts.
@@ -200,6 +202,7 @@ impl NodeConfig {
             cluster_nodes: peers.len(),
             peers,
             join: Vec::new(),
+            formation_delay: Duration::ZERO,
             balance: BalanceMode::Auto,
             replace_down_after: limits::REPLACE_DOWN_AFTER,
             move_bytes_per_second: None,

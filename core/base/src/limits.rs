@@ -425,6 +425,10 @@ pub const TRANSFER_RATE_MAX: u64 = 1 << 30;
 /// Bytes per second that a node fetches for all moves together: at first, and at least unless the operator sets less.
 pub const MOVE_RATE_FIRST: u64 = 16 << 20;
 pub const MOVE_RATE_MIN: u64 = 4 << 20;
+/// See [`crate::config::NodeConfig::formation_delay`]. Other nodes dial at least twice meanwhile.
+pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
+/// Of the [`TRANSFERS_MAX`], those for moves. The others are free for replicas that restore redundancy.
+pub const MOVE_TRANSFERS_MAX: usize = 6;
 /// See [`crate::config::NodeConfig::replace_down_after`].
 pub const REPLACE_DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 /// Partitions in one command that reassigns them or reports on their moves.

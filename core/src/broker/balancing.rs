@@ -274,6 +274,11 @@ impl Broker {
     }
 
     fn next_moves(&mut self, now: Now) -> Option<MetadataCommand> {
+        let is_shrinking = self.image.staying_nodes().count() < self.image.nodes().len();
+        if self.config.balance != BalanceMode::Auto && !is_shrinking && self.balancing.moving.is_empty() {
+            self.balancing.has_work = false;
+            return None;
+        }
         let partitions = self.with_facts(now, |facts| balancer::plan(&self.image, facts).next(&self.image, facts));
         // A partition that lacks a leader now is planned when it has one.
         let lacks_leaders = !self.image.partitions().all(|partition| self.reachable_leader(partition.group).is_some());

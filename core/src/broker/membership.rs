@@ -49,6 +49,8 @@ struct GroupView<'a> {
     has_caught_up: &'a dyn Fn(ReplicaId) -> bool,
     /// The replica's node is up, and it lacks little.
     is_in_sync: &'a dyn Fn(ReplicaId) -> bool,
+    /// It has responded within the last election timeout.
+    is_heard: &'a dyn Fn(ReplicaId) -> bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,7 +124,7 @@ impl Target {
     }
 
     fn swap_voters(&self, group: GroupView<'_>) -> Option<Next> {
-        let GroupView { own, membership, has_caught_up, is_in_sync, .. } = group;
+        let GroupView { own, membership, has_caught_up, is_in_sync, is_heard, .. } = group;
         let is_ready = |replica: &ReplicaId| membership.learners.contains(replica) && has_caught_up(*replica);
         let mut promoted: Vec<ReplicaId> = self.voters.iter().copied().filter(is_ready).collect();
         let mut extra: Vec<ReplicaId> =
@@ -135,7 +137,7 @@ impl Target {
         let dropped = if is_filled || planted!(VoterLeavesFirst) { surplus } else { promoted.len() };
         if !self.voters.contains(&own) && dropped > extra.len() && !planted!(LeaderNeverLeaves) {
             let can_lead =
-                |voter: &&ReplicaId| membership.voters.contains(voter) && is_in_sync(**voter) && has_caught_up(**voter);
+                |voter: &&ReplicaId| membership.voters.contains(voter) && is_in_sync(**voter) && is_heard(**voter);
             if let Some(successor) = self.voters.iter().find(can_lead) {
                 return Some(Next::HandOver(*successor));
             }
@@ -166,67 +168,88 @@ pub(super) fn has_changes_pending(image: &MetadataImage, id: GroupId, replica: &
 impl Broker {
     /// Called periodically, for groups whose target has changed since their creation.
     pub(super) fn reconcile_memberships(&mut self, now: Now) {
-        let unfit = self.unfit_leaders();
-        let Self { active, image, replicas, dirty, logger, shutdown, peers, .. } = self;
-        if shutdown.has_begun() {
-            return;
-        }
+        let led = self.active.iter(&self.replicas).filter(|(_, replica)| replica.has_moved && replica.is_serving());
         let (mut proposed, mut reports) = (0, Vec::new());
-        active.for_each(replicas, |id, replica| {
-            if !replica.has_moved || replica.is_paused() || !replica.is_serving() || replica.group.is_changing() {
-                return;
-            }
-            let Some(mut target) = Target::of(image, *id, replica) else { return };
-            // A node that is unfit to lead is the last choice for a successor.
-            target.voters.sort_by_key(|voter| replica.node_of(*voter).is_some_and(|node| unfit.contains(&node)));
-            let group = &replica.group;
-            let is_in_sync = |member| {
-                replica.node_of(member).is_some_and(|node| peers.is_up(node))
-                    && group.progress_of(member).is_some_and(|progress| has_most(replica, progress.matched))
-            };
-            let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
-            let has_caught_up = |member| group.has_caught_up(member);
-            let view = GroupView { own, membership, removed, has_caught_up: &has_caught_up, is_in_sync: &is_in_sync };
-            let next = match target.next(view) {
-                // A report gets replicas deleted. Any further entry makes the membership known.
-                Some(Next::Report(_)) if !group.is_membership_known() => {
-                    (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))
+        for id in led.map(|(id, _)| *id).collect::<Vec<_>>() {
+            match self.next_step(id) {
+                Some((Next::Change(steps), number)) if proposed < CHANGES_MAX => {
+                    proposed += usize::from(self.propose_change(id, &steps, number));
                 }
-                next => next,
-            };
-            match next {
-                Some(Next::Change(steps)) if proposed < CHANGES_MAX => {
-                    match replica.group.propose_membership(&steps, target.number) {
-                        Ok((_, index)) => {
-                            info!(logger, "proposed a membership change"; "group" => id.0, "index" => index.0,
-                                "steps" => ?steps);
-                            dirty.insert(*id);
-                            proposed += 1;
-                        }
-                        // A transfer of the leadership is under way. The next look tries again.
-                        Err(error) => {
-                            debug!(logger, "a change of members has to wait"; "group" => id.0, "reason" => %error);
-                        }
-                    }
-                }
-                Some(Next::HandOver(successor)) => {
+                Some((Next::HandOver(successor), _)) => {
                     sometimes!(LeaderMovedAway);
-                    replica
-                        .group
-                        .transfer_leader(successor)
-                        .expect("this replica leads, and the successor is another voter");
-                    dirty.insert(*id);
+                    let group = &mut self.replicas.get_mut(&id).expect("it was just listed").group;
+                    group.transfer_leader(successor).expect("this replica leads, and the successor is another voter");
+                    self.mark(id);
                 }
-                Some(Next::Report(report)) if reports.len() < REASSIGNMENTS_MAX => {
+                Some((Next::Report(report), _)) if reports.len() < REASSIGNMENTS_MAX => {
                     if let MoveReport::Spent(_) = report {
                         sometimes!(SpentReplicaReported);
                     }
-                    reports.push((*id, report));
+                    reports.push((id, report));
                 }
                 Some(_) | None => {}
             }
-        });
+        }
         self.controller_client.report_moves(now.monotonic, ReportMoves(reports));
+    }
+
+    /// Called in each turn of a group, before it applies. Under steady load a learner has everything only for the moments
+    /// after its acknowledgements, which the periodic look would miss.
+    pub(super) fn promote_if_caught_up(&mut self, id: GroupId) {
+        let Some(replica) = self.replicas.get(&id).filter(|replica| replica.has_moved && id != GroupId::METADATA)
+        else {
+            return;
+        };
+        if replica.group.membership().learners.iter().any(|learner| replica.group.has_caught_up(*learner))
+            && let Some((Next::Change(steps), number)) = self.next_step(id)
+            && matches!(steps[0], MembershipStep::Promote(_))
+        {
+            self.propose_change(id, &steps, number);
+        }
+    }
+
+    /// What this node has to do as the leader of a group, and the number of the target.
+    fn next_step(&self, id: GroupId) -> Option<(Next, AssignmentNumber)> {
+        let replica = self.replicas.get(&id)?;
+        let group = &replica.group;
+        if replica.is_paused() || !replica.is_serving() || group.is_changing() || self.shutdown.has_begun() {
+            return None;
+        }
+        let mut target = Target::of(&self.image, id, replica)?;
+        if !target.voters.contains(&group.replica()) {
+            // A node that is unfit to lead is the last choice for a successor.
+            let unfit = self.unfit_leaders();
+            target.voters.sort_by_key(|voter| replica.node_of(*voter).is_some_and(|node| unfit.contains(&node)));
+        }
+        let is_in_sync = &|member| {
+            replica.node_of(member).is_some_and(|node| self.peers.is_up(node))
+                && group.progress_of(member).is_some_and(|progress| has_most(replica, progress.matched))
+        };
+        let is_heard = &|member| group.progress_of(member).is_some_and(|progress| progress.recently_active);
+        let has_caught_up = &|member| group.has_caught_up(member);
+        let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
+        let next = match target.next(GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard })? {
+            // A report gets replicas deleted. Any further entry makes the membership known.
+            Next::Report(_) if !group.is_membership_known() => {
+                (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
+            }
+            next => next,
+        };
+        Some((next, target.number))
+    }
+
+    /// Returns false while a transfer of the leadership is under way. The next look tries again.
+    fn propose_change(&mut self, id: GroupId, steps: &[MembershipStep], number: AssignmentNumber) -> bool {
+        let group = &mut self.replicas.get_mut(&id).expect("the caller looked it up").group;
+        let result = group.propose_membership(steps, number);
+        match result {
+            Ok((_, index)) => {
+                info!(self.logger, "proposed a membership change"; "group" => id.0, "index" => index.0, "steps" => ?steps);
+                self.mark(id);
+            }
+            Err(error) => debug!(self.logger, "a change of members has to wait"; "group" => id.0, "reason" => %error),
+        }
+        result.is_ok()
     }
 
     /// A change is in force here.

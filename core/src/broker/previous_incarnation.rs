@@ -89,10 +89,12 @@ impl Broker {
             let replica = self.replicas.get(group);
             replica.is_some_and(|replica| replica.group.membership().voters.contains(&replica.group.replica()))
         };
-        let partitions = self.image.topics().flat_map(|topic| &topic.partitions);
-        let mut own = partitions.filter(|partition| partition.is_on(self.config.node));
+        let mut own = self.image.partitions().filter(|partition| partition.is_on(self.config.node));
+        // The old files may be among the last copies of a partition that was moving away.
+        let mut moves = self.moving_partitions().filter_map(|partition| partition.moving.as_ref());
         self.controller_client.is_registered()
             && is_member(&GroupId::METADATA)
+            && !moves.any(|moving| moving.from.contains(&self.config.node))
             && own.all(|partition| votes(&partition.group))
     }
 

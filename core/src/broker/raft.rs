@@ -124,6 +124,7 @@ impl Broker {
         if self.replicas.get(&id).is_some_and(|replica| replica.is_paused()) {
             return;
         }
+        self.promote_if_caught_up(id);
         let mut out = std::mem::take(&mut self.group_output);
         // Every pass may make another necessary: an entry that is applied frees budget for proposals.
         for pass in 0.. {

@@ -15,7 +15,7 @@ use crate::{
     ids::{GroupId, ImageVersion, NodeId, ReplicaId},
     io::Exit,
     log::{record::WalRecord, segment::PartitionLog},
-    metadata::{self, GroupCreation},
+    metadata::{self, GroupCreation, Partition},
     replication::group::Group,
     rng::Stream,
     startup::{first_start, segment_bytes, settings},
@@ -46,7 +46,7 @@ impl Broker {
         for node in delta.nodes.iter().copied().filter(is_back).collect::<Vec<_>>() {
             self.wake_groups_of(node);
         }
-        self.image = image;
+        let earlier = std::mem::replace(&mut self.image, image);
         self.balancing.follow(&delta, &self.image);
         self.new_partitions.follow(now, &delta, first || !self.takes_requests());
         if first || !delta.nodes.is_empty() {
@@ -78,7 +78,11 @@ impl Broker {
         self.early.retain(|group, _| !image.is_deleted(*group) && may_come(*group));
         // Leaders propose what changed for their groups, or could not be prepared without the image.
         for topic in delta.changed.iter().chain(&delta.created) {
-            for partition in &topic.partitions {
+            let before = earlier.topic(topic.id).filter(|before| before.configs_version == topic.configs_version);
+            let is_new = |(index, partition): &(usize, &Partition)| {
+                before.is_none_or(|before| before.partitions.get(*index) != Some(partition))
+            };
+            for (_, partition) in topic.partitions.iter().enumerate().filter(is_new) {
                 if let Some(replica) = self.replicas.get_mut(&partition.group) {
                     replica.place(ReplicaAssignment::of_partition(partition), partition.has_moved());
                     if let Some(partition) = replica.partition_mut() {

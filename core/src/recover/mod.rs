@@ -278,10 +278,11 @@ impl Decided {
     }
 }
 
-/// Another directory took the place of this one.
+/// Another directory took the place of this one, or its node was removed.
 fn is_replaced(directory: &Directory, image: &MetadataImage) -> bool {
     let node = image.node(directory.identity.node);
     node.is_some_and(|node| node.replaced.contains(&directory.identity.directory))
+        || image.removed_directories().contains_key(&directory.identity.directory)
 }
 
 /// Replicas that a start of this build would hold, of groups that are left as they are.

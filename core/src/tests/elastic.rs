@@ -222,6 +222,38 @@ fn a_node_that_is_down_can_be_removed_and_its_directory_is_refused() {
 }
 
 #[test]
+fn an_undone_removal_restores_the_voters() {
+    let mut world = World::formed(3);
+    world.create_topic(3);
+    world.kill(NodeId(2));
+    world.run_for(Duration::from_secs(5));
+    // The partition cannot lose a replica while one of the other two is down, so the removal waits.
+    world.set_intent(&[3], NodeIntent::Leaving);
+    world.run_until("one voter is chosen", |world| world.image().nodes().filter(|node| node.voter).count() == 1);
+    world.set_intent(&[3], NodeIntent::Active);
+    world.start(NodeId(2));
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.metadata_voters(), 3);
+}
+
+#[test]
+fn the_node_that_formed_a_cluster_alone_returns_to_it_with_an_empty_disk() {
+    let mut world = World::formed_with(1, |config| config.formation_delay = crate::limits::FORMATION_DELAY);
+    world.create_topic(-1);
+    world.append("a");
+    world.join(NodeId(2));
+    world.join(NodeId(3));
+    world.run_until("all have a replica", |world| world.hosts(GROUP).len() == 3);
+    world.run_until_on(&[1, 2, 3]);
+    world.run_until_refilled(GroupId::METADATA, 3);
+    world.kill(NodeId(1));
+    world.run_for(Duration::from_secs(30));
+    world.wipe(NodeId(1));
+    world.run_until_on(&[1, 2, 3]);
+    assert_eq!(world.read_all(), ["a"]);
+}
+
+#[test]
 fn a_node_in_maintenance_leads_nothing_until_its_next_start() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);

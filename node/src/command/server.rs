@@ -198,6 +198,7 @@ impl Server {
         let security = settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
         refuse_open_listeners(&settings)?;
         refuse_joining_from_loopback(&settings.config)?;
+        delay_formation_if_alone(&mut settings.config);
         if check_only {
             DataDirectory::check(&settings.data_directory)?;
             return say(&summary(&settings));
@@ -334,6 +335,15 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     match endpoints.find(|(_, endpoint)| is_beyond_loopback(endpoint)) {
         Some((key, endpoint)) => Err(Failure::Insecure { key: key.name(), endpoint }),
         None => Ok(()),
+    }
+}
+
+/// Only a node that other machines can reach may have formed a cluster that has grown since.
+fn delay_formation_if_alone(config: &mut NodeConfig) {
+    if let [own] = &config.peers[..]
+        && is_beyond_loopback(&own.address.parse().expect("addresses of nodes were parsed"))
+    {
+        config.formation_delay = kauri_core::limits::FORMATION_DELAY;
     }
 }
 

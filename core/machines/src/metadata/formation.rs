@@ -220,7 +220,7 @@ impl Formation {
         let state = match identity.cluster {
             None => State::Empty {
                 answers: BTreeMap::new(),
-                ask_at: now.monotonic,
+                ask_at: now.monotonic + if config.join.is_empty() { config.formation_delay } else { Duration::ZERO },
                 tell_at: now.monotonic + TELL_INTERVAL,
                 promised: None,
             },
@@ -395,7 +395,8 @@ impl Formation {
             for node in self.nodes.keys().chain(contacts).filter(|node| **node != self.own) {
                 self.steps.push(Step::Send { to: *node, bytes: ask.clone() });
             }
-            if mints {
+            // A node that is alone in its configuration needs no other node's promise, but one has told it of a cluster.
+            if mints && (self.nodes.len() > 1 || self.contacts.is_empty()) {
                 self.mint_if_complete();
             }
         }

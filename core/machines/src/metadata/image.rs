@@ -131,7 +131,7 @@ impl MetadataImage {
         &self.removed
     }
 
-    /// Whether a node has ever joined or been removed. Until then voters and replication factors stay as configured.
+    /// Whether a node has ever joined or begun to leave. Until then voters and replication factors stay as configured.
     pub fn has_resized(&self) -> bool {
         self.has_resized
     }

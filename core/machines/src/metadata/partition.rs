@@ -21,7 +21,7 @@ pub struct Partition {
     pub assignment: AssignmentNumber,
     /// The number of the last target that a move has reached.
     pub settled: AssignmentNumber,
-    /// The replicas that the group was created with, if the target has changed since; empty otherwise.
+    /// The replicas that the group was created with, if the target names others since; empty otherwise.
     pub created: Vec<Replica>,
     pub moving: Option<Box<Move>>,
     /// An operator chose its nodes. The balancer moves it only off nodes that leave or are dead.
@@ -103,7 +103,7 @@ impl MoveCause {
 }
 
 impl Partition {
-    pub(super) const BYTES_MIN: usize = 43;
+    pub(super) const BYTES_MIN: usize = 25;
 
     pub(super) fn new(group: GroupId, first_term: Term, replicas: Vec<Replica>, is_pinned: bool) -> Self {
         let (assignment, settled, created, moving, moved_for_disk) = Default::default();
@@ -115,7 +115,7 @@ impl Partition {
         if self.created.is_empty() { &self.replicas } else { &self.created }
     }
 
-    /// The target has changed since the creation.
+    /// The target has named other replicas than those of the creation.
     pub fn has_moved(&self) -> bool {
         !self.created.is_empty()
     }
@@ -164,7 +164,9 @@ impl Partition {
 
     /// Sets the target. The caller gives it a number.
     pub(super) fn assign(&mut self, replicas: Vec<Replica>) {
-        if self.created.is_empty() {
+        let is_reorder =
+            replicas.len() == self.replicas.len() && replicas.iter().all(|new| self.replicas.contains(new));
+        if self.created.is_empty() && !is_reorder {
             self.created = self.replicas.clone();
         }
         let before = std::mem::replace(&mut self.replicas, replicas);
@@ -180,11 +182,18 @@ impl Partition {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        for number in [self.group.0, self.first_term.0, self.assignment.0, self.settled.0] {
-            out.put_u64(number);
-        }
+        out.put_u64(self.group.0);
+        out.put_u64(self.first_term.0);
         encode_replicas(&self.replicas, out);
         encode_replicas(&self.created, out);
+        // A snapshot holds all partitions, and most of them never move.
+        let is_plain = self.assignment == AssignmentNumber(0) && !self.is_pinned;
+        out.put_bool(!is_plain);
+        if is_plain {
+            return;
+        }
+        out.put_u64(self.assignment.0);
+        out.put_u64(self.settled.0);
         out.put_bool(self.is_pinned);
         out.put_bool(self.moved_for_disk.is_some());
         if let Some(at) = self.moved_for_disk {
@@ -201,13 +210,14 @@ impl Partition {
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let plain = Self::new(GroupId(from.u64()?), Term(from.u64()?), decode_replicas(from)?, false);
+        let plain = Self { created: decode_replicas(from)?, ..plain };
+        if !from.bool()? {
+            return Ok(plain);
+        }
         Ok(Self {
-            group: GroupId(from.u64()?),
-            first_term: Term(from.u64()?),
             assignment: AssignmentNumber(from.u64()?),
             settled: AssignmentNumber(from.u64()?),
-            replicas: decode_replicas(from)?,
-            created: decode_replicas(from)?,
             is_pinned: from.bool()?,
             moved_for_disk: if from.bool()? { Some(Wall(from.i64()?)) } else { None },
             moving: if from.bool()? {
@@ -221,6 +231,7 @@ impl Partition {
             } else {
                 None
             },
+            ..plain
         })
     }
 }

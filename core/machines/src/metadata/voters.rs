@@ -16,7 +16,7 @@ pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) ->
     let current = image.nodes().filter(|node| node.voter).count();
     let mut left: Vec<&Node> =
         image.nodes().filter(|node| node.voter || node.is_live() && node.intent != NodeIntent::Leaving).collect();
-    let wanted = if image.has_resized() || staying < image.nodes().len() {
+    let wanted = if image.has_resized() {
         let by_size = match staying {
             0..=2 => 1,
             3..=6 => 3,

@@ -27,7 +27,7 @@ pub(super) enum Standing {
 }
 
 impl Peers {
-    /// Admits guests from now on, if this node belongs to a cluster or has seeds. `configured` overrides other addresses.
+    /// Admits guests from now on, if this node belongs to a cluster, has seeds or knows no other member. `configured` overrides other addresses.
     pub fn admit_guests(&mut self, configured: BTreeMap<NodeId, String>) {
         self.configured = Some(configured);
     }
@@ -55,8 +55,9 @@ impl Peers {
             return Ok(());
         }
         let has_seeds = self.peers.values().any(|peer| peer.standing == Standing::Seed);
+        let is_alone = self.peers.values().all(|peer| peer.standing != Standing::Member);
         let guests = self.peers.values().filter(|peer| matches!(peer.standing, Standing::Guest { .. })).count();
-        let is_open = self.configured.is_some() && (self.own.cluster.is_some() || has_seeds);
+        let is_open = self.configured.is_some() && (self.own.cluster.is_some() || has_seeds || is_alone);
         if !is_open || guests >= PEER_GUESTS_MAX || !is_address(&hello.address) {
             return Err(Rejection::UnknownNode(node));
         }

@@ -39,7 +39,14 @@ impl Case {
     fn next_of(&self, own: ReplicaId) -> Option<Next> {
         let keeps_up = |replica| !self.behind.contains(&replica);
         let (membership, removed) = (&self.membership, &self.removed);
-        self.target.next(GroupView { own, membership, removed, has_caught_up: &keeps_up, is_in_sync: &keeps_up })
+        self.target.next(GroupView {
+            own,
+            membership,
+            removed,
+            has_caught_up: &keeps_up,
+            is_in_sync: &keeps_up,
+            is_heard: &keeps_up,
+        })
     }
 
     fn next(&self) -> Option<Next> {

@@ -33,6 +33,8 @@ pub(super) struct Transfers {
     receivers: BTreeMap<GroupId, Receiver>,
     /// Announced, and waiting for their turn; where the announced states stand.
     waiting: BTreeMap<GroupId, LogIndex>,
+    /// The same for moves.
+    waiting_moves: BTreeMap<GroupId, LogIndex>,
     /// Groups whose new state is on its way into the WAL.
     switching: BTreeMap<GroupId, Switching>,
     /// From this node.
@@ -72,6 +74,7 @@ impl Transfers {
     pub(super) fn forget(&mut self, group: GroupId) {
         self.receivers.remove(&group);
         self.waiting.remove(&group);
+        self.waiting_moves.remove(&group);
         self.switching.remove(&group);
         self.senders.remove(&group);
     }

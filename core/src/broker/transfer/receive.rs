@@ -7,7 +7,7 @@ use super::{REQUEST, Transfers};
 use crate::{
     broker::{Broker, Replica},
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
-    limits::SEGMENT_WRITE_BYTES_MAX,
+    limits::{MOVE_TRANSFERS_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::AheadError,
     metadata::MetadataImage,
     replication::{
@@ -43,7 +43,11 @@ impl Broker {
         }
         info!(self.logger, "a replica is behind its leader's log: fetching a snapshot"; "group" => id.0,
             "leader" => offer.from.0, "index" => target.0, "next_offset" => announcement.end.next_offset.0);
-        self.transfers.waiting.insert(id, target);
+        let is_move = self.replicas.get(&id).is_some_and(|replica| is_moving_here(&self.image, replica));
+        let Transfers { waiting, waiting_moves, .. } = &mut self.transfers;
+        waiting.remove(&id);
+        waiting_moves.remove(&id);
+        if is_move { waiting_moves } else { waiting }.insert(id, target);
         self.start_waiting(now);
     }
 
@@ -58,13 +62,24 @@ impl Broker {
         self.start_waiting(now);
     }
 
+    /// Transfers that restore redundancy go before moves, which may be throttled for long.
+    fn next_waiting(&mut self) -> Option<(GroupId, LogIndex)> {
+        let Transfers { waiting, waiting_moves, receivers, .. } = &mut self.transfers;
+        let is_move = |id: &&GroupId| self.replicas.get(id).is_some_and(|replica| is_moving_here(&self.image, replica));
+        waiting.pop_first().or_else(|| {
+            let first = waiting_moves.first_entry()?;
+            (receivers.keys().filter(is_move).count() < MOVE_TRANSFERS_MAX).then(|| first.remove_entry())
+        })
+    }
+
     fn start_waiting(&mut self, now: Now) {
         while self.transfers.has_room()
-            && let Some((id, target)) = self.transfers.waiting.pop_first()
+            && let Some((id, target)) = self.next_waiting()
         {
             // Raft may have brought it meanwhile.
             if let Some(replica) = self.replicas.get(&id)
                 && reached(replica) < target
+                && !self.transfers.receivers.contains_key(&id)
             {
                 let receiver = Receiver::new(now.monotonic, id, replica.group.replica(), target);
                 self.transfers.receivers.insert(id, receiver);

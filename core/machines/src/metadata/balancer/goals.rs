@@ -207,7 +207,14 @@ fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count) {
     for scope in [Scope::Topic, Scope::Cluster] {
         // The first pass moves only from above the mean to below it, so that no node gives away what it has to get back.
         for crosses_mean in [true, false] {
+            // The topic, or the cluster, that was last found even. Most are, and then no partition needs a look.
+            let mut even = None;
             for number in movable.iter().copied() {
+                let counted = Some((scope == Scope::Topic).then_some(draft.partitions[number].topic.id));
+                if even == counted || is_even(draft, number, count, scope) {
+                    even = counted;
+                    continue;
+                }
                 while let Some((from, to)) = evening_move(draft, number, count, (scope, crosses_mean), disk_ends) {
                     match count {
                         Count::Replicas => draft.move_replica(number, from, to, MoveCause::Replicas),
@@ -222,6 +229,18 @@ fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count) {
     }
 }
 
+/// The counts of the open nodes.
+fn open_counts<'a>(draft: &'a Draft<'_>, number: usize, count: Count, scope: Scope) -> impl Iterator<Item = u32> + 'a {
+    let (of_topic, of_all) = draft.counts(number, count);
+    let counted = if scope == Scope::Topic { of_topic } else { of_all };
+    counted.iter().zip(&draft.nodes).filter(|(_, node)| node.is_open).map(|(count, _)| *count)
+}
+
+fn is_even(draft: &Draft<'_>, number: usize, count: Count, scope: Scope) -> bool {
+    let open = || open_counts(draft, number, count, scope);
+    open().max().zip(open().min()).is_none_or(|(most, least)| most <= least + 1)
+}
+
 /// Nodes from which and to which a replica or the preferred leader of this partition should go.
 fn evening_move(
     draft: &Draft<'_>,
@@ -232,10 +251,7 @@ fn evening_move(
 ) -> Option<(Slot, Slot)> {
     let (of_topic, of_all) = draft.counts(number, count);
     let counted = if scope == Scope::Topic { of_topic } else { of_all };
-    let open = || (0..draft.nodes.len()).filter(|slot| draft.nodes[*slot].is_open).map(|slot| counted[slot]);
-    if open().max()? <= open().min()? + 1 {
-        return None;
-    }
+    let open = || open_counts(draft, number, count, scope);
     let (sum, nodes) = (open().sum::<u32>() as usize, open().count());
     let evens = |from: Slot, to: Slot| {
         draft.nodes[from].is_open

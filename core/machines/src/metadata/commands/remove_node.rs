@@ -33,7 +33,6 @@ impl RemoveNode {
         let directories = node.replaced.iter().chain([&node.directory]);
         Arc::make_mut(&mut state.image.removed).extend(directories.map(|directory| (*directory, node.id)));
         Arc::make_mut(&mut state.image.dynamic_configs).clear(Some(node.id));
-        state.image.has_resized = true;
         state.finalize_features();
         state.reassign_metadata(version);
         Ok(MetadataOutcome::NodesChanged)

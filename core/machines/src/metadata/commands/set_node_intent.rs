@@ -60,6 +60,8 @@ impl SetNodeIntent {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         self.check(&state.image)?;
         for node in self.nodes {
+            // An undone removal gets its voters and replicas back by the rules for a cluster that grows.
+            state.image.has_resized |= self.intent == NodeIntent::Leaving;
             state.change_node(node, version, |node| node.intent = self.intent);
         }
         Ok(MetadataOutcome::NodesChanged)
