@@ -130,6 +130,10 @@ sites! {
         SequenceGapRefused = "sequence-gap-refused",
         /// An idle group stops its ticks.
         GroupHibernated = "group-hibernated",
+        /// A follower serves records to a consumer in its rack.
+        FollowerServed = "follower-served",
+        /// A follower sends a consumer back to the leader.
+        ConsumerSentBack = "consumer-sent-back",
         /// A coordinator aborts a transaction that has timed out.
         TransactionTimedOut = "transaction-timed-out",
         /// A transactional request is refused because its producer last used another connection.

@@ -152,6 +152,12 @@ mutants! {
     StaleLeaderAnswers = "stale-leader-answers",
     /// A leader calls an offset wrong that lies behind its end, without asking whether it still leads.
     StaleLeaderDenies = "stale-leader-denies",
+    /// A follower serves the next batch of its Raft log before it is committed.
+    FollowerServesUncommitted = "follower-serves-uncommitted",
+    /// A follower calls an offset out of range that it has not applied yet.
+    FollowerDeniesOffset = "follower-denies-offset",
+    /// A follower takes its high watermark for the last stable offset.
+    StableOffsetIsWatermark = "stable-offset-is-watermark",
     /// Batches of an earlier epoch of a producer are accepted.
     EpochIgnored = "epoch-ignored",
     /// Sequence numbers go on below zero behind the largest one.

@@ -71,10 +71,7 @@ impl AbortedTransactions {
                 continue;
             }
             if pages.is_none() {
-                let is_same = broker
-                    .fetch_view_of(view.group, view.leader_epoch)
-                    .is_ok_and(|now| now.compacted == view.compacted);
-                let state = broker.partition_state(view.group).filter(|_| is_same);
+                let state = broker.state_of_view(*view);
                 let Some((rows, found)) = state.and_then(|state| state.aborted().find(offsets)) else {
                     self.give_up(answers, ErrorCode::None);
                     continue;

@@ -1,4 +1,5 @@
-//! Fetch: committed records of partitions led here, as byte ranges of their logs.
+//! Fetch: committed records of partitions, as byte ranges of their logs. Leaders serve them, and so do followers in the
+//! consumer's rack: [`Broker::route_fetch`] decides.
 //!
 //! A request that finds less than it asked for waits: it registers once for each partition, is evaluated again at
 //! most once per turn when a high watermark moved, and answers with what there is when its time is over. Records that
@@ -18,7 +19,7 @@ use kauri_protocol::{
         fetch::{FetchPartitionData, FetchableTopicResponse},
         leader::LeaderIdAndEpoch,
     },
-    wire::Records,
+    wire::{Records, Str},
 };
 
 use super::{
@@ -27,12 +28,12 @@ use super::{
 };
 use crate::{
     broker::{
-        Broker, Refusal, Room,
+        Broker, Position, Refusal, Room, Route,
         fetch_sessions::{Failure, Session, Target, TopicKey},
         logs::{ReadOutcome, ReadStart},
     },
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
-    limits::FETCH_BYTES_MAX,
+    limits::{FETCH_BYTES_MAX, NODE_TEXT_BYTES_MAX},
     log::segment::Read,
     metadata::security::QuotaKey,
     time::{Monotonic, Now},
@@ -41,6 +42,8 @@ use crate::{
 /// A client that is told once more that a partition cannot be read waits this long for it: as long as clients pause between
 /// two attempts (Kafka's retry.backoff.ms).
 const REPEATED_FAILURE_PAUSE: Duration = Duration::from_millis(100);
+/// A waiting fetch that names a rack is evaluated at least this often, because no event says that a follower has become stale.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A fetch that waits for records, or for the disk.
 #[derive(Debug)]
@@ -48,6 +51,10 @@ struct Pending {
     session: Session,
     targets: Vec<Target>,
     answers: Vec<FetchPartitionData>,
+    /// For each of `answers` that was not refused at once.
+    routes: Vec<Option<Route>>,
+    /// The consumer's, if a node could be in it.
+    rack: Option<Str>,
     /// Memory that the records in `answers` keep alive.
     held_bytes: usize,
     bytes_min: usize,
@@ -102,6 +109,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         session,
         targets,
         answers: Vec::new(),
+        routes: Vec::new(),
+        rack: (1..=NODE_TEXT_BYTES_MAX).contains(&request.rack_id.len()).then(|| request.rack_id.detached()),
         held_bytes: 0,
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
         bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(FETCH_BYTES_MAX).min(quota),
@@ -112,13 +121,13 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         phase: Phase::Polling,
         watched: None,
     };
-    let evaluated = pending.evaluate(broker, context);
+    let evaluated = pending.evaluate(broker, now, context);
     if pending.is_complete(&evaluated, now) {
         return pending.finish(broker, now, context);
     }
     if evaluated.reads == 0 {
         pending.watch(broker, context);
-        let until = if evaluated.repeats { pending.repeat_at } else { pending.deadline };
+        let until = if evaluated.repeats { pending.repeat_at } else { pending.next_check(now) };
         broker.set_deadline(context.id, until);
     }
     pending.wait(broker, context, &evaluated);
@@ -135,7 +144,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
                 // What there was room for is less than one batch: to be asked again at once would read it in vain again.
                 pending.phase = Phase::Polling;
                 pending.watch(broker, context);
-                broker.set_deadline(context.id, pending.deadline);
+                broker.set_deadline(context.id, pending.next_check(now));
                 broker.wait_for_room(context.id);
             } else {
                 return pending.finish(broker, now, context);
@@ -149,7 +158,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             pending.phase = Phase::Reading(outstanding - 1);
         }
         (Event::Woken, Phase::Polling) => {
-            let evaluated = pending.evaluate(broker, context);
+            let evaluated = pending.evaluate(broker, now, context);
             if pending.is_complete(&evaluated, now) {
                 return pending.finish(broker, now, context);
             }
@@ -159,13 +168,13 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
         }
         (Event::Deadline, Phase::Polling) => {
             // What is there now, even if it is less than asked for. Reads may start; the answer then follows them.
-            let evaluated = pending.evaluate(broker, context);
+            let evaluated = pending.evaluate(broker, now, context);
             if pending.is_complete(&evaluated, now) {
                 return pending.finish(broker, now, context);
             }
             if evaluated.reads == 0 {
-                // What was to be told again is not so any more.
-                broker.set_deadline(context.id, pending.deadline);
+                // What was to be told again is not so any more, or only the routes were checked.
+                broker.set_deadline(context.id, pending.next_check(now));
             }
             pending.wait(broker, context, &evaluated);
         }
@@ -191,6 +200,10 @@ fn authorize(broker: &Broker, context: &RequestContext, topic: &TopicKey) -> Res
     access(broker, context).topic(Operation::Read, name)
 }
 
+fn position(group: GroupId, target: &Target) -> Position {
+    Position { group, epoch: LeaderEpoch(target.leader_epoch), offset: Offset(target.offset) }
+}
+
 /// The sum of one evaluation.
 struct Evaluated {
     room: Room,
@@ -200,7 +213,7 @@ struct Evaluated {
     /// Memory that the reads under way will take.
     read_bytes: usize,
     reads: usize,
-    /// A partition cannot be read, and the client does not know.
+    /// A partition cannot be read here, and the client does not know.
     has_news: bool,
     /// The same, and the client knows.
     repeats: bool,
@@ -225,6 +238,11 @@ impl Evaluated {
 }
 
 impl Pending {
+    /// When it is evaluated if nothing wakes it.
+    fn next_check(&self, now: Now) -> Monotonic {
+        if self.rack.is_some() { self.deadline.min(now.monotonic + ROUTE_CHECK_INTERVAL) } else { self.deadline }
+    }
+
     /// What was found is not enough, or waits for reads.
     fn wait(&mut self, broker: &mut Broker, context: &RequestContext, sum: &Evaluated) {
         if sum.reads > 0 {
@@ -252,12 +270,13 @@ impl Pending {
 
     /// Looks at every partition in order, within the byte limits. The first that has records gives at least one
     /// batch, however large (KIP-74).
-    fn evaluate(&mut self, broker: &mut Broker, context: &RequestContext) -> Evaluated {
+    fn evaluate(&mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Evaluated {
         let room = broker.response_room();
         let limit = self.bytes_max.min(room.bytes);
         let mut sum =
             Evaluated { room, limit, bytes: 0, read_bytes: 0, reads: 0, has_news: false, repeats: false, readable: 0 };
         self.answers.clear();
+        self.routes.clear();
         self.aborted = AbortedTransactions::default();
         self.held_bytes = 0;
         let mut last_topic = None;
@@ -274,7 +293,9 @@ impl Pending {
             let mut answer =
                 FetchPartitionData { partition_index: target.place.1, high_watermark: -1, ..Default::default() };
             let group = authorized.and_then(|()| target.group(broker.image())).map_err(Refusal::from);
-            match group.and_then(|group| broker.fetch_view_of(group, LeaderEpoch(target.leader_epoch))) {
+            let routed = group.and_then(|group| broker.route_fetch(now, position(group, target), self.rack.as_deref()));
+            self.routes.push(routed.as_ref().ok().map(|(_, route)| *route));
+            match routed {
                 Err(refusal) => {
                     answer.error_code = refusal.error;
                     if let Some(leader) = refusal.leader.filter(|_| context.version >= 12) {
@@ -282,7 +303,7 @@ impl Pending {
                             LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
                     }
                 }
-                Ok(view) => {
+                Ok((view, route)) => {
                     answer.high_watermark = view.high_watermark.0;
                     answer.last_stable_offset = view.last_stable_offset.0;
                     answer.log_start_offset = view.log_start.0;
@@ -298,7 +319,27 @@ impl Pending {
                     let first = sum.bytes == 0 && room.at_least_one;
                     let upper = if self.read_committed { view.last_stable_offset } else { view.high_watermark };
                     let read = Read { from: Offset(target.offset), upper, max_bytes: bytes_max, at_least_one: first };
-                    match broker.read(view.group, read, waiter) {
+                    let started = match route {
+                        Route::Leader | Route::Follower => broker.read(view.group, read, waiter),
+                        Route::Redirect(follower) => {
+                            answer.preferred_read_replica = follower.0;
+                            sum.has_news = true;
+                            ReadStart::Empty
+                        }
+                        Route::Behind if planted!(FollowerDeniesOffset) => {
+                            ReadStart::Failed(ErrorCode::OffsetOutOfRange)
+                        }
+                        Route::Behind => ReadStart::Empty,
+                    };
+                    #[cfg(feature = "simulation")]
+                    if planted!(FollowerServesUncommitted)
+                        && (route, read.from) == (Route::Follower, view.high_watermark)
+                        && let Some((batch, end)) = broker.uncommitted_batch(view)
+                    {
+                        sum.bytes += batch.len();
+                        (answer.records, answer.high_watermark) = (Some([batch].into_iter().collect()), end.0);
+                    }
+                    match started {
                         ReadStart::Ready(batches) => {
                             self.aborted.records_read(waiter.part, &batches);
                             sum.bytes += batches.bytes;
@@ -311,6 +352,10 @@ impl Pending {
                             sum.reads += 1;
                         }
                         ReadStart::Empty => {}
+                        // A state transfer has moved the start of its log beyond that of its state.
+                        ReadStart::OutOfRange if route == Route::Follower && read.from >= view.log_start => {
+                            answer.error_code = ErrorCode::NotLeaderOrFollower;
+                        }
                         // A leader that was deposed and does not know it yet has an older end. Only a majority's
                         // word makes an offset behind the end wrong: clients reset their position on this error.
                         ReadStart::OutOfRange if planted!(StaleLeaderDenies) => {
@@ -394,10 +439,24 @@ impl Pending {
         };
         let mut record_bytes = 0;
         let mut places: BTreeMap<TopicKey, usize> = BTreeMap::new();
-        for (target, answer) in self.targets.into_iter().zip(self.answers) {
+        for ((target, mut answer), route) in self.targets.into_iter().zip(self.answers).zip(self.routes) {
+            if route == Some(Route::Follower) && answer.error_code == ErrorCode::KafkaStorageError {
+                // The leader has a copy of its own.
+                answer.error_code = ErrorCode::NotLeaderOrFollower;
+            }
+            if answer.error_code == ErrorCode::NotLeaderOrFollower
+                && let (Some(rack), Ok(group)) = (&self.rack, target.group(broker.image()))
+                && let Some(leader) = broker.send_back(now, position(group, &target), rack)
+            {
+                answer.preferred_read_replica = leader.0;
+            }
             let bytes = answer.records.as_ref().map_or(0, Records::len);
             record_bytes += bytes;
-            let has_records = bytes > 0;
+            if let Some(route) = route {
+                broker.count_fetch(route, bytes);
+            }
+            // A session must not leave out a redirect, which stands in for records.
+            let has_records = bytes > 0 || matches!(route, Some(Route::Redirect(_)));
             let failure = Failure::of(&answer);
             let ends = (answer.high_watermark, answer.last_stable_offset, answer.log_start_offset);
             if !broker.fetch_sessions.tell(self.session, &target.place, failure, has_records, ends) {

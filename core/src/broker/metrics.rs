@@ -27,6 +27,7 @@ impl Broker {
         self.measure_groups(families);
         self.measure_transactions(now, families);
         self.measure_storage(now, families);
+        self.follower_fetch.measure(families);
         families.push(self.security.audit.measure());
     }
 

@@ -23,6 +23,7 @@ mod decompression_budget;
 mod directory_replacement;
 mod event;
 pub(crate) mod fetch_sessions;
+mod follower_fetch;
 mod full_disks;
 mod inspect;
 mod leadership;
@@ -65,6 +66,7 @@ use bytes::Bytes;
 pub(crate) use checkpoint::{CheckpointStart, Kept};
 pub(crate) use controller_client::read_index::Quorum;
 pub use event::Event;
+pub(crate) use follower_fetch::{Position, Route};
 pub use inspect::{Depth, GroupInspection, Inspection, Outstanding};
 pub use logs::{RepairCounts, ScrubCounts};
 pub(crate) use machine::{ApplyFailure, Machine, Partition, State, entry_of};
@@ -84,6 +86,7 @@ use self::{
     deadlines::Deadlines,
     decompression_budget::DecompressionBudget,
     fetch_sessions::FetchSessions,
+    follower_fetch::FollowerFetch,
     full_disks::FullDisks,
     leadership::{Campaigns, Liveness},
     logs::{LogWriter, PartitionLogs},
@@ -191,6 +194,7 @@ pub struct Broker {
     transactions: Transactions,
     deadlines: Deadlines,
     watch: Watch,
+    follower_fetch: FollowerFetch,
     transfers: Transfers,
     repairs: Repairs,
     quarantines: Quarantines,
@@ -300,6 +304,7 @@ impl Broker {
             ),
             deadlines: Deadlines::default(),
             watch: Watch::default(),
+            follower_fetch: FollowerFetch::default(),
             transfers: Transfers::default(),
             repairs: Repairs::default(),
             quarantines: Quarantines::default(),
@@ -463,6 +468,7 @@ impl Broker {
         self.advance_shutdown(now);
         self.tell_full_disk(now);
         self.flush_transaction_messages(now);
+        self.flush_follower_reports(now);
         self.peers.set_durable(self.wal.durable());
         self.peers.poll(now, self.wal.queued_bytes(), effects, &mut self.peer_events);
     }

@@ -5,7 +5,7 @@ use slog::{info, warn};
 use super::{
     Broker,
     controller_client::{calls, joining, read_index},
-    full_disks,
+    follower_fetch, full_disks,
     logs::PartitionLogs,
     preferred_leader, repair, security, transactions, transfer,
 };
@@ -80,6 +80,7 @@ impl Broker {
                         self.with_logs(|logs, host| logs.receive(host, now, from, kind, &bytes));
                     }
                     transactions::MESSAGES => self.receive_transaction_messages(from, &bytes),
+                    follower_fetch::REPORTS => self.receive_follower_reports(now, from, &bytes),
                     security::MESSAGE => self.receive_barrier_message(from, &bytes),
                     calls::FORWARD => self.on_forwarded_command(from, &bytes),
                     calls::FORWARDED => self.on_forwarded_result(now, from, &bytes),

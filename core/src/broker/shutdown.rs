@@ -35,6 +35,7 @@ impl Broker {
         if self.shutdown.give_up.is_none() {
             info!(self.logger, "stopping");
             self.shutdown.give_up = Some(now.monotonic + HAND_OVER_MAX);
+            self.stop_serving_as_follower();
             // What was offered before, because the disk was full, and not taken is offered once more.
             self.replicas.values_mut().for_each(|replica| replica.handing_over = false);
             self.hand_over(|_, _| true, |_| true);

@@ -2,7 +2,7 @@
 
 use kauri_protocol::{error::ErrorCode, messages::leader::NodeEndpoint, wire::Str};
 
-use super::{Broker, Refusal, Replica};
+use super::{Broker, Partition, Refusal, Replica};
 use crate::{
     config::{Endpoint, NodeConfig},
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, RequestId, TopicId},
@@ -25,7 +25,7 @@ pub(crate) struct KnownLeader {
     pub(crate) in_sync: Vec<NodeId>,
 }
 
-/// A partition that this node leads, ready to be read.
+/// A partition that this node serves, ready to be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct View {
     pub group: GroupId,
@@ -38,6 +38,22 @@ pub struct View {
     /// Of the record at the log start; the current epoch if there is none.
     pub log_start_epoch: LeaderEpoch,
     pub leader_epoch: LeaderEpoch,
+}
+
+impl View {
+    /// What a replica has applied.
+    pub(super) fn of(group: GroupId, partition: &Partition, leader_epoch: LeaderEpoch) -> Self {
+        let log_start = partition.state.log_start();
+        Self {
+            group,
+            high_watermark: partition.state.next_offset(),
+            last_stable_offset: partition.state.last_stable_offset(),
+            compacted: partition.log.compacted_until(),
+            log_start,
+            log_start_epoch: partition.state.epochs().epoch_at(log_start).unwrap_or(leader_epoch),
+            leader_epoch,
+        }
+    }
 }
 
 impl Broker {
@@ -112,16 +128,16 @@ impl Broker {
                 leader_epoch,
             });
         };
-        let log_start = partition.state.log_start();
-        Ok(View {
-            group,
-            high_watermark: partition.state.next_offset(),
-            last_stable_offset: partition.state.last_stable_offset(),
-            compacted: partition.log.compacted_until(),
-            log_start,
-            log_start_epoch: partition.state.epochs().epoch_at(log_start).unwrap_or(leader_epoch),
-            leader_epoch,
-        })
+        Ok(View::of(group, partition, leader_epoch))
+    }
+
+    /// The state that belongs to records which were read with `view`; `None` if term or compaction have moved on.
+    pub(crate) fn state_of_view(&self, view: View) -> Option<&PartitionState> {
+        let replica = self.replicas.get(&view.group).filter(|replica| !replica.is_rebuilding())?;
+        let partition = replica.partition()?;
+        let is_same = LeaderEpoch::from_term(replica.group.term()) == view.leader_epoch
+            && partition.log.compacted_until() == view.compacted;
+        is_same.then_some(&partition.state)
     }
 
     /// Where the records of `asked`, or of an older epoch, ended; `None` if there was no such epoch. See

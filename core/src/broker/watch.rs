@@ -40,6 +40,10 @@ impl Watch {
         }
     }
 
+    pub(super) fn wake_all(&mut self) {
+        self.woken.extend(self.by_request.keys());
+    }
+
     /// Requests that wait.
     pub(super) fn len(&self) -> usize {
         self.by_request.len()

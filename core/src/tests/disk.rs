@@ -25,6 +25,7 @@ pub(super) struct Disk {
     /// There is room for everything else.
     pub(super) has_no_room_for_checkpoints: bool,
     pub(super) has_no_room_for_segments: bool,
+    pub(super) has_no_room_for_compaction: bool,
     /// No other file of the write-ahead log can be made.
     pub(super) has_no_room_for_logs: bool,
     /// Writes that found no room in a segment.
@@ -46,6 +47,9 @@ impl Disk {
             }
             DiskAction::Write { file: FileName::Segment { .. }, .. } if self.has_no_room_for_segments => {
                 self.segment_refusals += 1;
+                return Err(DiskError::Full);
+            }
+            DiskAction::Write { file: FileName::Compacted { .. }, .. } if self.has_no_room_for_compaction => {
                 return Err(DiskError::Full);
             }
             DiskAction::Create { file, size } => {

@@ -15,6 +15,7 @@ mod distrust;
 mod dynamic_configs;
 mod early;
 mod first_records;
+mod follower_fetch;
 mod groups;
 mod hibernation;
 mod hostile;

@@ -28,6 +28,11 @@ impl Compactions {
         self.newest
     }
 
+    /// How far a leader had compacted its log when it decided on the newest compaction.
+    pub fn completed(&self) -> Offset {
+        self.decided.back().map_or(self.newest.tombstones, |(until, _)| *until)
+    }
+
     /// The next one, up to an offset, if deleted keys may be forgotten that were alone before `before`.
     pub fn next(&self, until: Offset, before: Wall) -> Compaction {
         let is_old = |decided: &&(Offset, Wall)| decided.1 < before;

@@ -50,6 +50,8 @@ pub struct Group {
     /// Entries up to here were handed out for apply.
     pub(super) delivered: LogIndex,
     pub(super) applied: LogIndex,
+    /// The highest commit index in an append of a leader.
+    pub(super) leader_commit: LogIndex,
     /// The term in which this leader, about to leave the membership, tried to hand over.
     pub(super) handed_over_in: Option<Term>,
     /// Role and term at the end of the last call.
@@ -89,8 +91,8 @@ impl Group {
             pre_vote: true,
             // Leases would rest on clocks.
             read_only_option: ReadOnlyOption::Safe,
-            // Followers learn the commit index with the next append or heartbeat, because only leaders serve. Of the
-            // metadata, though, every node reads its own replica.
+            // Followers learn the commit index with the next append or heartbeat, unless they serve consumers: see
+            // `send_commits_at_once`. Of the metadata every node reads its own replica.
             skip_bcast_commit: start.group != GroupId::METADATA,
             // Merging would ignore the size limit of messages; proposals are batched before they come here.
             batch_append: false,
@@ -125,6 +127,7 @@ impl Group {
             lease_ignored: false,
             delivered: start.applied,
             applied: start.applied,
+            leader_commit: commit,
             handed_over_in: None,
             seen: (term.0, StateRole::Follower),
             reported: RoleChange { term, role: Role::Follower, leader: None },

@@ -15,6 +15,7 @@ mod apply;
 mod changes;
 mod election_timeout;
 mod faulty;
+mod follower_reads;
 #[allow(clippy::module_inception, reason = "the type this module is about has a file of its own")]
 mod group;
 mod held;

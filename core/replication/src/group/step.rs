@@ -1,6 +1,9 @@
 //! Messages of other replicas.
 
-use kauri_base::{ids::ReplicaId, limits};
+use kauri_base::{
+    ids::{LogIndex, ReplicaId},
+    limits,
+};
 use raft::prelude::{Message, MessageType};
 
 use super::{Group, Invalid, Payload, Role, validate::Receiver};
@@ -44,6 +47,7 @@ impl Group {
             MessageType::MsgTimeoutNow if self.waits_as_single_voter() => Err(Refused::NotDurable),
             MessageType::MsgTimeoutNow if self.is_faulty() => Err(Refused::Faulty),
             MessageType::MsgAppend => {
+                self.leader_commit = self.leader_commit.max(LogIndex(message.commit));
                 if self.is_full_for(&message) {
                     return Err(Refused::Full);
                 }

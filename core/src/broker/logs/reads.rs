@@ -218,7 +218,7 @@ impl Reads {
 }
 
 impl PartitionLogs {
-    /// Batches of a partition that this node leads. `read.upper` is at most its high watermark.
+    /// Batches of a partition that this node serves. `read.upper` is at most its high watermark.
     pub(in crate::broker) fn read(
         &mut self,
         host: &mut Host<'_>,

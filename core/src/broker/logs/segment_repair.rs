@@ -204,6 +204,11 @@ impl PartitionLogs {
         self.segment_repairs.damage_met(group);
     }
 
+    /// Whether the group's segments have damage that is not repaired yet.
+    pub(in crate::broker) fn is_damaged(&self, group: GroupId) -> bool {
+        self.segment_repairs.damaged.contains(&group)
+    }
+
     /// Replicas with damage that is not repaired yet, or without what others compacted.
     pub(in crate::broker) fn damaged_replicas(&self, replicas: &BTreeMap<GroupId, Replica>) -> usize {
         let lacks =

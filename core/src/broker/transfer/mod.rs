@@ -63,6 +63,11 @@ impl Transfers {
         self.receivers.len() + self.switching.len()
     }
 
+    /// Whether the group's replica on this node needs a snapshot.
+    pub(super) fn is_receiving(&self, group: GroupId) -> bool {
+        self.receivers.contains_key(&group) || self.waiting.contains_key(&group)
+    }
+
     /// The group is gone from this node.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.receivers.remove(&group);

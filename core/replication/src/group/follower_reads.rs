@@ -1,0 +1,32 @@
+//! What a group offers so that followers can serve reads: how current a follower is, and prompt news of commits.
+//!
+//! Invariant: nothing here affects Raft's safety. A follower serves only applied entries, however old its knowledge is.
+
+use std::time::Duration;
+
+use kauri_base::{ids::LogIndex, limits::TICK};
+
+use super::Group;
+
+impl Group {
+    /// How long this follower has not heard from its leader. Time in hibernation does not count.
+    pub fn leader_silence(&self) -> Duration {
+        TICK.saturating_mul(u32::try_from(self.node.raft.election_elapsed).unwrap_or(u32::MAX))
+    }
+
+    /// The highest commit index that a leader has named. Unlike [`Group::commit_index`], it may lie beyond this log.
+    pub fn leader_commit(&self) -> LogIndex {
+        self.leader_commit.max(self.commit_index())
+    }
+
+    /// While set, a leader sends each new commit index at once, and not with its next append or heartbeat.
+    pub fn send_commits_at_once(&mut self, at_once: bool) {
+        self.raft(|node| node.skip_bcast_commit(!at_once));
+    }
+
+    /// The next entry to apply, if it is not committed. For a planted bug.
+    pub fn uncommitted_payload(&self) -> Option<super::Payload> {
+        let next = self.applied.next();
+        (self.commit_index() < next && next <= self.log().last_log_index()).then(|| self.log().payload(next))?
+    }
+}
