@@ -55,6 +55,8 @@ pub struct ConsumerConfig {
     pub check_crc: bool,
     /// Whether records of open and aborted transactions are left out.
     pub read_committed: bool,
+    /// Where this consumer runs. Leaders then send it to replicas in that rack (KIP-392).
+    pub rack: Option<String>,
     pub reset: OffsetReset,
     /// Pause after an error that may pass; doubles up to `retry_pause_max`.
     pub retry_pause: Duration,
@@ -72,6 +74,7 @@ impl Default for ConsumerConfig {
             batch_bytes_max: 128 << 20,
             check_crc: true,
             read_committed: false,
+            rack: None,
             reset: OffsetReset::Fail,
             retry_pause: Duration::from_millis(20),
             retry_pause_max: Duration::from_secs(1),

@@ -5,6 +5,7 @@
 //! by the caller, and nothing is committed anywhere: see [`group`](crate::group) for both.
 
 mod config;
+mod followers;
 mod partition;
 mod record;
 mod restraint;
@@ -26,6 +27,7 @@ pub use self::{
     record::{ConsumeError, ConsumedBatch, ConsumedRecord, Failing, PartitionError},
 };
 use self::{
+    followers::Followers,
     partition::{Next, Partition, State},
     restraint::Restraint,
     session::{FetchSession, Place, Want},
@@ -61,6 +63,8 @@ struct Fetch {
     call: CallId,
     /// What was asked of whom, to recognise answers that nobody wants any more: generation and offset.
     asked: BTreeMap<Place, (u64, i64)>,
+    /// Those of them that it was asked for as a follower.
+    followed: BTreeSet<Place>,
     /// Names of the topics that the answer may name by id.
     topics: BTreeMap<Uuid, Str>,
     /// What the answer may add to the buffer.
@@ -78,6 +82,7 @@ pub struct Consumer {
     searched: VecDeque<(SearchId, SearchResult)>,
     partitions: BTreeMap<Place, Partition>,
     brokers: BTreeMap<i32, Broker>,
+    followers: Followers,
     /// Chunks in the order in which they came, by partition and its generation.
     arrivals: VecDeque<(Place, u64)>,
     /// The batch that records are being taken from, and its partition's generation.
@@ -107,6 +112,7 @@ impl Consumer {
             searched: VecDeque::new(),
             partitions: BTreeMap::new(),
             brokers: BTreeMap::new(),
+            followers: Followers::default(),
             arrivals: VecDeque::new(),
             current: None,
             errors: VecDeque::new(),
@@ -179,6 +185,7 @@ impl Consumer {
         let place = (Str::from(topic), partition);
         let Some(known) = self.partitions.remove(&place) else { return false };
         self.cancel(known.search());
+        self.followers.leave(&place);
         self.forget(&place);
         true
     }
@@ -223,7 +230,8 @@ impl Consumer {
         self.partitions.get(&(Str::from(topic), partition))?.position
     }
 
-    /// The end of the partition as the last answer told it; old as soon as it is known.
+    /// The end of the partition as the last answer told it; old as soon as it is known. With a rack it is the highest that
+    /// any replica has told since the position was set.
     pub fn high_watermark(&self, topic: &str, partition: i32) -> Option<i64> {
         self.partitions.get(&(Str::from(topic), partition))?.high_watermark
     }
@@ -320,7 +328,8 @@ impl Consumer {
         let pauses = self.partitions.values().map(|partition| partition.not_before);
         let pauses = pauses.chain(self.brokers.values().map(|broker| broker.not_before));
         let pauses = pauses.filter(|at| *at > self.polled).min();
-        [self.cluster.next_deadline(), self.offsets.next_deadline(), pauses].into_iter().flatten().min()
+        let followers = self.followers.next_deadline().filter(|at| *at > self.polled);
+        [self.cluster.next_deadline(), self.offsets.next_deadline(), pauses, followers].into_iter().flatten().min()
     }
 
     fn new_generation(&mut self) -> u64 {
@@ -446,6 +455,7 @@ impl Consumer {
         let share = (self.config.prefetch_bytes / self.partitions.len().max(1)).max(1);
         let mut plans: BTreeMap<i32, BTreeMap<Place, Want>> = BTreeMap::new();
         let mut refused = Vec::new();
+        self.followers.check_reachable(now.monotonic, &mut self.cluster);
         for (place, partition) in &mut self.partitions {
             if !partition.is_fetchable(now, share) {
                 continue;
@@ -466,9 +476,10 @@ impl Consumer {
                 self.cluster.refresh_metadata();
                 continue;
             };
+            let node = self.followers.replica(now.monotonic, place, leading);
             // One request at a time: what comes meanwhile goes into the next one.
-            let is_busy = self.brokers.get(&leading.node).is_some_and(|broker| !broker.is_free(now));
-            if is_busy || self.cluster.is_throttled(leading.node) {
+            let is_busy = self.brokers.get(&node).is_some_and(|broker| !broker.is_free(now));
+            if is_busy || self.cluster.is_throttled(node) {
                 continue;
             }
             let want = Want {
@@ -477,7 +488,7 @@ impl Consumer {
                 leader_epoch: leading.epoch,
                 bytes_max: to_i32(self.config.partition_bytes),
             };
-            plans.entry(leading.node).or_default().insert(place.clone(), want);
+            plans.entry(node).or_default().insert(place.clone(), want);
         }
         refused.into_iter().for_each(|(place, error)| self.stop(&place, error));
         // A long poll keeps its part of the buffer for as long as it waits, so there is one for each broker.
@@ -495,10 +506,11 @@ impl Consumer {
                 continue;
             }
             if !self.cluster.prepare(node) {
-                let last = format!("its leader, node {node}, is unreachable: {}", self.cluster.last_failure());
                 for place in wants.keys() {
+                    let role = if self.followers.has(place) { "follower" } else { "leader" };
+                    let last = format!("its {role}, node {node}, is unreachable: {}", self.cluster.last_failure());
                     let partition = self.partitions.get_mut(place).expect("what is wanted is assigned");
-                    partition.failed(now, last.clone());
+                    partition.failed(now, last);
                 }
                 continue;
             }
@@ -511,15 +523,17 @@ impl Consumer {
                 min_bytes: self.config.bytes_min,
                 max_bytes: to_i32(bytes),
                 isolation_level: i8::from(self.config.read_committed),
+                rack_id: self.followers.rack(now.monotonic, &self.config),
                 ..Default::default()
             };
             broker.session.fill(&mut request, &wants);
             let topics = wants.iter().map(|(place, want)| (want.topic_id, place.0.clone())).collect();
+            let followed = wants.keys().filter(|place| self.followers.has(place)).cloned().collect();
             let generation = |place: &Place| self.partitions[place].generation;
             let asked = wants.into_iter().map(|(place, want)| (place.clone(), (generation(&place), want.offset)));
             let asked = asked.collect();
             let call = self.cluster.call(now, Target::Node(node), request);
-            broker.fetch = Some(Fetch { call, asked, topics, bytes });
+            broker.fetch = Some(Fetch { call, asked, followed, topics, bytes });
         }
     }
 
@@ -570,6 +584,9 @@ impl Consumer {
                     | ErrorCode::FetchSessionTopicIdError,
                 )) => {}
                 Some(_) | None => {
+                    if !fetch.followed.is_empty() {
+                        self.followers.suspend(now.monotonic);
+                    }
                     let first = broker.pause.is_zero();
                     let doubled = (broker.pause * 2).min(self.config.retry_pause_max);
                     broker.pause = if first { self.config.retry_pause } else { doubled };
@@ -619,19 +636,26 @@ impl Consumer {
                 };
                 let Some(partition) = self.partitions.get_mut(place) else { continue };
                 if partition.generation == generation && partition.fetch_offset == offset {
-                    self.take_partition(now, place, answer);
+                    self.take_partition(now, place, answer, fetch.followed.contains(place));
                 }
             }
         }
     }
 
-    fn take_partition(&mut self, now: Now, place: &Place, answer: FetchPartitionData) {
+    fn take_partition(&mut self, now: Now, place: &Place, answer: FetchPartitionData, is_follower: bool) {
         let partition = self.partitions.get_mut(place).expect("the caller looked");
+        if answer.error_code.is_error() {
+            self.followers.leave(place);
+        }
         match answer.error_code {
             ErrorCode::None => {
                 partition.succeeded();
-                partition.high_watermark = Some(answer.high_watermark);
-                partition.last_stable_offset = Some(answer.last_stable_offset).filter(|offset| *offset >= 0);
+                partition.take_ends(&answer, &self.config);
+                if answer.preferred_read_replica >= 0
+                    && let Some(leading) = self.cluster.metadata().leading(&place.0, place.1)
+                {
+                    self.followers.redirect(now.monotonic, place, leading, answer.preferred_read_replica);
+                }
                 let records = answer.records.unwrap_or_default().to_bytes();
                 match partition.push(records, answer.aborted_transactions.unwrap_or_default()) {
                     Ok(true) => self.arrivals.push_back((place.clone(), partition.generation)),
@@ -639,6 +663,8 @@ impl Consumer {
                     Err(error) => self.stop(place, error),
                 }
             }
+            // Only the leader's word counts: a follower of Apache Kafka also says this when it lags.
+            ErrorCode::OffsetOutOfRange if is_follower => partition.back_off(now, &self.config),
             ErrorCode::OffsetOutOfRange => {
                 let offset = partition.fetch_offset;
                 let start = match self.config.reset {

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_protocol::{
-    messages::fetch::AbortedTransaction,
+    messages::fetch::{AbortedTransaction, FetchPartitionData},
     records::{BatchError, BatchView, Batches},
 };
 
@@ -65,6 +65,8 @@ pub(super) struct Partition {
     pub(super) failing: Option<Failing>,
     pub(super) high_watermark: Option<i64>,
     pub(super) last_stable_offset: Option<i64>,
+    /// Whether these two were told after the position was last set.
+    has_current_ends: bool,
     chunks: VecDeque<Chunk>,
     pub(super) buffered_bytes: usize,
 }
@@ -91,6 +93,7 @@ impl Partition {
             failing: None,
             high_watermark: None,
             last_stable_offset: None,
+            has_current_ends: false,
             chunks: VecDeque::new(),
             buffered_bytes: 0,
         };
@@ -128,6 +131,7 @@ impl Partition {
         self.position = Some(offset);
         self.fetch_offset = offset;
         self.state = State::Reading;
+        self.has_current_ends = false;
         self.failing = None;
     }
 
@@ -164,6 +168,15 @@ impl Partition {
         self.failing = None;
         self.pause = Duration::ZERO;
         self.missing_told = false;
+    }
+
+    /// Takes the ends of the log from a response. They do not fall when a replica responds that lags behind the last one.
+    pub(super) fn take_ends(&mut self, told: &FetchPartitionData, config: &ConsumerConfig) {
+        let keeps_higher = std::mem::replace(&mut self.has_current_ends, true) && config.rack.is_some();
+        let newest = |before: Option<i64>, told: Option<i64>| told.max(before.filter(|_| keeps_higher));
+        self.high_watermark = newest(self.high_watermark, Some(told.high_watermark));
+        self.last_stable_offset =
+            newest(self.last_stable_offset, Some(told.last_stable_offset).filter(|offset| *offset >= 0));
     }
 
     /// Takes fetched bytes. Returns whether there is a new chunk.

@@ -56,6 +56,59 @@ fn expect_error(world: &mut World, consumer: &mut Consumer) -> ConsumeError {
     error.unwrap().error
 }
 
+/// A consumer in a rack that has read three records of partition 0, its leader, and the follower that served them.
+fn at_a_follower() -> (World, Consumer, i32, i32) {
+    let mut world = world();
+    world.keep_requests = true;
+    let leader = world.brokers.partition("t", 0).leader;
+    let follower = leader % 3 + 1;
+    world.brokers.follower = Some(follower);
+    fill(&mut world, 0, 1, 3);
+    let mut consumer = consumer(ConsumerConfig { rack: Some("here".to_owned()), ..ConsumerConfig::default() });
+    consumer.assign("t", 0, Start::Earliest);
+    assert_eq!(read(&mut world, &mut consumer, 3)[&0], [0, 1, 2]);
+    assert_eq!(fetched_at(&mut world), [leader, follower]);
+    (world, consumer, leader, follower)
+}
+
+/// The nodes that got fetches since the last call, without repetitions.
+fn fetched_at(world: &mut World) -> Vec<i32> {
+    let fetches = world.requests.drain(..).filter(|(_, request)| matches!(request, Request::Fetch(_)));
+    let mut nodes: Vec<i32> = fetches.map(|(node, _)| node).collect();
+    nodes.dedup();
+    nodes
+}
+
+#[test]
+fn an_error_of_a_follower_is_taken_to_the_leader() {
+    for error in [ErrorCode::NotLeaderOrFollower, ErrorCode::OffsetOutOfRange] {
+        let (mut world, mut consumer, leader, follower) = at_a_follower();
+        world.brokers.fetch_errors.insert(("t".into(), 0), [error].into());
+        world.run(&mut consumer, Duration::from_secs(3));
+        assert!(fetched_at(&mut world).ends_with(&[leader, follower]) && consumer.next_error().is_none());
+        fill(&mut world, 0, 1, 2);
+        assert_eq!(read(&mut world, &mut consumer, 2)[&0], [3, 4]);
+    }
+}
+
+#[test]
+fn a_follower_that_only_the_consumer_cannot_reach_stalls_nothing() {
+    for fail in [World::down, World::mute] {
+        let (mut world, mut consumer, leader, follower) = at_a_follower();
+        fail(&mut world, follower);
+        for round in 0..3 {
+            fill(&mut world, 0, 1, 1);
+            assert_eq!(read(&mut world, &mut consumer, 1)[&0], [3 + round]);
+            assert_eq!(fetched_at(&mut world).last(), Some(&leader));
+            // The consumer names its rack again, and is redirected again.
+            world.run(&mut consumer, Duration::from_secs(31));
+        }
+        world.up(follower);
+        world.run(&mut consumer, 2 * MINUTE);
+        assert_eq!(fetched_at(&mut world).last(), Some(&follower));
+    }
+}
+
 #[test]
 fn partitions_are_read_from_where_they_should() {
     let mut world = world();

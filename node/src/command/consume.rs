@@ -47,6 +47,9 @@ pub(super) struct Consume {
     /// Skip aborted transactions, and wait for open ones; --exit stops before those
     #[arg(long)]
     read_committed: bool,
+    /// Read from replicas in this rack where there are any
+    #[arg(long, value_name = "NAME")]
+    rack: Option<String>,
     /// Print JSON objects
     #[arg(long)]
     json: bool,
@@ -61,7 +64,11 @@ impl Consume {
 
     async fn consume(self) -> Result<(), Failure> {
         let assigned = partitions(&self.cluster, &self.topic, &self.partition).await?;
-        let config = ConsumerConfig { read_committed: self.read_committed, ..ConsumerConfig::default() };
+        let config = ConsumerConfig {
+            read_committed: self.read_committed,
+            rack: self.rack.clone(),
+            ..ConsumerConfig::default()
+        };
         let consumer = Handle::start(self.cluster.config()?, config);
         let ends = match (self.exit, self.read_committed) {
             (true, false) => Some(Ends::find(&self.cluster, &self.topic, &assigned).await?),

@@ -159,6 +159,8 @@ pub struct Brokers {
     sessions: BTreeMap<i32, Session>,
     next_session: i32,
     pub fetch_bytes: usize,
+    /// Leaders send consumers that name a rack to this node, which serves them as a follower.
+    pub follower: Option<i32>,
     /// Aborted transactions of every partition: producer and first offset.
     pub aborted: Vec<(i64, i64)>,
     /// The coordinator of a group, if there is one.
@@ -488,8 +490,16 @@ impl Brokers {
         let mut news = false;
         let mut left = usize::try_from(request.max_bytes).unwrap();
         for ((topic, index), (offset, epoch)) in &wanted {
-            let data = self.fetch_partition(node, topic, *index, *offset, *epoch, &mut left);
-            let has_news = data.error_code.is_error() || data.records.as_ref().is_some_and(|r| !r.is_empty());
+            let follower = self.follower.filter(|_| !request.rack_id.is_empty());
+            let leader = self.topics.get(topic).and_then(|topic| topic.get(*index as usize)).map(|it| it.leader);
+            let serves_as = leader.filter(|_| follower == Some(node)).unwrap_or(node);
+            let mut data = self.fetch_partition(serves_as, topic, *index, *offset, *epoch, &mut left);
+            if let Some(follower) = follower.filter(|follower| *follower != node && data.error_code.is_ok()) {
+                (data.preferred_read_replica, data.records) = (follower, None);
+            }
+            let has_news = data.error_code.is_error()
+                || data.preferred_read_replica >= 0
+                || data.records.as_ref().is_some_and(|r| !r.is_empty());
             news |= has_news;
             if has_news || !incremental {
                 let partitions = vec![data];

@@ -1,0 +1,97 @@
+//! The followers that leaders have sent this consumer to (KIP-392).
+//!
+//! Invariant: no follower stalls a partition. After an error the partition returns to its leader. A leader cannot know that
+//! this consumer does not reach a follower, so the consumer then names no rack for a while, and leaders serve everything.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kauri_protocol::wire::Str;
+
+use super::{config::ConsumerConfig, session::Place};
+use crate::{cluster::Cluster, io::Monotonic, metadata::Leading};
+
+/// The leader is asked again after this time, as by Kafka's consumer.
+const REDIRECT_LIFETIME: Duration = Duration::from_secs(300);
+/// A follower that takes no requests for this long is unreachable.
+const CONNECT_MAX: Duration = Duration::from_secs(3);
+/// Requests name no rack for this long after a follower was unreachable.
+const SUSPENSION: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Followers {
+    redirects: BTreeMap<Place, Redirect>,
+    /// Followers that have taken no request since a redirect or since their connection ended, and since when.
+    connecting: BTreeMap<i32, Monotonic>,
+    suspended_until: Monotonic,
+}
+
+#[derive(Debug)]
+struct Redirect {
+    follower: i32,
+    /// It holds only under this leader.
+    leading: Leading,
+    until: Monotonic,
+}
+
+impl Followers {
+    /// The rack for a request; empty for none.
+    pub(super) fn rack(&self, now: Monotonic, config: &ConsumerConfig) -> Str {
+        config.rack.as_deref().filter(|_| now >= self.suspended_until).map(Str::from).unwrap_or_default()
+    }
+
+    /// The node to fetch a partition from.
+    pub(super) fn replica(&mut self, now: Monotonic, place: &Place, leading: Leading) -> i32 {
+        match self.redirects.get(place) {
+            Some(redirect) if redirect.leading == leading && now < redirect.until => redirect.follower,
+            Some(_) | None => {
+                self.leave(place);
+                leading.node
+            }
+        }
+    }
+
+    pub(super) fn has(&self, place: &Place) -> bool {
+        self.redirects.contains_key(place)
+    }
+
+    /// A response names a preferred read replica.
+    pub(super) fn redirect(&mut self, now: Monotonic, place: &Place, leading: Leading, follower: i32) {
+        if follower == leading.node || now < self.suspended_until {
+            return self.leave(place);
+        }
+        self.redirects.insert(place.clone(), Redirect { follower, leading, until: now + REDIRECT_LIFETIME });
+    }
+
+    /// The partition returns to its leader.
+    pub(super) fn leave(&mut self, place: &Place) {
+        self.redirects.remove(place);
+    }
+
+    /// All partitions return to their leaders, and stay there for a while.
+    pub(super) fn suspend(&mut self, now: Monotonic) {
+        *self = Self { suspended_until: now + SUSPENSION, ..Self::default() };
+    }
+
+    /// Suspends if a follower is not in the metadata, or has had no connection for too long.
+    pub(super) fn check_reachable(&mut self, now: Monotonic, cluster: &mut Cluster) {
+        let before = std::mem::take(&mut self.connecting);
+        let mut is_reachable = true;
+        for &Redirect { follower, .. } in self.redirects.values() {
+            if !cluster.metadata().nodes.contains_key(&follower) {
+                is_reachable = false;
+            } else if !cluster.is_throttled(follower) && !cluster.prepare(follower) {
+                let since = before.get(&follower).copied().unwrap_or(now);
+                is_reachable &= now < since + CONNECT_MAX;
+                self.connecting.insert(follower, since);
+            }
+        }
+        if !is_reachable {
+            self.suspend(now);
+            cluster.refresh_metadata();
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        self.connecting.values().min().map(|since| *since + CONNECT_MAX)
+    }
+}
