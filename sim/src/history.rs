@@ -84,6 +84,8 @@ pub enum Source {
     Leader { epoch: i32 },
     /// A node that took itself for the leader; the client's version of the protocol knows no epochs.
     Node(usize),
+    /// A node that may have served as a follower: the request named a rack.
+    Replica(usize),
 }
 
 /// One question for the latest offset, asked with a linearizable read.

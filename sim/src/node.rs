@@ -275,8 +275,10 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         preferred_leader_after,
         producers_expire,
         security,
+        racks: _,
     } = plan.configuration;
     let mut configuration = NodeConfig::new(node_id(index), peers, advertised, 0);
+    configuration.rack = plan.configuration.rack_of(index);
     configuration.auto_create_topics = false;
     configuration.security = security.then(security::configuration);
     configuration.wal_file_bytes = wal_file_bytes;

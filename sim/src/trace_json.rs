@@ -40,6 +40,7 @@ impl Event {
                     Source::Followed => ("followed", None, None),
                     Source::Leader { epoch } => ("leader", Some(epoch), None),
                     Source::Node(node) => ("node", None, Some(node)),
+                    Source::Replica(node) => ("replica", None, Some(node)),
                 };
                 object.text("source", source).maybe("epoch", epoch).maybe("node", node)
             }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use kauri_core::ids::Offset;
 
 use crate::{
-    history::{History, Outcome, Partition},
+    history::{History, Outcome, Partition, Source},
     time::Instant,
 };
 
@@ -34,6 +34,10 @@ impl Ends {
             if let Some((offset, value)) = read.records.last() {
                 let reason = format!("{value} was read at offset {offset}");
                 ends.entry(read.partition).or_default().push(End { known: read.at, end: offset.plus(1), reason });
+            }
+            if let (Source::Replica(node), Some(end)) = (read.source, read.high_watermark) {
+                let reason = format!("node {node} told the high watermark {end}");
+                ends.entry(read.partition).or_default().push(End { known: read.at, end, reason });
             }
         }
         for probe in history.probes() {

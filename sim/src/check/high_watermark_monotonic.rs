@@ -3,6 +3,9 @@
 //! A leader that was deposed and has not heard of it serves what it knows to be committed, with its older high
 //! watermark. Clients that follow leader epochs never go back to one (KIP-320). Of a client whose version of the
 //! protocol knows none, or which does not say which epoch it means, each node's own answers are compared.
+//!
+//! A follower's high watermark is what it has applied, which may be less after a restart. It must not be ahead of what is
+//! committed: [`super::list_offsets_linearizable`] holds it against the leader.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +19,22 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
     let mut highest: BTreeMap<_, i64> = BTreeMap::new();
     for read in history.reads() {
         let Some(told) = read.high_watermark else { continue };
+        let who = format!("consumer {} of {}", read.consumer, read.partition);
+        if let Some((offset, value)) = read.records.last()
+            && *offset >= told
+        {
+            let explanation = format!("{who} got {value} at offset {offset} with a high watermark of {told}");
+            return Err(Failure::new("high_watermark_monotonic", explanation).at(read.at));
+        }
         // Answers that may not be above this one: of the same node, or of this leader and those before it.
         let (node, epoch) = match read.source {
             Source::Followed => (None, 0),
             Source::Leader { epoch } => (None, epoch),
             Source::Node(node) => (Some(node), 0),
+            Source::Replica(_) => continue,
         };
         let place = (read.consumer, read.partition, node);
         let before = highest.range((place, i32::MIN)..=(place, epoch)).map(|(_, told)| *told).max();
-        let who = format!("consumer {} of {}", read.consumer, read.partition);
         if let Some(before) = before
             && told.0 < before
         {
@@ -32,12 +42,6 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
             return Err(Failure::new("high_watermark_monotonic", explanation).at(read.at));
         }
         highest.insert((place, epoch), told.0);
-        if let Some((offset, value)) = read.records.last()
-            && *offset >= told
-        {
-            let explanation = format!("{who} got {value} at offset {offset} with a high watermark of {told}");
-            return Err(Failure::new("high_watermark_monotonic", explanation).at(read.at));
-        }
     }
     Ok(())
 }

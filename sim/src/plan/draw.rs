@@ -74,6 +74,7 @@ impl Plan {
         draw_ages(seed, &mut plan.workload.trimmers);
         plan.workload.slow_down(draw_slowness(seed));
         plan.rare = draw_rare(seed);
+        plan.configuration.racks = *Dice::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
         // Users and ACLs may be lost with the metadata.
         if !has_disaster && !plan.budget.over {
             plan.workload.auditor = draw_auditor(seed);
@@ -179,6 +180,7 @@ fn draw_configuration(seed: u64) -> Configuration {
         preferred_leader_after: Span::seconds(*dice.pick(&[2, 2, 15])),
         producers_expire: None,
         security: false,
+        racks: 0,
     }
 }
 

@@ -139,6 +139,7 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
         preferred_leader_after,
         producers_expire,
         security: _,
+        racks: _,
     } = *configuration;
     let part = Part(&"configuration");
     // What is too little for files to be written at all depends on each other.

@@ -89,6 +89,14 @@ pub struct Configuration {
     pub producers_expire: Option<Span>,
     /// Nodes have a cluster key: clients need a certificate or a login, and ACLs are enforced.
     pub security: bool,
+    /// Nodes are in so many racks, in turn, and readers fetch from followers in theirs. 0: nobody has a rack.
+    pub racks: usize,
+}
+
+impl Configuration {
+    pub fn rack_of(&self, node: usize) -> Option<String> {
+        node.checked_rem(self.racks).map(|rack| format!("rack-{rack}"))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -86,6 +86,7 @@ impl fmt::Display for Plan {
             preferred_leader_after,
             producers_expire,
             security,
+            racks,
         } = self.configuration;
         write!(
             f,
@@ -98,6 +99,9 @@ impl fmt::Display for Plan {
         }
         if security {
             write!(f, " security=true")?;
+        }
+        if racks > 0 {
+            write!(f, " racks={racks}")?;
         }
         writeln!(f)?;
         let PathQuality { delay, loss, fragment, bytes_per_microsecond } = &self.network.quality;
@@ -451,6 +455,7 @@ impl Parts {
                     preferred_leader_after: f.take_or("preferred_leader_after", Span::seconds(2))?,
                     producers_expire: f.take_if_there("producers_expire")?,
                     security: f.take_or("security", false)?,
+                    racks: f.take_or("racks", 0)?,
                 };
                 once(&mut self.configuration, "configuration", configuration)?;
             }

@@ -7,6 +7,7 @@
 
 mod partitions;
 mod plain;
+mod racks;
 pub mod sdk;
 
 use self::plain::errands::Errands;

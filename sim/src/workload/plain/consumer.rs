@@ -1,6 +1,8 @@
 //! A consumer by assignment: reads all partitions from the beginning, and goes on reading.
+//!
+//! If nodes have racks, it follows preferred read replicas, and moves to another rack now and then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::ids::Offset;
 use kauri_protocol::{
@@ -13,7 +15,11 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::{is_first, partitions::Partitions},
+    super::{
+        is_first,
+        partitions::Partitions,
+        racks::{RACK_VERSION, Racks},
+    },
     kafka::{Kafka, Told, version},
     wire,
 };
@@ -21,6 +27,7 @@ use crate::{
     client::{Client, ClientEffects, ClientInput},
     dice::Dice,
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
+    node::node_id,
     plan::{ConsumerPlan, Plan},
     time::{Instant, Span},
 };
@@ -38,6 +45,9 @@ struct Asked {
     node: usize,
     /// The leader epochs that the request named.
     epochs: BTreeMap<Partition, i32>,
+    rack: Option<String>,
+    /// The partitions that it was asked for as a follower.
+    followed: BTreeSet<Partition>,
 }
 
 pub(in crate::workload) struct Reader {
@@ -50,6 +60,11 @@ pub(in crate::workload) struct Reader {
     bytes: BTreeMap<usize, u32>,
     version: i16,
     checks_epochs: bool,
+    node_count: usize,
+    racks: Racks,
+    rack: Option<String>,
+    /// The preferred read replicas that leaders have named.
+    followers: BTreeMap<Partition, usize>,
     next: Vec<Offset>,
     /// For each partition the last high watermark, and who told it.
     high_watermarks: Vec<Option<(Source, Offset)>>,
@@ -63,6 +78,9 @@ impl Reader {
         let mut dice = Dice::new(plan.seed, "consumer", number, 0);
         let version = version(&mut dice, FetchRequest::API);
         let checks_epochs = dice.coin();
+        let mut racks = Racks::new(plan, "consumer", number);
+        let rack = racks.draw();
+        let version = if rack.is_some() { version.max(RACK_VERSION) } else { version };
         let partitions = Partitions::of(&plan.workload);
         Self {
             next: vec![Offset(0); partitions.count() as usize],
@@ -74,6 +92,10 @@ impl Reader {
             bytes: BTreeMap::new(),
             version,
             checks_epochs,
+            node_count: plan.nodes.len(),
+            racks,
+            rack,
+            followers: BTreeMap::new(),
             nodes: BTreeMap::new(),
             last_error: None,
         }
@@ -88,7 +110,8 @@ impl Reader {
         let mut epochs: BTreeMap<usize, BTreeMap<Partition, i32>> = BTreeMap::new();
         for partition in self.kafka.partitions.all() {
             let Some(leader) = self.kafka.leader(partition) else { continue };
-            match self.nodes.get(&leader.node) {
+            let node = self.followers.get(&partition).copied().unwrap_or(leader.node);
+            match self.nodes.get(&node) {
                 Some(None) => continue,
                 Some(Some(at)) if now < *at => continue,
                 Some(Some(_)) | None => {}
@@ -96,16 +119,16 @@ impl Reader {
             let (topic, index) = self.kafka.partitions.name(partition);
             let current_leader_epoch = if self.checks_epochs && self.version >= 9 { leader.epoch } else { -1 };
             if current_leader_epoch >= 0 {
-                epochs.entry(leader.node).or_default().insert(partition, current_leader_epoch);
+                epochs.entry(node).or_default().insert(partition, current_leader_epoch);
             }
             let asked = FetchPartition {
                 partition: index,
                 current_leader_epoch,
                 fetch_offset: self.next[partition.0 as usize].0,
-                partition_max_bytes: i32::try_from(self.bytes_of(leader.node)).expect("small"),
+                partition_max_bytes: i32::try_from(self.bytes_of(node)).expect("small"),
                 ..Default::default()
             };
-            by_node.entry(leader.node).or_default().entry(topic.clone()).or_default().push(asked);
+            by_node.entry(node).or_default().entry(topic.clone()).or_default().push(asked);
         }
         // A node that leads nothing any more is not waited for.
         self.nodes.retain(|_, next| next.is_none_or(|at| now < at));
@@ -124,11 +147,14 @@ impl Reader {
                 min_bytes: 1,
                 max_bytes: i32::try_from(self.bytes_of(node).saturating_mul(4)).expect("small"),
                 topics: topics.collect(),
+                rack_id: self.rack.as_ref().map(Str::from).unwrap_or_default(),
                 ..Default::default()
             };
             self.nodes.insert(node, None);
             let epochs = epochs.remove(&node).unwrap_or_default();
-            self.kafka.request(now, node, &request, version, Asked { node, epochs });
+            let followed = self.followers.iter().filter(|(_, at)| **at == node).map(|(partition, _)| *partition);
+            let asked = Asked { node, epochs, rack: self.rack.clone(), followed: followed.collect() };
+            self.kafka.request(now, node, &request, version, asked);
         }
     }
 
@@ -142,15 +168,36 @@ impl Reader {
                 match name.and_then(|name| self.kafka.partitions.find(name, told.partition_index)) {
                     Some(partition) => {
                         let source = match asked.epochs.get(&partition) {
-                            Some(epoch) => Source::Leader { epoch: *epoch },
-                            None => Source::Node(asked.node),
+                            Some(epoch) if !asked.followed.contains(&partition) => Source::Leader { epoch: *epoch },
+                            None if asked.rack.is_none() => Source::Node(asked.node),
+                            Some(_) | None => Source::Replica(asked.node),
                         };
+                        self.follow(asked, partition, told, history);
                         self.partition(now, source, partition, told, history);
                     }
                     None => {
                         history.refuse(format!("{}: an answer names a partition nobody asked for", self.kafka.name));
                     }
                 }
+            }
+        }
+        if self.version >= RACK_VERSION && self.racks.moves() {
+            self.rack = self.racks.draw();
+            self.followers.clear();
+        }
+    }
+
+    /// Goes to a preferred read replica, and back to the leader after an error.
+    fn follow(&mut self, asked: &Asked, partition: Partition, told: &FetchPartitionData, history: &mut History) {
+        if told.error_code != ErrorCode::None {
+            self.followers.remove(&partition);
+        } else if let Some(node) = (0..self.node_count).find(|node| node_id(*node).0 == told.preferred_read_replica) {
+            let has_records = told.records.as_ref().is_some_and(|records| !records.is_empty());
+            if has_records || node == asked.node || asked.rack.is_none() || self.racks.of_node(node) != asked.rack {
+                let (name, rack) = (&self.kafka.name, &asked.rack);
+                history.refuse(format!("{name}: a fetch of {partition} in {rack:?} was redirected by {told:?}"));
+            } else if asked.rack == self.rack {
+                self.followers.insert(partition, node);
             }
         }
     }
@@ -253,6 +300,7 @@ impl Client for Reader {
                     }
                 }
                 Told::Lost { what: Asked { node, .. } } => {
+                    self.followers.retain(|_, follower| *follower != node);
                     // The path may be too slow for so much in the time that this client waits.
                     self.bytes.insert(node, (self.bytes_of(node) / 2).max(BYTES_MIN.min(self.bytes_max)));
                     self.nodes.insert(node, Some(now + RETRY));

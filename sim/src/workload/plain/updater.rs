@@ -26,7 +26,7 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::partitions::Partitions,
+    super::{partitions::Partitions, racks::Racks},
     consumer::BY_NAME_MAX,
     errands::Errand,
     kafka::{Kafka, PRODUCE_BY_NAME, version},
@@ -67,6 +67,7 @@ struct Reading {
 
 pub(in crate::workload) struct Updater {
     kafka: Kafka<Step>,
+    racks: Racks,
     keys: u64,
     value_bytes: usize,
     replicas: i16,
@@ -108,6 +109,7 @@ impl Updater {
         let partitions = Partitions::of(&plan.workload);
         Self {
             kafka: Kafka::new(format!("updater-{number}{suffix}"), plan.nodes.len(), partitions, dice),
+            racks: Racks::new(plan, "updater", number),
             keys: updater.keys,
             value_bytes: usize::try_from(updater.value_bytes).expect("small"),
             // A topic with fewer may be gone with a disk.
@@ -332,7 +334,7 @@ impl Errand for Updater {
                 let fetch_offset = self.reading.as_ref().expect("something is read").next;
                 let partition = FetchPartition { fetch_offset, partition_max_bytes: FETCH_BYTES, ..Default::default() };
                 let (topic, topic_id) = (self.topic(), self.topic_id);
-                let request = FetchRequest {
+                let mut request = FetchRequest {
                     max_wait_ms: 500,
                     min_bytes: 1,
                     max_bytes: FETCH_BYTES,
@@ -341,7 +343,12 @@ impl Errand for Updater {
                 };
                 let by_id = self.topic_id != Uuid::ZERO;
                 let version = if by_id { self.fetch_version } else { self.fetch_version.min(BY_NAME_MAX) };
-                ask(self, now, &request, version, step);
+                // Replicas compact at different times.
+                let mut node = self.leader.expect("it was looked for first");
+                if self.done_since_heal.is_none() {
+                    node = self.racks.divert(&mut request, version, node);
+                }
+                self.kafka.request(now, node, &request, version, step);
             }
         }
         step

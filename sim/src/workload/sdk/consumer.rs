@@ -9,7 +9,7 @@ use kauri_client::{
 use kauri_core::ids::Offset;
 
 use super::{
-    super::{is_first, partitions::Partitions},
+    super::{is_first, partitions::Partitions, racks::Racks},
     Sockets, cluster_config, duration, instant, now,
 };
 use crate::{
@@ -61,6 +61,7 @@ impl Reader {
             wait_max: duration(*dice.pick(&[Span::milliseconds(500), Span::milliseconds(1_500)])),
             fetch_bytes: bytes * 4,
             partition_bytes: bytes,
+            rack: Racks::new(plan, "consumer", number).draw(),
             ..ConsumerConfig::default()
         };
         let cluster = cluster_config(&mut dice, plan.nodes.len(), &name);

@@ -15,7 +15,7 @@ use kauri_client::{
 use kauri_core::limits::OFFSETS_RETENTION;
 use kauri_protocol::ErrorCode;
 
-use super::{Sockets, cluster_config, instant, now};
+use super::{super::racks::Racks, Sockets, cluster_config, instant, now};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     dice::Dice,
@@ -50,6 +50,7 @@ pub(in crate::workload) struct Copiers {
     name: String,
     dice: Dice,
     cluster: ClusterConfig,
+    reading: ConsumerConfig,
     pause: Span,
     replicas: i16,
     assignor: Assignor,
@@ -80,11 +81,13 @@ impl Copiers {
         let cluster = cluster_config(&mut dice, plan.nodes.len(), &name);
         // A coordinator that is cut off must not cost the time that healing has.
         let cluster = ClusterConfig { request_timeout: cluster.request_timeout.min(Duration::from_secs(5)), ..cluster };
+        let rack = Racks::new(plan, "copiers", number).draw();
+        let reading = ConsumerConfig { read_committed: true, rack, ..ConsumerConfig::default() };
         Self {
             admin: Process::new(Admin::new(cluster.clone()), 0),
             is_creating: false,
             writer: Process::new(Producer::new(cluster.clone(), ProducerConfig::default()), 1),
-            reader: Process::new(Consumer::new(cluster.clone(), reading()), 2),
+            reader: Process::new(Consumer::new(cluster.clone(), reading.clone()), 2),
             copiers: Vec::new(),
             replicas: i16::try_from(plan.nodes.len().min(3)).expect("few"),
             assignor: *dice.pick(&[Assignor::Range, Assignor::CooperativeSticky]),
@@ -96,6 +99,7 @@ impl Copiers {
             name,
             dice,
             cluster,
+            reading,
             pause,
         }
     }
@@ -141,7 +145,10 @@ impl Copiers {
             ..TransactionConfig::new(&format!("{}-{number}", self.name))
         };
         Copier {
-            consumer: Process::new(GroupConsumer::new(self.cluster.clone(), reading(), group), 3 + 2 * number),
+            consumer: Process::new(
+                GroupConsumer::new(self.cluster.clone(), self.reading.clone(), group),
+                3 + 2 * number,
+            ),
             producer: Process::new(TransactionalProducer::new(self.cluster.clone(), config), 4 + 2 * number),
             end_at: None,
             is_in_transaction: false,
@@ -251,10 +258,6 @@ impl Copier {
         }
         Ok(self.is_ending)
     }
-}
-
-fn reading() -> ConsumerConfig {
-    ConsumerConfig { read_committed: true, ..ConsumerConfig::default() }
 }
 
 impl Client for Copiers {

@@ -26,7 +26,15 @@ use kauri_protocol::{
 };
 
 use self::ledger::{Ledger, Written};
-use super::{super::partitions::Partitions, errands::Errand, kafka::Kafka, wire};
+use super::{
+    super::{
+        partitions::Partitions,
+        racks::{RACK_VERSION, Racks},
+    },
+    errands::Errand,
+    kafka::Kafka,
+    wire,
+};
 use crate::{
     client::node_of,
     dice::Dice,
@@ -113,6 +121,7 @@ impl Instance {
 
 pub(in crate::workload) struct Transactor {
     kafka: Kafka<Step>,
+    racks: Racks,
     partitions: i32,
     replicas: i16,
     is_compacted: bool,
@@ -160,6 +169,7 @@ impl Transactor {
                 Partitions::of(&plan.workload),
                 dice,
             ),
+            racks: Racks::new(plan, "transactor", number),
             exists: false,
             nodes: BTreeMap::new(),
             instances,
@@ -605,8 +615,13 @@ impl Errand for Transactor {
                 self.send(now, node, &request, version, step);
                 self.asking = Some((target, request, version));
             }
-            (Step::Read { partition, from }, Some(node)) => {
-                let (request, version) = (self.fetch(partition, from), self.kafka.dice.range(4, 12) as i16);
+            (Step::Read { partition, from }, Some(mut node)) => {
+                let (mut request, mut version) = (self.fetch(partition, from), self.kafka.dice.range(4, 12) as i16);
+                // The last pass needs the leader's high watermark.
+                if self.unread.is_none() && self.racks.of_node(node).is_some() && self.kafka.dice.coin() {
+                    version = version.max(RACK_VERSION);
+                    node = self.racks.divert(&mut request, version, node);
+                }
                 self.kafka.request(now, node, &request, version, step);
             }
             _ => return self.find(now, target),
