@@ -14,6 +14,7 @@ public class Member {
                 "group.id", System.getenv("KAURI_GROUP"),
                 "auto.offset.reset", "earliest",
                 "session.timeout.ms", 6000,
+                "client.rack", System.getenv().getOrDefault("KAURI_CLIENT_RACK", ""),
                 // A partition that was added is found at the next refresh, after 5 minutes by default.
                 "metadata.max.age.ms", 30000,
                 "heartbeat.interval.ms", 2000);

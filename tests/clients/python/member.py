@@ -27,6 +27,7 @@ def confluent():
         "group.id": GROUP,
         "auto.offset.reset": "earliest",
         "session.timeout.ms": 6000,
+        "client.rack": os.environ.get("KAURI_CLIENT_RACK", ""),
         # A partition that was added is found at the next refresh, after 5 minutes by default.
         "topic.metadata.refresh.interval.ms": 30000,
         # Nodes come and go, and every lost connection would be a line.

@@ -41,6 +41,8 @@ pub struct Setup {
     pub advertised: Vec<String>,
     /// Whether the power of its disks can be cut, and what they are like then.
     pub disks: Option<DiskKind>,
+    /// Whether node N is in the rack `rack-N`.
+    pub racks: bool,
     /// Another binary than the usual one.
     pub binary: Option<PathBuf>,
     /// Variables for its processes.

@@ -45,6 +45,9 @@ impl Node {
         if let Some(advertised) = setup.advertised.get(id as usize - 1) {
             text += &format!("advertised = \"{advertised}\"\n");
         }
+        if setup.racks {
+            text += &format!("rack = \"rack-{id}\"\n");
+        }
         for (peer, port) in peers {
             text += &format!("[[nodes]]\nid = {peer}\naddress = \"127.0.0.1:{port}\"\n");
         }

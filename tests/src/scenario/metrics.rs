@@ -94,7 +94,7 @@ fn sum(cluster: &Cluster, name: &str, labels: &[(&str, &str)]) -> f64 {
 }
 
 /// Of all samples with these labels.
-fn read(node: &Node, name: &str, labels: &[(&str, &str)]) -> f64 {
+pub(super) fn read(node: &Node, name: &str, labels: &[(&str, &str)]) -> f64 {
     let (_, text) = get(node, "/metrics");
     let samples = text.lines().filter_map(|line| {
         let (series, value) = line.rsplit_once(' ')?;

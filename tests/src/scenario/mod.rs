@@ -12,6 +12,7 @@ mod delivery;
 mod doctor;
 mod feed;
 mod flip;
+mod follower_fetch;
 mod groups;
 mod hostile;
 mod kill;
@@ -90,6 +91,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
             let (Ok(copies), Ok(rounds)) = (copies.parse(), rounds.parse()) else { return usage() };
             return copiers::run(copies, rounds, words[1] == "--proxy", command);
         }
+        ["follower-fetch", "--", ref commands @ ..] => return follower_fetch::run(commands),
         ["delivery", ref options @ ..] => return delivery::run(options),
         ["connect", jars] => return connect::run(Extent::Quick, jars),
         ["connect", "--full", jars] => return connect::run(Extent::Full, jars),
@@ -113,6 +115,9 @@ fn usage() -> ExitCode {
     );
     eprintln!(
         "kauri-tests copiers [--proxy] COPIES ROUNDS -- COMMAND...\n  kills programs that copy a topic exactly once, and nodes; the proxy delivers requests late; see tests/clients/README.md"
+    );
+    eprintln!(
+        "kauri-tests follower-fetch -- COMMAND... -- COMMAND... -- COMMAND...\n  three members in three racks read from followers, and from leaders while their node is stopped"
     );
     eprintln!(
         "kauri-tests connect [--full] JARS\n  kills workers of Kafka Connect, whose jars are in this directory, and nodes"

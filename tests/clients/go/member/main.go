@@ -21,6 +21,7 @@ func main() {
 		kgo.ConsumeTopics(os.Getenv("KAURI_TOPIC")),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.SessionTimeout(6*time.Second),
+		kgo.Rack(os.Getenv("KAURI_CLIENT_RACK")),
 		// A partition that was added is found at the next refresh, after 5 minutes by default.
 		kgo.MetadataMaxAge(30*time.Second),
 		kgo.HeartbeatInterval(2*time.Second),

@@ -1,0 +1,97 @@
+//! Third-party consumers with a rack: their records come from the follower in that rack, and from leaders when it stops.
+//!
+//! Each node is a rack with one consumer, so the bytes that a node has served as a follower belong to one client. A consumer
+//! is a group member (tests/clients/README.md) that takes its rack from `KAURI_CLIENT_RACK`.
+
+use std::{
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kauri_protocol::records::{BatchBuilder, Compression, Producer};
+
+use super::{
+    members::{Member, Work},
+    metrics,
+};
+use crate::{
+    cluster::{Cluster, Setup},
+    kafka::Client,
+    patience::until,
+};
+
+const TOPIC: &str = "racked";
+const NODES: usize = 3;
+const PARTITIONS: i32 = 3;
+const RECORDS: usize = 10;
+/// Less than the five minutes after which clients ask the leader again by themselves.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// `commands`: a consumer for each node, separated by `--`.
+pub(super) fn run(commands: &[&str]) -> ExitCode {
+    let commands: Vec<&[&str]> = commands.split(|word| *word == "--").collect();
+    assert_eq!(commands.len(), NODES, "one command for each node");
+    let configuration = "group_initial_rebalance_delay_ms = 0".to_owned();
+    let mut cluster = Cluster::start_as(NODES, &Setup { configuration, racks: true, ..Setup::default() });
+    let bootstrap = cluster.bootstrap();
+    let mut client = Client::new(&bootstrap, PATIENCE);
+    client.create_topic(TOPIC, PARTITIONS, 3);
+    let mut builder = BatchBuilder::new(Compression::None);
+    for _ in 0..RECORDS {
+        builder.append(-1, None, Some(&Bytes::from_static(b"value")), &[]).expect("it is small");
+    }
+    let batch = builder.build(Producer::default()).expect("it has records");
+    let works: [Work; NODES] = Default::default();
+    let mut written = 0;
+    let mut write = |client: &mut Client| {
+        for partition in 0..PARTITIONS {
+            client.produce(TOPIC, partition, &batch);
+            written += RECORDS;
+        }
+        written
+    };
+    let await_consumers = |written: usize| {
+        for (work, command) in works.iter().zip(&commands) {
+            let what = format!("{written} records from {}", command.join(" "));
+            until(&what, PATIENCE, || (work.records().len() == written).then_some(()));
+        }
+    };
+
+    // One round is there before the consumers, and they wait for the other one.
+    let backlog = write(&mut client);
+    let first_leaders = leaders(&bootstrap);
+    let start = |(node, (command, work)): (usize, (&&[&str], &Work))| {
+        let rack = format!("KAURI_CLIENT_RACK=rack-{node}");
+        Member::start(&[&["env", &rack], *command].concat(), &bootstrap, TOPIC, &format!("rack-{node}"), work)
+    };
+    let members: Vec<Member> = (1..).zip(commands.iter().zip(&works)).map(start).collect();
+    await_consumers(backlog);
+    await_consumers(write(&mut client));
+    let last_leaders = leaders(&bootstrap);
+    for node in &cluster.nodes {
+        let both = first_leaders.iter().zip(&last_leaders);
+        let followed = both.filter(|(first, last)| first == last && **last != node.id).count();
+        let served = metrics::read(node, "kauri_follower_fetch_bytes_total", &[]);
+        println!("node {} follows {followed} partitions and has served {served} bytes of them", node.id);
+        assert!(followed > 0 && served >= (2 * followed * batch.len()) as f64, "leaders have served some records");
+    }
+
+    for id in (1..).take(NODES) {
+        let began = Instant::now();
+        assert!(cluster.node(id).terminate().success(), "node {id} stops");
+        await_consumers(write(&mut Client::new(&bootstrap, PATIENCE)));
+        println!("node {id} is stopped: all consumers have new records after {:.1} s", began.elapsed().as_secs_f64());
+        cluster.node(id).start();
+        cluster.wait_until_ready();
+    }
+    members.into_iter().for_each(Member::end);
+    assert!(works.iter().all(|work| work.records().values().all(|times| *times == 1)), "each record is read once");
+    cluster.assert_all_running();
+    ExitCode::SUCCESS
+}
+
+fn leaders(bootstrap: &str) -> Vec<i32> {
+    let mut client = Client::new(bootstrap, PATIENCE);
+    (0..PARTITIONS).map(|partition| client.leader_id(TOPIC, partition)).collect()
+}
