@@ -30,7 +30,7 @@ const fn api(key: i16, name: &'static str, versions: (i16, i16), note: &'static 
 #[rustfmt::skip]
 const KAFKA: &[KafkaApi] = &[
     api(0, "Produce", (3, 13), "One batch of format 2 per partition. librdkafka switches compression off if 0 is not advertised; a request below 3 is refused. Version 12 adds its partitions to the transaction. Version 13 has topic ids."),
-    api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on. 17 and 18 are for followers."),
+    api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on, [from followers](follower-fetch.md) from 11 on. 17 and 18 are for replication between Kafka's brokers."),
     api(2, "ListOffsets", (1, 11), "Earliest, latest, by timestamp, largest timestamp. Linearizable. Later versions belong to remote storage."),
     api(3, "Metadata", (0, 13), "Creates missing topics if both sides allow it. A topic is called unknown only after a majority of the metadata group confirmed it; LEADER_NOT_AVAILABLE if that takes over 2 s."),
     api(8, "OffsetCommit", (2, 10), "On a majority before the answer; reads are linearizable."),
