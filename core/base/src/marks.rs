@@ -136,6 +136,10 @@ sites! {
         SpentReplicaReported = "spent-replica-reported",
         /// A leader handed over because a move removes its replica.
         LeaderMovedAway = "leader-moved-away",
+        /// A follower serves records to a consumer in its rack.
+        FollowerServed = "follower-served",
+        /// A follower sends a consumer back to the leader.
+        ConsumerSentBack = "consumer-sent-back",
         /// A coordinator aborts a transaction that has timed out.
         TransactionTimedOut = "transaction-timed-out",
         /// A transactional request is refused because its producer last used another connection.

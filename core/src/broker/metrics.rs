@@ -28,6 +28,7 @@ impl Broker {
         self.measure_transactions(now, families);
         self.measure_storage(now, families);
         self.measure_moves(now, families);
+        self.follower_fetch.measure(families);
         families.push(self.security.audit.measure());
     }
 

@@ -16,6 +16,7 @@ mod dynamic_configs;
 mod early;
 mod elastic;
 mod first_records;
+mod follower_fetch;
 mod groups;
 mod hibernation;
 mod hostile;

@@ -78,6 +78,7 @@ impl Plan {
         draw_ages(seed, &mut plan.workload.trimmers);
         plan.workload.slow_down(draw_slowness(seed));
         plan.rare = draw_rare(seed);
+        plan.configuration.racks = *Dice::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
         // Users and ACLs may be lost with the metadata.
         if !has_disaster && !plan.budget.over {
             plan.workload.auditor = draw_auditor(seed);
