@@ -110,11 +110,12 @@ impl Removal {
                 }
                 Stage::RemovalStarted
             }
-            Stage::RemovalStarted => {
+            // Also if it looks empty: a start, or a process that was killed, may have removed files without a sync.
+            Stage::Removing(_) | Stage::RemovalStarted => {
                 self.operations.start(DiskAction::SyncDirectory { directory }, effects, ids);
                 Stage::Syncing
             }
-            Stage::Removing(_) | Stage::Syncing | Stage::Done => Stage::Done,
+            Stage::Syncing | Stage::Done => Stage::Done,
             Stage::Listing => unreachable!("the listing is in flight"),
         };
     }
@@ -122,6 +123,10 @@ impl Removal {
     /// Returns false if the operation is not one of these.
     pub fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
         if let Some(operation) = self.operations.take(id) {
+            // A group that never wrote a file has no directory.
+            if matches!((&self.stage, &result), (Stage::Syncing, Err(DiskError::NotFound))) {
+                return Ok(true);
+            }
             match operation.check(result)? {
                 DiskOutput::List(files) => {
                     let files = files.into_iter().map(|(file, _)| file).collect();

@@ -115,12 +115,15 @@ mod tests {
     use super::*;
     use crate::io::DiskAction;
 
+    const SYNC: &str = "sync";
+
     fn listed(effects: &mut Effects) -> Vec<(OperationId, String)> {
         let operations = effects.disk.drain(..);
         operations
             .map(|operation| match operation.action {
                 DiskAction::List { directory } => (operation.id, directory.path()),
-                other => panic!("nothing but listings: {other:?}"),
+                DiskAction::SyncDirectory { .. } => (operation.id, SYNC.to_owned()),
+                other => panic!("there is no file to remove: {other:?}"),
             })
             .collect()
     }
@@ -143,7 +146,7 @@ mod tests {
     fn few_groups_are_removed_at_a_time_and_all_in_the_end() {
         let (mut effects, mut ids) = (Effects::default(), OperationIds::default());
         let mut removals = Removals::new((0..1000).map(GroupId));
-        let mut listings = 0;
+        let mut syncs = 0;
         loop {
             removals.poll(WriteNumber(0), &mut effects, &mut ids);
             let operations = listed(&mut effects);
@@ -151,12 +154,13 @@ mod tests {
             if operations.is_empty() {
                 break;
             }
-            listings += operations.len();
-            for (id, _) in operations {
-                removals.handle(id, Ok(DiskOutput::List(Vec::new()))).unwrap();
+            for (id, what) in operations {
+                syncs += usize::from(what == SYNC);
+                let result = if what == SYNC { Err(DiskError::NotFound) } else { Ok(DiskOutput::List(Vec::new())) };
+                removals.handle(id, result).unwrap();
             }
         }
-        assert_eq!(listings, 1000);
+        assert_eq!(syncs, 1000);
         assert!(removals.all.is_empty() && removals.operations.is_empty() && removals.begun.is_empty());
     }
 }
