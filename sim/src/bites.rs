@@ -134,10 +134,20 @@ kinds! {
     ClockJump = "clock_jump",
     /// A node was told that its disk has little free space.
     LowDisk = "low_disk",
-    /// A partition got another target.
+    /// The operator gave a partition another target.
     Reassigned = "reassigned",
-    /// A node got another intent.
-    NodeIntent = "node_intent",
+    /// A move was cancelled.
+    Cancelled = "cancelled",
+    /// A partition is not pinned any more.
+    Unpinned = "unpinned",
+    /// The balancer gave a partition another target.
+    Balanced = "balanced",
+    /// A node was cordoned.
+    Cordoned = "cordoned",
+    /// The maintenance of a node began.
+    Maintenance = "maintenance",
+    /// A node began to leave.
+    Leaving = "leaving",
     /// A node joined a cluster that had formed.
     NodeJoined = "node_joined",
     /// A node was removed from its cluster.
@@ -165,10 +175,12 @@ impl Fault {
             Self::Disaster { .. } => Bite::Disaster,
             Self::ClockJump { .. } => Bite::ClockJump,
             Self::LowDisk { .. } => Bite::LowDisk,
-            Self::Operator(Operation::Reassign { .. } | Operation::Cancel { .. } | Operation::Unpin) => {
-                Bite::Reassigned
-            }
-            Self::Operator(_) => Bite::NodeIntent,
+            Self::Operator(Operation::Reassign { .. }) => Bite::Reassigned,
+            Self::Operator(Operation::Cancel { .. }) => Bite::Cancelled,
+            Self::Operator(Operation::Unpin) => Bite::Unpinned,
+            Self::Operator(Operation::Cordon { .. }) => Bite::Cordoned,
+            Self::Operator(Operation::Maintenance { .. }) => Bite::Maintenance,
+            Self::Operator(Operation::Remove { .. }) => Bite::Leaving,
         }
     }
 }

@@ -8,11 +8,11 @@ use kauri_core::{
     config::BalanceMode,
     ids::{DirectoryId, GroupId, LogIndex, NodeId, ReplicaId},
     io::{DiskSpace, Exit, Input},
-    metadata::{MetadataImage, Node as Member},
+    metadata::{MetadataImage, MoveCause, NodeIntent, Partition},
 };
 
 use crate::{
-    bites::Bite,
+    bites::{Bite, Bites},
     check::{
         inside::{committed_is_durable, moves::Moves},
         placement_converges::{self, Machine},
@@ -68,16 +68,10 @@ impl<C: Core> World<C> {
         let Some(image) = core.image() else { return Ok(()) };
         if image.version() > state.moves.image().version() {
             let old = state.moves.follow_image(image)?;
-            let is_moved = |group, number| old.partition_of_group(group).is_some_and(|it| it.assignment != number);
-            let moved = image.partitions().filter(|it| is_moved(it.group, it.assignment)).count();
-            (0..moved).for_each(|_| self.bites.add(Bite::Reassigned));
-            let has_new_intent = |node: &Member| old.node(node.id).is_some_and(|it| it.intent != node.intent);
-            self.bites.add_if(image.nodes().any(has_new_intent), Bite::NodeIntent);
-            if old.cluster().is_some() {
-                self.bites.add_if(image.nodes().any(|node| old.node(node.id).is_none()), Bite::NodeJoined);
-                self.bites.add_if(old.nodes().any(|node| image.node(node.id).is_none()), Bite::NodeRemoved);
-            }
-            if moved > 0 || old.metadata_assignment() != image.metadata_assignment() {
+            count_changes(&old, image, &mut self.bites);
+            let is_moved =
+                |new: &Partition| old.partition_of_group(new.group).is_some_and(|it| it.assignment != new.assignment);
+            if image.partitions().any(is_moved) || old.metadata_assignment() != image.metadata_assignment() {
                 state.changed_at = self.schedule.now();
             }
         }
@@ -231,6 +225,30 @@ impl<C: Core> World<C> {
         let keepers = keepers.filter_map(|(group, _, id)| Some((group, (0..nodes).find(|it| node_id(*it) == id)?)));
         self.copies.set_keepers(keepers.collect());
     }
+}
+
+fn count_changes(old: &MetadataImage, new: &MetadataImage, bites: &mut Bites) {
+    for partition in new.partitions() {
+        let Some(before) = old.partition_of_group(partition.group) else { continue };
+        bites.add_if(before.is_pinned && !partition.is_pinned, Bite::Unpinned);
+        if let Some(moving) = partition.moving.as_ref().filter(|_| before.nodes() != partition.nodes()) {
+            bites.add(match moving.cause {
+                MoveCause::Operator => Bite::Reassigned,
+                MoveCause::Cancellation => Bite::Cancelled,
+                _ => Bite::Balanced,
+            });
+        }
+    }
+    for node in new.nodes().filter(|_| old.cluster().is_some()) {
+        match (old.node(node.id).map(|before| before.intent == node.intent), node.intent) {
+            (None, _) => bites.add(Bite::NodeJoined),
+            (Some(true), _) | (_, NodeIntent::Active) => {}
+            (_, NodeIntent::Cordoned) => bites.add(Bite::Cordoned),
+            (_, NodeIntent::Maintenance) => bites.add(Bite::Maintenance),
+            (_, NodeIntent::Leaving) => bites.add(Bite::Leaving),
+        }
+    }
+    bites.add_if(old.nodes().any(|node| new.node(node.id).is_none()), Bite::NodeRemoved);
 }
 
 fn node_of(image: &MetadataImage, group: GroupId, replica: ReplicaId) -> Option<NodeId> {

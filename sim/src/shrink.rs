@@ -188,7 +188,7 @@ mod tests {
 
     fn shrunk(jobs: usize, goes_on: &(dyn Fn() -> bool + Sync)) -> Failing {
         let mut plan = Plan::draw(1);
-        while plan.nodes.len() < 3 {
+        while plan.nodes.len() < 3 || plan.elastic.is_some() {
             plan = Plan::draw(plan.seed + 1);
         }
         let jump = |at: u64| TimedFault {

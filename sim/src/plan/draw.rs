@@ -655,9 +655,10 @@ mod tests {
 
     #[test]
     fn nobody_remembers_commits_that_most_clocks_call_old() {
-        let plan = Plan::draw(30323);
-        assert_eq!(plan.nodes.len(), 1);
-        assert!(plan.workload.members.is_empty() && plan.workload.committers.is_empty());
+        let leaping = (0..200).map(Plan::draw).filter(|plan| plan.agreed_time().may_leap(OFFSETS_RETENTION));
+        let leaping: Vec<Workload> = leaping.map(|plan| plan.workload).collect();
+        assert!(leaping.len() > 10);
+        assert!(leaping.iter().all(|workload| workload.members.is_empty() && workload.committers.is_empty()));
         let with_groups = (0..200).map(Plan::draw).filter(|plan| !plan.workload.members.is_empty());
         assert!(with_groups.count() > 60, "many seeds have a group");
     }

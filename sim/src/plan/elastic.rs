@@ -11,7 +11,7 @@ use kauri_core::{
 };
 
 use super::{
-    CrashKind, Fault, MediaKind, Plan, Swarm, TimedFault,
+    CrashKind, DiskFault, Fault, MediaKind, Plan, Swarm, TimedFault,
     draw::{CHAOS, LAST_END, QUIET_START},
     fields::{Fields, LineError},
     text::{joined, list},
@@ -215,6 +215,7 @@ impl Plan {
         self.draw_removals(shape);
         self.draw_intents();
         self.draw_reassignments(shape);
+        self.draw_interruptions();
         self.draw_low_disks();
         self.draw_long_crash();
         self.faults.sort_by_key(|fault| fault.at);
@@ -340,6 +341,30 @@ impl Plan {
                 self.add(when, Fault::Operator(Operation::Unpin));
             }
             at += Span::milliseconds(1) + dice.exponential(mean);
+        }
+    }
+
+    /// Faults that come while the moves of an entry are under way. Most moves take about a second.
+    fn draw_interruptions(&mut self) {
+        let mut dice = Dice::new(self.seed, "plan interruptions", 0, 0);
+        let percent = *dice.pick(&[0, 10, 30]);
+        let moves =
+            self.operations().filter(|(_, it)| matches!(it, Operation::Reassign { .. } | Operation::Remove { .. }));
+        for at in moves.map(|(at, _)| at).collect::<Vec<_>>() {
+            if dice.below(100) >= percent {
+                continue;
+            }
+            let (at, lasting) = (at + dice.span(Span::ZERO, Span::seconds(2)), dice.exponential(Span::seconds(1)));
+            let mut nodes = self.likely_members(at, &mut dice);
+            let node = nodes[0];
+            nodes.truncate(*dice.pick(&[1, 1, usize::MAX]));
+            let fault = match dice.below(4) {
+                0 => Fault::Crash { nodes, kind: CrashKind::Process, down: lasting },
+                1 => Fault::Crash { nodes, kind: CrashKind::Power, down: lasting },
+                2 => Fault::Disk { node, fault: DiskFault::Broken { read_only: false, lasting } },
+                _ => Fault::Pause { node, lasting: lasting * 3 },
+            };
+            self.add(at, fault);
         }
     }
 

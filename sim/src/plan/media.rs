@@ -434,7 +434,7 @@ mod tests {
     #[test]
     fn a_plan_with_damage_has_copies_and_a_budget() {
         let swarm: Swarm = "all+within".parse().unwrap();
-        for seed in 0..100 {
+        for seed in (0..100).filter(|seed| !Plan::is_elastic_seed(*seed)) {
             let plan = Plan::draw_with(seed, &swarm);
             let nodes = plan.nodes.len() as u32;
             assert!(plan.workload.topics.iter().all(|topic| topic.replicas >= nodes.min(3)), "seed {seed}");

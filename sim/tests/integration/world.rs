@@ -410,7 +410,12 @@ fn every_kind_of_fault_bites_in_some_seed() {
         // Its nodes and replicas stay where they are.
         Bite::LowDisk,
         Bite::Reassigned,
-        Bite::NodeIntent,
+        Bite::Cancelled,
+        Bite::Unpinned,
+        Bite::Balanced,
+        Bite::Cordoned,
+        Bite::Maintenance,
+        Bite::Leaving,
         Bite::NodeJoined,
         Bite::NodeRemoved,
     ];
