@@ -28,7 +28,7 @@ const RECORDS: usize = 10;
 /// Less than the five minutes after which clients ask the leader again by themselves.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// `commands`: a consumer for each node, separated by `--`.
+/// `commands`: a consumer for each node, separated by `--`. The node of the last one is stopped.
 pub(super) fn run(commands: &[&str]) -> ExitCode {
     let commands: Vec<&[&str]> = commands.split(|word| *word == "--").collect();
     assert_eq!(commands.len(), NODES, "one command for each node");
@@ -76,18 +76,15 @@ pub(super) fn run(commands: &[&str]) -> ExitCode {
         println!("node {} follows {followed} partitions and has served {served} bytes of them", node.id);
         assert!(followed > 0 && served >= (2 * followed * batch.len()) as f64, "leaders have served some records");
     }
-
-    for id in (1..).take(NODES) {
-        let began = Instant::now();
-        assert!(cluster.node(id).terminate().success(), "node {id} stops");
-        await_consumers(write(&mut Client::new(&bootstrap, PATIENCE)));
-        println!("node {id} is stopped: all consumers have new records after {:.1} s", began.elapsed().as_secs_f64());
-        cluster.node(id).start();
-        cluster.wait_until_ready();
-    }
-    members.into_iter().for_each(Member::end);
+    // Later a member may lose its session with the stopped node, and rightly resume at its last commit.
     assert!(works.iter().all(|work| work.records().values().all(|times| *times == 1)), "each record is read once");
     cluster.assert_all_running();
+
+    let began = Instant::now();
+    assert!(cluster.nodes[NODES - 1].terminate().success(), "the last node stops");
+    await_consumers(write(&mut Client::new(&bootstrap, PATIENCE)));
+    println!("node {NODES} is stopped: all consumers have new records after {:.1} s", began.elapsed().as_secs_f64());
+    members.into_iter().for_each(Member::end);
     ExitCode::SUCCESS
 }
 

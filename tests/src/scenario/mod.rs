@@ -117,7 +117,7 @@ fn usage() -> ExitCode {
         "kauri-tests copiers [--proxy] COPIES ROUNDS -- COMMAND...\n  kills programs that copy a topic exactly once, and nodes; the proxy delivers requests late; see tests/clients/README.md"
     );
     eprintln!(
-        "kauri-tests follower-fetch -- COMMAND... -- COMMAND... -- COMMAND...\n  three members in three racks read from followers, and from leaders while their node is stopped"
+        "kauri-tests follower-fetch -- COMMAND... -- COMMAND... -- COMMAND...\n  three members in three racks read from followers, and the last one from leaders when its node stops"
     );
     eprintln!(
         "kauri-tests connect [--full] JARS\n  kills workers of Kafka Connect, whose jars are in this directory, and nodes"
