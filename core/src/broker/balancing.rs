@@ -109,7 +109,7 @@ impl Load {
     fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         out.put_option(self.disk, |disk, out| {
-            [disk.total_bytes, disk.free_bytes].into_iter().for_each(|n| out.put_u64(n))
+            [disk.total_bytes, disk.free_bytes].into_iter().for_each(|n| out.put_u64(n));
         });
         out.put_bool(self.is_deleting);
         out.put_count(self.replicas.len());
@@ -288,10 +288,10 @@ impl Broker {
             match &partition.change {
                 Change::To(nodes, cause) => {
                     info!(self.logger, "the balancer moves a partition"; "group" => partition.group.0,
-                    "to" => ?nodes.iter().map(|node| node.0).collect::<Vec<_>>(), "cause" => cause.name())
+                    "to" => ?nodes.iter().map(|node| node.0).collect::<Vec<_>>(), "cause" => cause.name());
                 }
                 Change::Cancel | Change::Unpin => {
-                    info!(self.logger, "the balancer cancels a move"; "group" => partition.group.0)
+                    info!(self.logger, "the balancer cancels a move"; "group" => partition.group.0);
                 }
             }
         }

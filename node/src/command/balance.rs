@@ -106,10 +106,10 @@ fn text(balance: &Balance, rows: usize) -> String {
     }
     match balance.mode.parse() {
         Ok(BalanceMode::Suggest) => {
-            lines.push("  only removals start; `kauri balance --mode auto` starts all".to_owned())
+            lines.push("  only removals start; `kauri balance --mode auto` starts all".to_owned());
         }
         Ok(BalanceMode::Off) => {
-            lines.push("  only removals are planned; `kauri balance --mode suggest` plans all".to_owned())
+            lines.push("  only removals are planned; `kauri balance --mode suggest` plans all".to_owned());
         }
         Ok(BalanceMode::Auto) | Err(_) => {}
     }

@@ -5,11 +5,12 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io::{self, IsTerminal, Write},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 /// Between two requests of a command that watches.
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);

@@ -3,7 +3,7 @@
 //! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes on
 //! when the command ends.
 
-use std::time::Instant;
+use tokio::time::Instant;
 
 use clap::{Args, Subcommand};
 use kauri_client::{

@@ -226,7 +226,7 @@ mod tests {
     /// Whether the acceptor takes a link that was meant for node 2.
     async fn links(from: &NodeSecurity, to: &NodeSecurity) -> bool {
         let (dialled, accepted) = sockets().await;
-        let (_, accepted) = tokio::join!(from.connect_peer(dialled, NodeId(2)), to.accept_peer(accepted));
+        let (_, accepted) = tokio::join!(from.connect_peer(dialled, Some(NodeId(2))), to.accept_peer(accepted));
         accepted.is_ok_and(|socket| socket.is_some())
     }
 

@@ -340,6 +340,7 @@ mod tests {
             against: None,
             junit: None,
             reach_all: false,
+            elastic: false,
         }
     }
 

@@ -27,7 +27,6 @@ pub enum SectionKind {
 
 /// One section of a frame.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "sections are decoded one at a time and nearly all are Raft messages")]
 pub enum Section {
     Hello(Hello),
     Raft(Envelope, Message),

@@ -436,7 +436,7 @@ fn guests_are_dialled_at_the_address_that_they_tell_and_are_bounded_and_forgotte
     let mut door = Door::new();
     door.peers.admit_guests(addresses(&[A, B, C]));
     let guests = 100..100 + limits::PEER_GUESTS_MAX as i32;
-    let mut dialled = std::collections::BTreeSet::new();
+    let mut dialled = BTreeSet::new();
     let mut introduce = |door: &mut Door, node: i32| {
         let link = LinkId(node as u64);
         door.input(Input::LinkAccepted { link });
@@ -455,7 +455,7 @@ fn guests_are_dialled_at_the_address_that_they_tell_and_are_bounded_and_forgotte
     assert!(guests.clone().all(|node| introduce(&mut door, node)));
     assert!(!introduce(&mut door, guests.end));
     assert_eq!(door.peers.others().collect::<Vec<_>>(), [B, C]);
-    door.now.monotonic = door.now.monotonic + std::time::Duration::from_secs(11);
+    door.now.monotonic = door.now.monotonic + Duration::from_secs(11);
     door.peers.tick(door.now);
     assert!(introduce(&mut door, guests.end + 1));
 }
