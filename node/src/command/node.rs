@@ -3,15 +3,13 @@
 //! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes on
 //! when the command ends.
 
-use tokio::time::Instant;
-
 use clap::{Args, Subcommand};
 use kauri_client::{
     admin::{AdminError, Balance, NodeChange, NodeIntent},
     tokio::admin,
 };
 use kauri_protocol::error::ErrorCode;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     cluster::{Cluster, block_on, failed},
