@@ -170,6 +170,16 @@ pub const GROUP_BATCH_BYTES: usize = 1 << 20;
 /// What the groups of one partition take in an image before they get no new members and offsets: what known members say
 /// may grow a little more, and all of it has to fit into a transfer.
 pub const GROUPS_BYTES_MAX: usize = 12 << 20;
+/// Beyond this, known members cannot make the groups of a partition grow either.
+pub const GROUPS_BYTES_HARD_MAX: usize = 2 * GROUPS_BYTES_MAX;
+/// What the members of one consumer group take, so that one group cannot fill its partition.
+pub const GROUP_MEMBERS_BYTES_MAX: usize = GROUPS_BYTES_MAX / 2;
+/// A connection is closed if it keeps more than so many bytes of requests behind a Fetch, JoinGroup or SyncGroup for so long.
+/// The client chooses how long those wait, and all connections share the memory for requests.
+pub const CLIENT_BACKLOG_BYTES_MAX: usize = 64 << 10;
+pub const CLIENT_BACKLOG_MAX: Duration = Duration::from_secs(10);
+/// A fetch waits only briefly if more of its partitions cannot be read: each costs memory meanwhile.
+pub const FETCH_UNREADABLE_MAX: usize = 1000;
 /// What a node tells of single groups when it is asked how it is.
 pub const GROUP_SAMPLES_MAX: usize = 20_000;
 /// Kafka's offset.metadata.max.bytes: what a client may remember with an offset.

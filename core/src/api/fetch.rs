@@ -33,7 +33,7 @@ use crate::{
         logs::{ReadOutcome, ReadStart},
     },
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
-    limits::{FETCH_BYTES_MAX, NODE_TEXT_BYTES_MAX},
+    limits::{FETCH_BYTES_MAX, FETCH_UNREADABLE_MAX, NODE_TEXT_BYTES_MAX},
     log::segment::Read,
     metadata::security::QuotaKey,
     time::{Monotonic, Now},
@@ -219,6 +219,8 @@ struct Evaluated {
     repeats: bool,
     /// Partitions that can be read, or will be in a moment.
     readable: usize,
+    /// Partitions of topics that do not exist, as the client knows.
+    unknown: usize,
 }
 
 impl Evaluated {
@@ -231,7 +233,10 @@ impl Evaluated {
             }
             failure if failure != target.told => self.has_news = true,
             // Who waits is woken when there is such a topic.
-            Some(Failure { error: ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId, .. }) => {}
+            Some(Failure { error: ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId, .. }) => {
+                self.unknown += 1;
+                self.repeats |= self.unknown > FETCH_UNREADABLE_MAX;
+            }
             Some(_) => self.repeats = true,
         }
     }
@@ -273,8 +278,17 @@ impl Pending {
     fn evaluate(&mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Evaluated {
         let room = broker.response_room();
         let limit = self.bytes_max.min(room.bytes);
-        let mut sum =
-            Evaluated { room, limit, bytes: 0, read_bytes: 0, reads: 0, has_news: false, repeats: false, readable: 0 };
+        let mut sum = Evaluated {
+            room,
+            limit,
+            bytes: 0,
+            read_bytes: 0,
+            reads: 0,
+            has_news: false,
+            repeats: false,
+            readable: 0,
+            unknown: 0,
+        };
         self.answers.clear();
         self.routes.clear();
         self.aborted = AbortedTransactions::default();
@@ -430,6 +444,7 @@ impl Pending {
             self.phase = Phase::Listing;
             return wait(self, resume);
         }
+        broker.fetch_sessions.respond(self.session);
         let mut response = FetchResponse {
             session_id: match self.session {
                 Session::None => 0,

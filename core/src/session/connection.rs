@@ -14,7 +14,7 @@ use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Uns
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, RequestId},
-    limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX, REQUEST_ARRAYS_BYTES_MAX},
+    limits::{CLIENT_BACKLOG_BYTES_MAX, CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX, REQUEST_ARRAYS_BYTES_MAX},
     security::Transport,
     time::Monotonic,
 };
@@ -48,6 +48,8 @@ pub enum CloseReason {
     SilentFailure,
     #[error("it does not take its answers")]
     Stalled,
+    #[error("it keeps large requests behind one that waits: use another connection for them")]
+    Backlog,
     #[error("cluster metadata is not loaded yet: another one may serve the client")]
     NotServing,
     /// The audit log has the reason.
@@ -88,6 +90,8 @@ pub(super) struct Connection {
     /// Started requests in order, the first being `first_sequence`.
     started: VecDeque<Slot>,
     first_sequence: u64,
+    /// Of the frames whose credit has not been returned.
+    frame_bytes: usize,
     unsent: Unsent,
     /// Nothing that follows this request starts before it is answered. So a connection holds the records of one fetch at
     /// most, as in Kafka, and no request overtakes a login.
@@ -104,6 +108,8 @@ pub(super) struct Connection {
 #[derive(Debug)]
 struct Slot {
     frame_bytes: usize,
+    /// Its client has chosen how long it waits.
+    is_long_poll: bool,
     reply: Option<Reply>,
 }
 
@@ -142,6 +148,7 @@ impl Connection {
             waiting: VecDeque::new(),
             started: VecDeque::new(),
             first_sequence: 0,
+            frame_bytes: 0,
             unsent: Unsent::default(),
             alone: None,
             is_throttled: false,
@@ -166,7 +173,7 @@ impl Connection {
 
     /// Closes the connection behind the responses of the requests that have started.
     pub(super) fn close_behind(&mut self, frame_bytes: usize, reason: CloseReason) {
-        self.started.push_back(Slot { frame_bytes, reply: Some(Reply::Close(reason)) });
+        self.started.push_back(Slot { frame_bytes, is_long_poll: false, reply: Some(Reply::Close(reason)) });
         self.closing = true;
         self.waiting.clear();
     }
@@ -184,8 +191,20 @@ impl Connection {
     pub(super) fn receive(&mut self, frame: Bytes) {
         if !self.closing && !self.ended {
             self.ended = frame.len() < HEADER_BYTES_MIN;
+            self.frame_bytes += frame.len();
             self.waiting.push_back(frame);
         }
+    }
+
+    /// Whether its requests hold more memory than every connection may have.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.frame_bytes > CLIENT_BACKLOG_BYTES_MAX
+    }
+
+    /// Whether they do so behind a request that waits as long as the client likes.
+    pub(super) fn has_backlog_behind_long_poll(&self) -> bool {
+        let first = self.started.front().filter(|slot| slot.is_long_poll);
+        first.is_some_and(|slot| self.frame_bytes - slot.frame_bytes > CLIENT_BACKLOG_BYTES_MAX)
     }
 
     pub(super) fn written(&mut self, bytes: usize) {
@@ -250,7 +269,8 @@ impl Connection {
         let frame_bytes = frame.len();
         match parse(now, id, &mut self.client, frame) {
             Ok(request) => {
-                self.started.push_back(Slot { frame_bytes, reply: None });
+                let is_long_poll = matches!(request.context.api, ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
+                self.started.push_back(Slot { frame_bytes, is_long_poll, reply: None });
                 if matches!((self.budget_of)(request.context.api), Budget::Records | Budget::Login) {
                     self.alone = Some(id.sequence);
                 }
@@ -269,6 +289,7 @@ impl Connection {
             let slot = self.started.pop_front().expect("it was just looked at");
             self.first_sequence += 1;
             out.credit += slot.frame_bytes;
+            self.frame_bytes -= slot.frame_bytes;
             let reply = slot.reply.expect("it was just looked at");
             let held_bytes = reply.held_bytes();
             match reply {

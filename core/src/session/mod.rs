@@ -35,8 +35,8 @@ use crate::{
     ids::{ConnectionId, RequestId},
     io::{ClientSend, Effects},
     limits::{
-        CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
-        RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES,
+        CLIENT_BACKLOG_MAX, CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX,
+        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES,
     },
     metadata::security::SecurityState,
     security::Transport,
@@ -69,6 +69,8 @@ pub struct Sessions {
     /// Connections that may have answers to send or credit to return.
     touched: BTreeSet<ConnectionId>,
     stalls: Stalls,
+    /// Connections with a backlog of requests, and since when none of those was answered.
+    backlogs: Stalls,
     requires_login: bool,
     /// Connections that have yet to log in, and until when. Drivers number connections in the order in which they report
     /// them, so the first is the oldest.
@@ -95,6 +97,7 @@ impl Sessions {
             await_answer_room: BTreeSet::new(),
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
+            backlogs: Stalls::default(),
             requires_login,
             strangers: BTreeMap::new(),
             logins: Vec::new(),
@@ -196,6 +199,7 @@ impl Sessions {
         let connection = self.connections.remove(&id)?;
         self.held_bytes -= connection.held_bytes();
         self.stalls.remove(id);
+        self.backlogs.remove(id);
         self.strangers.remove(&id);
         if connection.is_throttled {
             self.throttled.retain(|(.., of), _| *of != id);
@@ -273,6 +277,9 @@ impl Sessions {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.heard(now.monotonic);
             connection.receive(frame);
+            if connection.has_backlog() {
+                self.backlogs.given(id, now.monotonic);
+            }
             self.ready.insert(id);
         }
     }
@@ -392,6 +399,11 @@ impl Sessions {
             }
             if out.credit > 0 {
                 effects.client_credits.push((id, out.credit));
+                if connection.has_backlog() {
+                    self.backlogs.took(id, now.monotonic);
+                } else {
+                    self.backlogs.remove(id);
+                }
             }
             if let Some(reason) = out.close {
                 effects.client_closes.push(id);
@@ -406,11 +418,20 @@ impl Sessions {
 
     /// Closes clients that have taken nothing for too long: any for [`CLIENT_STALL_MAX`], and while others wait for the
     /// memory the slowest of those that have not for [`CLIENT_STALL_CROWDED_MAX`]. Also closes those that have not logged in
-    /// within [`LOGIN_TIMEOUT`].
+    /// within [`LOGIN_TIMEOUT`], or keep a backlog behind a long poll for [`CLIENT_BACKLOG_MAX`].
     pub fn close_stalled(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         let mut closed = Vec::new();
         while let Some((_, id)) = self.stalls.first().filter(|_| self.stall_deadline() <= Some(now.monotonic)) {
             closed.push(self.abort(id, CloseReason::Stalled, effects));
+        }
+        while let Some((_, id)) =
+            self.backlogs.first().filter(|(since, _)| *since + CLIENT_BACKLOG_MAX <= now.monotonic)
+        {
+            if self.connections[&id].has_backlog_behind_long_poll() {
+                closed.push(self.abort(id, CloseReason::Backlog, effects));
+            } else {
+                self.backlogs.took(id, now.monotonic);
+            }
         }
         while let Some((&id, _)) = self.strangers.first_key_value().filter(|(_, until)| **until <= now.monotonic) {
             closed.push(self.abort(id, CloseReason::NotLoggedIn, effects));
@@ -425,7 +446,8 @@ impl Sessions {
 
     /// When [`Sessions::close_stalled`] has something to do, or a throttled request is due.
     pub fn next_deadline(&self) -> Option<Monotonic> {
-        let login = self.strangers.values().next().copied();
+        let backlog = self.backlogs.first().map(|(since, _)| since + CLIENT_BACKLOG_MAX);
+        let login = earliest(backlog, self.strangers.values().next().copied());
         earliest(self.stall_deadline(), earliest(login, self.throttled.keys().next().map(|(until, ..)| *until)))
     }
 

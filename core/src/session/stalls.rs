@@ -1,7 +1,7 @@
-//! Which clients do not take what they are given, and since when.
+//! Connections that hold bytes, and since when they have made no progress: responses that their sockets do not take, or
+//! requests that are not answered.
 //!
-//! Invariant: a connection stands here exactly while the driver has bytes for it that its socket has not taken; the time
-//! is that of the last byte it took, or of the first that was given to it.
+//! Invariant: the time is that of the last progress, or of the first byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 

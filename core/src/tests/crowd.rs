@@ -5,7 +5,7 @@ use std::{num::NonZeroU32, time::Duration};
 
 use kauri_protocol::messages::MetadataRequest;
 
-use super::world::World;
+use super::{client, world::World};
 use crate::{
     ids::{ConnectionId, NodeId},
     limits::{CLIENT_IDLE_CROWDED_MAX, CLIENTS_MAX},
@@ -72,4 +72,45 @@ fn an_address_has_as_many_connections_as_the_configuration_says() {
     for connection in [next, other] {
         world.call(connection, &MetadataRequest::default(), 12);
     }
+}
+
+#[test]
+fn requests_behind_a_waiting_fetch_do_not_hold_memory_for_as_long_as_the_client_likes() {
+    let mut world = World::formed(1);
+    world.create_topic(1);
+    let [patient, hoarding] = [(); 2].map(|()| world.connect(NODE));
+    for connection in [patient, hoarding] {
+        world.send(connection, &client::fetch_request(0, i32::MAX, 1), 12);
+    }
+    world.send(patient, &MetadataRequest::default(), 12);
+    world.send(hoarding, &client::produce_request(-1, client::batch_of_bytes(500_000, 0)), 9);
+    world.run_for(crate::limits::CLIENT_BACKLOG_MAX + Duration::from_secs(1));
+    assert_eq!(closed(&world, &[patient, hoarding]), [1]);
+}
+
+#[test]
+fn a_fetch_session_has_one_waiting_request_and_unknown_partitions_do_not_wait_for_long() {
+    let mut world = World::formed(1);
+    world.create_topic(1);
+    let [first, second] = [(); 2].map(|()| world.connect(NODE));
+    let fetch = |session_id, session_epoch, wait| kauri_protocol::messages::FetchRequest {
+        session_id,
+        session_epoch,
+        ..client::fetch_request(0, wait, 1)
+    };
+    let session = world.call(first, &fetch(0, 0, 0), 12).session_id;
+    world.send(first, &fetch(session, 1, i32::MAX), 12);
+    world.settle();
+    let error = world.call(second, &fetch(session, 2, i32::MAX), 12).error_code;
+    assert_eq!(error, kauri_protocol::ErrorCode::InvalidFetchSessionEpoch);
+
+    let mut unknown = fetch(0, 0, 0);
+    let partition = unknown.topics[0].partitions[0].clone();
+    let partitions = (1..2000)
+        .map(|index| kauri_protocol::messages::fetch::FetchPartition { partition: index, ..partition.clone() });
+    unknown.topics[0].partitions = partitions.collect();
+    let session = world.call(second, &unknown, 12).session_id;
+    world.send(second, &fetch(session, 1, i32::MAX), 12);
+    world.run_for(Duration::from_secs(1));
+    assert!(world.has_answer(second));
 }

@@ -479,3 +479,33 @@ fn the_topic_of_groups_holds_no_records() {
     let data = &answer.responses[0].partitions[0];
     assert_eq!((data.error_code, data.high_watermark), (ErrorCode::None, 0));
 }
+
+#[test]
+fn one_group_cannot_fill_its_coordinator_with_members_or_with_unused_ids() {
+    let mut world = world(1);
+    let node = coordinator(&mut world);
+    let request = |member_id, bytes| JoinGroupRequest {
+        group_id: Str::from_static("greedy"),
+        session_timeout_ms: 600_000,
+        rebalance_timeout_ms: 600_000,
+        member_id,
+        protocol_type: Str::from_static("consumer"),
+        protocols: vec![JoinGroupRequestProtocol { name: Str::from_static("range"), metadata: vec![0; bytes].into() }],
+        ..Default::default()
+    };
+    let connection = world.connect(node);
+    let mut ask = || world.call(connection, &request(Str::default(), 0), 9);
+    let ids: Vec<Str> = (0..crate::limits::GROUP_IDS_GIVEN_MAX).map(|_| ask().member_id).collect();
+    assert_eq!(ask().error_code, ErrorCode::GroupMaxSizeReached);
+    let other = world.connect(node);
+    assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);
+    let mut refused = 0;
+    for id in ids.into_iter().take(20) {
+        let connection = world.connect(node);
+        world.send(connection, &request(id, 1_000_000), 9);
+        world.settle();
+        refused += usize::from(world.has_answer(connection));
+    }
+    assert!(refused >= 14, "{refused}");
+    assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);
+}

@@ -200,6 +200,7 @@ impl MetadataState {
         replicas: usize,
         are_pinned: bool,
     ) -> Result<(), Refusal> {
+        let is_closed = |intent| matches!(intent, NodeIntent::Leaving | NodeIntent::Cordoned);
         let changed = |refusal| if are_pinned { refusal } else { Refusal::OutdatedPlan };
         for nodes in partitions {
             let distinct: BTreeSet<&NodeId> = nodes.iter().collect();
@@ -212,7 +213,7 @@ impl MetadataState {
                 return Err(changed(Refusal::InvalidReplicaAssignment));
             }
             // Placement avoids such a node too, so that only a race or an explicit assignment ends here.
-            if let Some(node) = nodes.iter().find(|node| self.image.nodes[node].intent == NodeIntent::Leaving) {
+            if let Some(node) = nodes.iter().find(|node| is_closed(self.image.nodes[node].intent)) {
                 return Err(changed(Refusal::NodeNotActive(*node)));
             }
         }

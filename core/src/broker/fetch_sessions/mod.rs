@@ -132,6 +132,8 @@ struct State {
     /// Requests of versions that name topics in another way do not fit.
     names_ids: bool,
     next_epoch: i32,
+    /// A request of the session has no response yet.
+    is_busy: bool,
     used: Monotonic,
     targets: BTreeMap<Place, Known>,
     /// Partitions in the order in which they are read; those that gave records go to the end, for fairness.
@@ -170,11 +172,30 @@ impl FetchSessions {
         if self.sessions.get(&request.session_id).is_some_and(|state| state.owner.as_ref() != user) {
             request.session_id = 0;
         }
+        // A client sends the next epoch only after a response. Each waiting request holds a copy of the session's partitions.
+        let is_early = |state: &State| state.is_busy && state.next_epoch == request.session_epoch;
+        if self.sessions.get(&request.session_id).is_some_and(is_early) {
+            return Err(ErrorCode::InvalidFetchSessionEpoch);
+        }
         let opened = self.open(now, version, request)?;
+        self.set_busy(opened.0, true);
         if let Session::Created(id) = opened.0 {
             self.sessions.get_mut(&id).expect("it was just created").owner = user.cloned();
         }
         Ok(opened)
+    }
+
+    /// The request that [`FetchSessions::open_as`] accepted gets its response.
+    pub(crate) fn respond(&mut self, session: Session) {
+        self.set_busy(session, false);
+    }
+
+    fn set_busy(&mut self, session: Session, is_busy: bool) {
+        if let Session::Created(id) | Session::Incremental(id) = session
+            && let Some(state) = self.sessions.get_mut(&id)
+        {
+            state.is_busy = is_busy;
+        }
     }
 
     fn open(
@@ -283,6 +304,7 @@ impl FetchSessions {
             owner: None,
             names_ids: TopicKey::is_id(version),
             next_epoch: 1,
+            is_busy: false,
             used: now,
             targets: BTreeMap::new(),
             order: BTreeMap::new(),

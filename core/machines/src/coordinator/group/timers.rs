@@ -69,7 +69,12 @@ impl Timers {
     /// A client shall join with this id, and has `time` for it. `false`: too many have one and do not join.
     pub fn give_id(&mut self, now: Monotonic, group: &GroupName, member: MemberId, time: Duration) -> bool {
         if self.groups.values().map(|timer| timer.given.len()).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
-            return false;
+            // The group that holds most loses one, so that it keeps no other group out. Its client asks for another id.
+            let own = self.groups.get(group).map_or(0, |timer| timer.given.len());
+            let largest = self.groups.values_mut().max_by_key(|timer| timer.given.len());
+            if largest.filter(|timer| timer.given.len() > own).and_then(|timer| timer.given.pop_first()).is_none() {
+                return false;
+            }
         }
         let mut timer = self.take(group).unwrap_or_default();
         timer.given.insert(member, now + time);

@@ -41,6 +41,20 @@ impl Join {
         })
     }
 
+    /// By how many bytes the member's profile is larger than the one that it replaces.
+    pub(super) fn growth(&self, group: Option<&ClassicGroup>) -> usize {
+        let bytes = |profile: &Profile| {
+            let mut out = Vec::new();
+            profile.encode(&mut out);
+            out.len()
+        };
+        let known = group.and_then(|group| {
+            let before = self.profile.instance.as_ref().and_then(|instance| group.static_member(instance));
+            group.members.get(before.unwrap_or(&self.member))
+        });
+        bytes(&self.profile).saturating_sub(known.map_or(0, |member| bytes(&member.profile)))
+    }
+
     pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         if !group.has_room_for(&self.member, self.members_max) {
             if group.members.contains_key(&self.member) {

@@ -26,6 +26,7 @@ pub use join::Join;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
     ids::LogIndex,
+    limits::{GROUP_MEMBERS_BYTES_MAX, GROUPS_BYTES_HARD_MAX, SMALL_FRAME_BYTES_MAX},
     time::Wall,
 };
 pub use leave::{Leave, Leaving};
@@ -177,6 +178,7 @@ impl GroupCommand {
         let bytes = state.size_of(&group, only_offsets);
         let had_members = state.get(&group).is_some_and(|group| !group.members.is_empty());
         let verdict = match self.action {
+            ref action if !has_room(state, &group, action) => Err(Refusal::GroupFull),
             Action::Join(action) => action.apply(state.group_or_new(&group), at, out),
             Action::CommitOffsets(action) => action.apply(state.group_or_new(&group), at),
             Action::CommitInTransaction(action) => action.apply(state, &group, at),
@@ -210,6 +212,23 @@ impl GroupCommand {
             at.waiter.answer(response, out);
         }
     }
+}
+
+/// Whether the state may grow by what members say. The leader's check before it proposes does not see the commands in flight,
+/// and a state that is too large for a snapshot cannot be replicated any more.
+fn has_room(state: &GroupsState, name: &GroupName, action: &Action) -> bool {
+    let (growth, group_max) = match action {
+        Action::Join(join) => (join.growth(state.get(name)), GROUP_MEMBERS_BYTES_MAX),
+        // A group that is as large as it may be still gets its assignments, which fit into one request.
+        Action::Sync(sync) => (
+            sync.assignments.iter().map(|(_, assignment)| assignment.len()).sum(),
+            GROUP_MEMBERS_BYTES_MAX + 2 * SMALL_FRAME_BYTES_MAX,
+        ),
+        _ => return true,
+    };
+    growth == 0
+        || state.bytes() + growth <= GROUPS_BYTES_HARD_MAX
+            && state.get(name).map_or(0, ClassicGroup::bytes_beside_offsets) + growth <= group_max
 }
 
 /// Without its group a command of members is one of strangers.
