@@ -99,7 +99,7 @@ fn grow_drain_and_shrink(idle_partitions: i32) {
     finish(removal, "node remove 1", 0);
     await_end(&mut cluster, 1);
     println!("node 1 removed after {} ms, with kill -9 of node {controller}", started.elapsed().as_millis());
-    verify(cluster, writer);
+    verify(&mut cluster, writer);
 }
 
 fn one_to_three_to_one() {
@@ -123,9 +123,10 @@ fn one_to_three_to_one() {
     await_end(&mut cluster, 1);
     await_end(&mut cluster, 2);
     println!("1 -> 3 nodes in {} ms, 3 -> 1 in {} ms", grown.as_millis(), (started.elapsed() - grown).as_millis());
-    cluster.node(3).kill();
+    verify(&mut cluster, writer);
+    // Only now: a client that loses all connections goes back to its bootstrap address, and the writer's is that of node 1.
     cluster.node(3).start();
-    verify(cluster, writer);
+    kauri(&cluster, &format!("bench produce --topic {TOPIC} --records {RECORDS}"), 0);
 }
 
 fn join_with_a_cluster_key() {
@@ -211,9 +212,9 @@ fn await_end(cluster: &mut Cluster, id: i32) {
     cluster.nodes.retain(|node| node.id != id);
 }
 
-fn verify(mut cluster: Cluster, mut writer: Writer) {
+fn verify(cluster: &mut Cluster, mut writer: Writer) {
     writer.wait_for(RECORDS, PATIENCE);
-    let verified = writer.verify(&cluster, TOPIC, PARTITIONS);
+    let verified = writer.verify(cluster, TOPIC, PARTITIONS);
     cluster.assert_all_running();
     for node in &mut cluster.nodes {
         assert!(node.terminate().success(), "node {} stops after SIGTERM", node.id);
