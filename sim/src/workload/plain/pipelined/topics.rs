@@ -16,6 +16,9 @@ use kauri_protocol::{
 
 use crate::{client::node_of, history::Partition, time::Instant};
 
+/// The end of what has not ended.
+const STILL: Instant = Instant(u64::MAX);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leader {
     /// None while there is none.
@@ -38,6 +41,9 @@ struct Topic {
     /// When the id was seen first.
     since: Instant,
     leaders: BTreeMap<i32, Leader>,
+    /// Partitions that kept a leader of the former topic for its higher epoch, and until when. That node may be cut off from
+    /// the controller, and still serve the former topic.
+    misled: BTreeMap<i32, Instant>,
 }
 
 #[derive(Debug)]
@@ -94,9 +100,11 @@ impl Topics {
         self.known.get(name)?.leaders.get(index).copied()
     }
 
-    /// Since when the topic of a partition has the id that it has.
+    /// Since when batches for a partition go to the topic with the id that it has.
     pub(super) fn since(&self, partition: Partition) -> Instant {
-        self.known.get(&self.name(partition).0).map(|topic| topic.since).unwrap_or_default()
+        let (name, index) = self.name(partition);
+        let since = |topic: &Topic| topic.misled.get(index).map_or(topic.since, |until| topic.since.max(*until));
+        self.known.get(name).map(since).unwrap_or_default()
     }
 
     /// Whether there was another topic of this name before.
@@ -138,6 +146,7 @@ impl Topics {
             former: BTreeSet::new(),
             since: now,
             leaders: BTreeMap::new(),
+            misled: BTreeMap::new(),
         });
         if topic.former.contains(&told.topic_id) {
             // The node has not heard that the topic was deleted.
@@ -149,6 +158,7 @@ impl Topics {
             topic.former.insert(topic.id);
             (topic.id, topic.since) = (told.topic_id, now);
             before = std::mem::take(&mut topic.leaders);
+            topic.misled.clear();
         }
         let mut seen = Vec::new();
         for partition in &told.partitions {
@@ -162,6 +172,11 @@ impl Topics {
             let leader =
                 Leader { node: broker.and_then(|broker| node_of(&broker.host)), epoch: partition.leader_epoch };
             let newest = known.or(former).filter(|known| known.epoch > leader.epoch).unwrap_or(leader);
+            if former.is_some() && newest.node != leader.node {
+                topic.misled.insert(index, STILL);
+            } else if newest.node == leader.node && topic.misled.get(&index) == Some(&STILL) {
+                topic.misled.insert(index, now);
+            }
             topic.leaders.insert(index, newest);
         }
         if is_recreated {
