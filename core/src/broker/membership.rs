@@ -49,6 +49,8 @@ struct GroupView<'a> {
     has_caught_up: &'a dyn Fn(ReplicaId) -> bool,
     /// The replica's node is up, and it lacks little.
     is_in_sync: &'a dyn Fn(ReplicaId) -> bool,
+    /// Its data directory was replaced, so it never comes back.
+    is_lost: &'a dyn Fn(ReplicaId) -> bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,12 +124,12 @@ impl Target {
     }
 
     fn swap_voters(&self, group: GroupView<'_>) -> Option<Next> {
-        let GroupView { own, membership, has_caught_up, is_in_sync, .. } = group;
+        let GroupView { own, membership, has_caught_up, is_in_sync, is_lost, .. } = group;
         let is_ready = |replica: &ReplicaId| membership.learners.contains(replica) && has_caught_up(*replica);
         let mut promoted: Vec<ReplicaId> = self.voters.iter().copied().filter(is_ready).collect();
         let mut extra: Vec<ReplicaId> =
             membership.voters.iter().copied().filter(|voter| *voter != own && !self.voters.contains(voter)).collect();
-        extra.sort_by_key(|voter| is_in_sync(*voter));
+        extra.sort_by_key(|voter| (!is_lost(*voter), is_in_sync(*voter)));
         let least = if planted!(VoterLeavesFirst) { 1 } else { self.voters.len().min(membership.voters.len()) };
         // Surplus voters stay while learners are being filled.
         let is_filled = self.voters.iter().all(|voter| membership.voters.contains(voter) || promoted.contains(voter));
@@ -186,7 +188,9 @@ impl Broker {
             };
             let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
             let has_caught_up = |member| group.has_caught_up(member);
-            let view = GroupView { own, membership, removed, has_caught_up: &has_caught_up, is_in_sync: &is_in_sync };
+            let is_lost = &|member| replica.node_of(member).is_none();
+            let view =
+                GroupView { own, membership, removed, has_caught_up: &has_caught_up, is_in_sync: &is_in_sync, is_lost };
             let next = match target.next(view) {
                 // A report gets replicas deleted. Any further entry makes the membership known.
                 Some(Next::Report(_)) if !group.is_membership_known() => {

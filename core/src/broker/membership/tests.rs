@@ -16,6 +16,7 @@ struct Case {
     membership: Membership,
     removed: BTreeSet<ReplicaId>,
     behind: BTreeSet<ReplicaId>,
+    lost: BTreeSet<ReplicaId>,
 }
 
 fn case(target: &[u64], voters: &[u64], learners: &[u64]) -> Case {
@@ -39,7 +40,15 @@ impl Case {
     fn next_of(&self, own: ReplicaId) -> Option<Next> {
         let keeps_up = |replica| !self.behind.contains(&replica);
         let (membership, removed) = (&self.membership, &self.removed);
-        self.target.next(GroupView { own, membership, removed, has_caught_up: &keeps_up, is_in_sync: &keeps_up })
+        let is_lost = &|replica| self.lost.contains(&replica);
+        self.target.next(GroupView {
+            own,
+            membership,
+            removed,
+            has_caught_up: &keeps_up,
+            is_in_sync: &keeps_up,
+            is_lost,
+        })
     }
 
     fn next(&self) -> Option<Next> {
@@ -93,6 +102,12 @@ fn no_change_costs_the_group_its_majority() {
     assert_eq!(case(&[1, 2], &[1, 2, 3], &[]).behind(&[2]).next(), None);
     let one_down = case(&[1, 9, 10], &[1, 2, 3], &[9, 10]).behind(&[3, 10]);
     assert_eq!(one_down.steps(), [Promote(ReplicaId(9)), Remove(ReplicaId(3))], "the voter that is down goes first");
+}
+
+#[test]
+fn a_voter_that_is_lost_goes_before_one_that_is_down() {
+    let two_down = Case { lost: ids(&[3]), ..case(&[1, 9, 10], &[1, 2, 3], &[9, 10]).behind(&[2, 3, 10]) };
+    assert_eq!(two_down.steps(), [Promote(ReplicaId(9)), Remove(ReplicaId(3))]);
 }
 
 #[test]
