@@ -51,6 +51,8 @@ struct GroupView<'a> {
     is_in_sync: &'a dyn Fn(ReplicaId) -> bool,
     /// It has responded within the last election timeout.
     is_heard: &'a dyn Fn(ReplicaId) -> bool,
+    /// Its data directory was replaced, so it never comes back.
+    is_lost: &'a dyn Fn(ReplicaId) -> bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,12 +126,12 @@ impl Target {
     }
 
     fn swap_voters(&self, group: GroupView<'_>) -> Option<Next> {
-        let GroupView { own, membership, has_caught_up, is_in_sync, is_heard, .. } = group;
+        let GroupView { own, membership, has_caught_up, is_in_sync, is_heard, is_lost, .. } = group;
         let is_ready = |replica: &ReplicaId| membership.learners.contains(replica) && has_caught_up(*replica);
         let mut promoted: Vec<ReplicaId> = self.voters.iter().copied().filter(is_ready).collect();
         let mut extra: Vec<ReplicaId> =
             membership.voters.iter().copied().filter(|voter| *voter != own && !self.voters.contains(voter)).collect();
-        extra.sort_by_key(|voter| is_in_sync(*voter));
+        extra.sort_by_key(|voter| (!is_lost(*voter), is_in_sync(*voter)));
         let least = if planted!(VoterLeavesFirst) { 1 } else { self.voters.len().min(membership.voters.len()) };
         // Surplus voters stay while learners are being filled.
         let is_filled = self.voters.iter().all(|voter| membership.voters.contains(voter) || promoted.contains(voter));
@@ -226,15 +228,17 @@ impl Broker {
                 && group.progress_of(member).is_some_and(|progress| has_most(replica, progress.matched))
         };
         let is_heard = &|member| group.progress_of(member).is_some_and(|progress| progress.recently_active);
+        let is_lost = &|member| replica.node_of(member).is_none();
         let has_caught_up = &|member| group.has_caught_up(member);
         let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
-        let next = match target.next(GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard })? {
-            // A report gets replicas deleted. Any further entry makes the membership known.
-            Next::Report(_) if !group.is_membership_known() => {
-                (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
-            }
-            next => next,
-        };
+        let next =
+            match target.next(GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost })? {
+                // A report gets replicas deleted. Any further entry makes the membership known.
+                Next::Report(_) if !group.is_membership_known() => {
+                    (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
+                }
+                next => next,
+            };
         Some((next, target.number))
     }
 
