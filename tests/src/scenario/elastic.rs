@@ -143,6 +143,8 @@ fn join_with_a_cluster_key() {
     admin(&cluster, "bench produce --topic secret --records 100");
     cluster.join_unchecked(&format!("cluster_key = {other:?}"));
     cluster.join_unchecked(&format!("cluster_key = {key:?}"));
+    // It keeps running, but is no address for commands.
+    let _stranger = cluster.nodes.remove(1);
     let ids = |cluster: &Cluster| -> Vec<String> {
         admin(cluster, "node list").lines().skip(1).map(|line| line[..1].to_owned()).collect()
     };
@@ -150,7 +152,6 @@ fn join_with_a_cluster_key() {
     admin(&cluster, "node remove 1 --lower-replicas");
     await_end(&mut cluster, 1);
     assert_eq!(ids(&cluster), ["3"], "node 2 has another key");
-    cluster.nodes.retain(|node| node.id == 3);
     admin(&cluster, "consume secret --offset earliest --count 100");
     println!("with a cluster key: a node joined and took over, and one with another key did not");
 }
