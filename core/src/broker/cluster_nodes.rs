@@ -30,7 +30,7 @@ impl Broker {
             return;
         }
         if self.image.removed_directories().contains_key(&self.identity.directory) {
-            self.exit.get_or_insert(Exit::Refused(Refusal::NodeRemoved(own).to_string()));
+            self.end_removed();
             return;
         }
         if self.image.cluster().is_none() {
@@ -98,13 +98,15 @@ impl Broker {
 
     /// A node speaks from a directory that was replaced: it cannot hear that from anybody else.
     pub(super) fn heard_replaced_directory(&mut self, now: Now, from: NodeId, directory: DirectoryId) {
+        let is_removed = self.image.removed_directories().contains_key(&directory);
         // Told again at its next attempt.
-        let _ = self.peers.send_control(now, from, REPLACED, encode_replaced(directory));
+        let _ = self.peers.send_control(now, from, REPLACED, encode_replaced(directory, is_removed));
     }
 
     pub(super) fn told_replaced(&mut self, from: NodeId, bytes: &[u8]) {
         match decode_replaced(bytes) {
-            Ok(directory) if directory == self.identity.directory => self.end_replaced(),
+            Ok((directory, true)) if directory == self.identity.directory => self.end_removed(),
+            Ok((directory, false)) if directory == self.identity.directory => self.end_replaced(),
             // Said to whoever had this node id before.
             Ok(_) => {}
             Err(error) => {
@@ -113,10 +115,14 @@ impl Broker {
         }
     }
 
+    fn end_removed(&mut self) {
+        self.exit.get_or_insert(Exit::Refused(Refusal::NodeRemoved(self.config.node).to_string()));
+    }
+
     fn end_replaced(&mut self) {
         self.exit.get_or_insert(Exit::Refused(format!(
-            "data directory {} of node {} was replaced by another one, or the node was removed from the cluster; \
-             stop the node, or start it with its current directory or an empty one",
+            "data directory {} of node {} was replaced by another one, which has its place in the cluster for good; \
+             remove this directory, or start the node with the one that replaced it",
             self.identity.directory, self.config.node
         )));
     }

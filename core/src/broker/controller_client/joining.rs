@@ -55,18 +55,19 @@ fn decode_members(bytes: &[u8]) -> Result<(ImageVersion, Vec<GroupMember>, Addre
     Ok((version, members.into_iter().map(|(member, _)| member).collect(), addresses))
 }
 
-pub(in crate::broker) fn encode_replaced(directory: DirectoryId) -> Bytes {
+pub(in crate::broker) fn encode_replaced(directory: DirectoryId, is_removed: bool) -> Bytes {
     let mut out = vec![VERSION];
     out.put_uuid(directory.0);
+    out.put_bool(is_removed);
     out.into()
 }
 
-pub(in crate::broker) fn decode_replaced(bytes: &[u8]) -> Result<DirectoryId, CodecError> {
+pub(in crate::broker) fn decode_replaced(bytes: &[u8]) -> Result<(DirectoryId, bool), CodecError> {
     let mut from = Decoder::new(bytes);
     from.version("a message about a directory", VERSION)?;
-    let directory = DirectoryId(from.uuid()?);
+    let (directory, is_removed) = (DirectoryId(from.uuid()?), from.bool()?);
     from.finish()?;
-    Ok(directory)
+    Ok((directory, is_removed))
 }
 
 /// See the module head.
@@ -232,9 +233,9 @@ mod tests {
         let addresses = Addresses::from([(NodeId(3), "c:1".to_owned())]);
         assert_eq!(encode_members(ImageVersion(5), &[member], &addresses), golden);
         assert_eq!(decode_members(&golden), Ok((ImageVersion(5), vec![member], addresses)));
-        let replaced = [&[1][..], &[7; 16]].concat();
-        assert_eq!(encode_replaced(directory), replaced);
-        assert_eq!(decode_replaced(&replaced), Ok(directory));
+        let replaced = [&[1][..], &[7; 16], &[1]].concat();
+        assert_eq!(encode_replaced(directory, true), replaced);
+        assert_eq!(decode_replaced(&replaced), Ok((directory, true)));
         for end in 0..golden.len() {
             assert!(decode_members(&golden[..end]).is_err());
             assert!(decode_replaced(&golden[..end.min(replaced.len() - 1)]).is_err());

@@ -106,7 +106,8 @@ impl Facts<'_> {
 
     /// Why the move under way does not advance, if the controller can tell.
     pub fn obstacle(&self, image: &MetadataImage, partition: &Partition) -> Option<Obstacle> {
-        if !(self.has_leader)(partition.group) {
+        // With all its nodes up, a partition lacks a leader only for the moment of a transfer.
+        if !(self.has_leader)(partition.group) && !partition.all_replicas().all(|replica| image.is_live(replica.node)) {
             return Some(Obstacle::NoLeader);
         }
         let live = partition.replicas.iter().filter(|replica| image.is_live(replica.node)).count();
