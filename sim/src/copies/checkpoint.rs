@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kauri_core::{
     ids::CheckpointNumber,
     io::{Directory, FileName},
-    log::checkpoint::GroupSection,
+    log::checkpoint::{GroupSection, SectionPayload},
 };
 
 use crate::disk::{Disk, imprint::Imprint};
@@ -35,7 +35,7 @@ pub(super) fn sections(
     let mut before = std::mem::take(known);
     for (file, _) in disk.list(Directory::Checkpoints) {
         if let FileName::Checkpoint(number) = file
-            && finished.contains(&number.0)
+            && finished.last().is_some_and(|newest| number.0 <= *newest)
         {
             let (imprint, found) = known.entry(number).or_insert_with(|| before.remove(&number).unwrap_or_default());
             if disk.same_until(file, imprint) < u64::MAX {
@@ -43,12 +43,36 @@ pub(super) fn sections(
                 let bytes = disk.platter(file, 0, usize::MAX).unwrap_or_default();
                 *found = read(&bytes).unwrap_or_default().into_iter().map(Rc::new).collect();
             }
-            for section in found.iter().cloned() {
-                sections.entry(section.write.0 + 1).or_default().push(section);
-            }
+        }
+    }
+    for (number, (_, found)) in known.iter().filter(|(number, _)| finished.contains(&number.0)) {
+        for section in found {
+            let older = known.range(..*number).filter(|(number, _)| !finished.contains(&number.0));
+            let older = older.flat_map(|(_, (_, found))| found);
+            sections.entry(section.write.0 + 1).or_default().push(with_older_payloads(section, older));
         }
     }
     sections
+}
+
+/// An entry that is not applied may lie in an older checkpoint, which is kept after the record of its end has left the log.
+fn with_older_payloads<'a>(
+    section: &Rc<GroupSection>,
+    older: impl Iterator<Item = &'a Rc<GroupSection>>,
+) -> Rc<GroupSection> {
+    let mut section = section.clone();
+    let (group, replica) = (section.group, section.replica);
+    for old in older.filter(|old| (old.group, old.replica) == (group, replica)) {
+        let unapplied = (old.truncated.0 + 1..).zip(&old.entries);
+        for (index, entry) in unapplied.filter(|(_, entry)| matches!(entry.payload, SectionPayload::Inline { .. })) {
+            let Some(place) = index.checked_sub(section.truncated.0 + 1).map(|place| place as usize) else { continue };
+            let own = section.entries.get(place);
+            if own.is_some_and(|own| own.term == entry.term && matches!(own.payload, SectionPayload::Located(_))) {
+                Rc::make_mut(&mut section).entries[place] = entry.clone();
+            }
+        }
+    }
+    section
 }
 
 /// `None` if anything about the file is not as it should be.

@@ -183,6 +183,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. } => {}
             Input::Shutdown => self.out.exit = Some(Exit::Stopped),
+            Input::DiskSpace(_) => {}
         }
         Urgency::Now
     }
