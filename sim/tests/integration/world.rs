@@ -184,6 +184,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
             | Input::LinkWritten { .. } => {}
             Input::DiskSpace(_) => {}
             Input::Shutdown => self.out.exit = Some(Exit::Stopped),
+            Input::DiskSpace(_) => {}
         }
         Urgency::Now
     }
