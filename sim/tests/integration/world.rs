@@ -182,7 +182,6 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
             | Input::LinkAccepted { .. }
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. } => {}
-            Input::DiskSpace(_) => {}
             Input::Shutdown => self.out.exit = Some(Exit::Stopped),
             Input::DiskSpace(_) => {}
         }
