@@ -503,8 +503,9 @@ struct Ticking {
 }
 
 impl Core for Ticking {
-    fn handle(&mut self, _now: Now, _input: Input) -> Urgency {
-        panic!("nothing happens in this test but time");
+    fn handle(&mut self, _now: Now, input: Input) -> Urgency {
+        assert!(matches!(input, Input::DiskSpace(_)), "nothing else happens in this test but time");
+        Urgency::CanWait
     }
 
     fn poll(&mut self, now: Now, effects: &mut Effects) {
