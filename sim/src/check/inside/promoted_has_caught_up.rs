@@ -41,6 +41,10 @@ impl PromotedHasCaughtUp {
         for led in &view.led {
             let Some(group) = view.groups.iter().find(|group| group.group == led.group) else { continue };
             let settled = self.settled.get(&led.group).filter(|settled| settled.term <= group.term);
+            // A leader that has restarted applies its log again, and shows earlier voters meanwhile.
+            if settled.is_some_and(|settled| group.applied < settled.applied) {
+                continue;
+            }
             if let Some(settled) = settled {
                 // One that was told to vote before is one that this leader, or another, has looked at.
                 for replica in led.voters.difference(&settled.voters) {
@@ -49,8 +53,7 @@ impl PromotedHasCaughtUp {
             }
             let is_newest = settled.is_some() || !self.settled.contains_key(&led.group);
             if is_newest && !led.is_changing {
-                let before = settled.map(|settled| settled.applied).unwrap_or_default();
-                let applied = before.max(group.applied);
+                let applied = group.applied;
                 self.settled.insert(led.group, Settled { term: group.term, voters: led.voters.clone(), applied });
             }
         }
@@ -96,6 +99,14 @@ mod tests {
             assert_eq!(check.look(0, &leader(&[1, 2, 9], 20, false), false), Ok(()));
             assert_eq!(check.look(2, &promoted(last), is_damaged), Ok(()));
         }
+    }
+
+    #[test]
+    fn a_removed_voter_that_a_restarted_leader_shows_again_was_not_promoted() {
+        let mut check = PromotedHasCaughtUp::default();
+        assert_eq!(check.look(0, &leader(&[1, 2], 10, false), false), Ok(()));
+        assert_eq!(check.look(0, &leader(&[1, 2, 9], 8, true), false), Ok(()));
+        assert_eq!(check.look(2, &promoted(9), false), Ok(()));
     }
 
     #[test]
