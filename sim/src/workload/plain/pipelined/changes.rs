@@ -130,6 +130,8 @@ pub(super) struct Changes {
     alterations: u32,
     steps: VecDeque<(usize, Step)>,
     asked: bool,
+    /// The last request left when the chaos was over.
+    asked_in_peace: bool,
     act_at: Instant,
     expected: Option<Expected>,
     /// Since the chaos is over: how many of [`LAST`] were begun.
@@ -157,6 +159,7 @@ impl Changes {
             alterations: 0,
             steps: VecDeque::new(),
             asked: false,
+            asked_in_peace: false,
             act_at: Instant::default() + Span::seconds(2),
             expected: None,
             last: None,
@@ -323,7 +326,7 @@ impl Changes {
                 self.wire.request(now, node, &request, MetadataRequest::API.supported.max, what);
             }
         }
-        self.asked = true;
+        (self.asked, self.asked_in_peace) = (true, self.last.is_some());
     }
 
     fn expect(&mut self, now: Instant, name: &Str, count: usize, former: Option<Uuid>) {
@@ -384,7 +387,7 @@ impl Changes {
         match &step {
             Step::Create { name } => {
                 self.topics[place].exists = true;
-                if self.last.is_some() && error == ErrorCode::None {
+                if self.asked_in_peace && error == ErrorCode::None {
                     self.steps.push_front((node, Step::Look { name: name.clone() }));
                     return Ok(());
                 }
