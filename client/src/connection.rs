@@ -78,13 +78,15 @@ impl Connection {
 
     /// The first frame of the connection.
     pub fn hello(&mut self) -> Vec<Bytes> {
-        self.hello_in(ApiKey::ApiVersions.api().supported.max)
+        // Version 5 would cost brokers before Kafka 4.4 a second round trip.
+        self.hello_in(4)
     }
 
     fn hello_in(&mut self, version: i16) -> Vec<Bytes> {
         let request = ApiVersionsRequest {
             client_software_name: Str::from("kauri-client"),
             client_software_version: Str::from(env!("CARGO_PKG_VERSION")),
+            ..Default::default()
         };
         self.encode(&Request::ApiVersions(request), version, None)
             .expect("every version has these fields or ignores them")
@@ -108,8 +110,13 @@ impl Connection {
     pub fn version(&self, api: ApiKey) -> Option<i16> {
         let theirs = self.versions.as_ref()?.get(&api)?;
         let ours = api.api().supported;
-        // From Produce 13 on topics have ids only, and the producer knows its topics by name.
-        let version = if api == ApiKey::Produce { 12 } else { ours.max }.min(theirs.max);
+        // Later versions of these two have topic ids only, and the producer knows its topics by name.
+        let newest = match api {
+            ApiKey::Produce => 12,
+            ApiKey::TxnOffsetCommit => 5,
+            _ => ours.max,
+        };
+        let version = newest.min(theirs.max);
         (version >= ours.min && version >= theirs.min).then_some(version)
     }
 

@@ -404,6 +404,7 @@ impl GroupOffsets {
         let topics = self.offsets.iter().map(|(name, offsets)| TxnOffsetCommitRequestTopic {
             name: name.clone(),
             partitions: offsets.iter().map(partition).collect(),
+            ..Default::default()
         });
         let GroupMetadata { group, member_id, instance_id, generation } = self.member.clone();
         TxnOffsetCommitRequest {

@@ -45,7 +45,7 @@ macro_rules! with_api_table {
             // Version 0 is followed by tokens without a header. librdkafka 2.0 hangs up if it is not advertised.
             SaslHandshake = 17, supported 1..=1, advertised from 0, flexible from 2,
                 sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
-            ApiVersions = 18, supported 0..=4, advertised from 0, flexible from 3,
+            ApiVersions = 18, supported 0..=5, advertised from 0, flexible from 3,
                 api_versions::{ApiVersionsRequest, ApiVersionsResponse};
             CreateTopics = 19, supported 2..=7, advertised from 2, flexible from 5,
                 create_topics::{CreateTopicsRequest, CreateTopicsResponse};
@@ -65,7 +65,7 @@ macro_rules! with_api_table {
                 end_txn::{EndTxnRequest, EndTxnResponse};
             WriteTxnMarkers = 27, supported 1..=1, advertised from 1, flexible from 1,
                 write_txn_markers::{WriteTxnMarkersRequest, WriteTxnMarkersResponse};
-            TxnOffsetCommit = 28, supported 0..=5, advertised from 0, flexible from 3,
+            TxnOffsetCommit = 28, supported 0..=6, advertised from 0, flexible from 3,
                 txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
             DescribeAcls = 29, supported 1..=3, advertised from 1, flexible from 2,
                 describe_acls::{DescribeAclsRequest, DescribeAclsResponse};

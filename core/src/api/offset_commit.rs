@@ -123,18 +123,13 @@ pub(super) fn coordinated_with_room(
 }
 
 /// Gives `error` to the partitions that have none of their own.
-pub(super) fn with_error(
-    mut topics: Vec<OffsetCommitResponseTopic>,
-    error: ErrorCode,
-) -> Vec<OffsetCommitResponseTopic> {
-    for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-        if partition.error_code == ErrorCode::None {
-            partition.error_code = error;
-        }
+pub(super) fn set_error(partitions: &mut [OffsetCommitResponsePartition], error: ErrorCode) {
+    for partition in partitions.iter_mut().filter(|partition| partition.error_code == ErrorCode::None) {
+        partition.error_code = error;
     }
-    topics
 }
 
-fn finish(context: &RequestContext, topics: Vec<OffsetCommitResponseTopic>, error: ErrorCode) -> Progress {
-    done(context, &OffsetCommitResponse { topics: with_error(topics, error), ..Default::default() })
+fn finish(context: &RequestContext, mut topics: Vec<OffsetCommitResponseTopic>, error: ErrorCode) -> Progress {
+    topics.iter_mut().for_each(|topic| set_error(&mut topic.partitions, error));
+    done(context, &OffsetCommitResponse { topics, ..Default::default() })
 }

@@ -5,6 +5,7 @@ use kauri_protocol::{
     messages::{
         TxnOffsetCommitRequest, TxnOffsetCommitResponse,
         offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponseTopic},
+        txn_offset_commit::{TxnOffsetCommitRequestTopic, TxnOffsetCommitResponseTopic},
     },
 };
 
@@ -13,7 +14,7 @@ use crate::{
     broker::Broker,
     codec::{self, Encode},
     coordinator::group::{commands::CommitOffsets, names::GroupName, offsets::Positions},
-    ids::Waiter,
+    ids::{TopicId, Waiter},
     participant::ProducerIdentity,
     time::Now,
 };
@@ -22,6 +23,8 @@ use crate::{
 const ABORTABLE_FROM: i16 = 4;
 /// The first version that adds the group to the transaction itself (KIP-890).
 const JOINS_TRANSACTION_FROM: i16 = 5;
+/// The first version that names topics by their ids (KIP-1319).
+const TOPIC_IDS_FROM: i16 = 6;
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -29,19 +32,32 @@ pub(super) fn start(
     context: &RequestContext,
     mut request: TxnOffsetCommitRequest,
 ) -> Progress {
-    let topics = std::mem::take(&mut request.topics).into_iter().map(|topic| {
-        let partitions = topic.partitions.into_iter().map(|sent| OffsetCommitRequestPartition {
+    let access = access(broker, context);
+    let authorized = access.transactional_id(Operation::Write, &request.transactional_id);
+    let authorized = authorized.and_then(|()| access.group(Operation::Read, &request.group_id));
+    let (mut results, mut positions) = (Vec::new(), Positions::new());
+    for TxnOffsetCommitRequestTopic { name, topic_id, partitions } in std::mem::take(&mut request.topics) {
+        let name = match context.version >= TOPIC_IDS_FROM {
+            true => broker.image().topic(TopicId(topic_id)).map(|known| known.name.as_str().into()),
+            false => Some(name),
+        };
+        let found = authorized.and(name.as_ref().map(drop).ok_or(ErrorCode::UnknownTopicId));
+        let partitions = partitions.into_iter().map(|sent| OffsetCommitRequestPartition {
             partition_index: sent.partition_index,
             committed_offset: sent.committed_offset,
             committed_leader_epoch: sent.committed_leader_epoch,
             committed_metadata: sent.committed_metadata,
         });
-        OffsetCommitRequestTopic { name: topic.name, partitions: partitions.collect() }
-    });
-    let access = access(broker, context);
-    let authorized = access.transactional_id(Operation::Write, &request.transactional_id);
-    let authorized = authorized.and_then(|()| access.group(Operation::Read, &request.group_id));
-    let (results, positions) = offset_commit::positions(broker, context, authorized, &topics.collect::<Vec<_>>());
+        let topic = OffsetCommitRequestTopic { name: name.unwrap_or_default(), partitions: partitions.collect() };
+        let (checked, taken) = offset_commit::positions(broker, context, found, &[topic]);
+        let result = |it: OffsetCommitResponseTopic| TxnOffsetCommitResponseTopic {
+            name: it.name,
+            topic_id,
+            partitions: it.partitions,
+        };
+        results.extend(checked.into_iter().map(result));
+        positions.extend(taken);
+    }
     if positions.is_empty() {
         return finish(context, results, ErrorCode::None);
     }
@@ -92,12 +108,13 @@ fn fingerprint(topics: &Positions) -> u64 {
     hashes.fold(0, u64::wrapping_add)
 }
 
-fn finish(context: &RequestContext, topics: Vec<OffsetCommitResponseTopic>, error: ErrorCode) -> Progress {
+fn finish(context: &RequestContext, mut topics: Vec<TxnOffsetCommitResponseTopic>, error: ErrorCode) -> Progress {
     let error = match error {
         ErrorCode::InvalidTxnState if context.version >= ABORTABLE_FROM => ErrorCode::TransactionAbortable,
         ErrorCode::NotLeaderOrFollower => ErrorCode::NotCoordinator,
         ErrorCode::NotEnoughReplicas => ErrorCode::CoordinatorLoadInProgress,
         error => error,
     };
-    done(context, &TxnOffsetCommitResponse { topics: offset_commit::with_error(topics, error), ..Default::default() })
+    topics.iter_mut().for_each(|topic| offset_commit::set_error(&mut topic.partitions, error));
+    done(context, &TxnOffsetCommitResponse { topics, ..Default::default() })
 }

@@ -137,7 +137,14 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
 pub(super) fn frames() -> Vec<Bytes> {
     let mut frames = Vec::new();
     let version = |text: &str| Str::from(text);
-    all(&ApiVersionsRequest { client_software_name: version("a"), client_software_version: version("1") }, &mut frames);
+    all(
+        &ApiVersionsRequest {
+            client_software_name: version("a"),
+            client_software_version: version("1"),
+            ..Default::default()
+        },
+        &mut frames,
+    );
     all(&create_request(&["made", "made", "", "b d"], 2, 1), &mut frames);
     all(&create_request(&["def"], -1, -1), &mut frames);
     all(&delete_request(), &mut frames);

@@ -271,12 +271,34 @@ fn a_client_that_leaves_leaves_nothing_behind() {
 }
 
 #[test]
+fn a_client_that_means_another_node_or_cluster_is_told_to_bootstrap_again() {
+    let mut world = World::formed(1);
+    let own = world.metadata(NodeId(1), &[]).cluster_id;
+    let connection = world.connect(NodeId(1));
+    let mut ask = |cluster_id: Option<Str>, node_id| {
+        let (client_software_name, client_software_version) = (Str::from("story"), Str::from("1"));
+        let request = ApiVersionsRequest { client_software_name, client_software_version, cluster_id, node_id };
+        world.call(connection, &request, 5).error_code
+    };
+    assert_eq!(ask(None, -1), ErrorCode::None);
+    assert_eq!(ask(own.clone(), 1), ErrorCode::None);
+    assert_eq!(ask(own.clone(), 2), ErrorCode::RebootstrapRequired);
+    assert_eq!(ask(Some("another".into()), 1), ErrorCode::RebootstrapRequired);
+    assert_eq!(ask(own, -1), ErrorCode::InvalidRequest);
+    assert_eq!(ask(None, 1), ErrorCode::InvalidRequest);
+}
+
+#[test]
 fn only_api_versions_answers_an_unknown_version() {
     let mut world = World::formed(1);
     let connection = world.connect(NodeId(1));
     world.call(
         connection,
-        &ApiVersionsRequest { client_software_name: Str::from("story"), client_software_version: Str::from("1") },
+        &ApiVersionsRequest {
+            client_software_name: Str::from("story"),
+            client_software_version: Str::from("1"),
+            ..Default::default()
+        },
         3,
     );
     // Key 18, version 99: answered in version 0 with error 35.

@@ -46,7 +46,7 @@ pub(super) fn produce((id, epoch): Identity, base_sequence: i32, value: &str) ->
 
 pub(super) fn offsets((producer_id, producer_epoch): Identity, committed_offset: i64) -> TxnOffsetCommitRequest {
     let partitions = vec![TxnOffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-    let topics = vec![TxnOffsetCommitRequestTopic { name: TOPIC.into(), partitions }];
+    let topics = vec![TxnOffsetCommitRequestTopic { name: TOPIC.into(), partitions, ..Default::default() }];
     let (transactional_id, group_id) = ("t".into(), "g".into());
     TxnOffsetCommitRequest { transactional_id, group_id, producer_id, producer_epoch, topics, ..Default::default() }
 }
@@ -338,6 +338,18 @@ fn a_member_that_lost_its_generation_sends_no_offsets() {
     let member_id = story.call(&request, 0).member_id;
     let told = story.call(&TxnOffsetCommitRequest { member_id, generation_id: -1, ..offsets(story.producer, 1) }, 5);
     assert_eq!(told.topics[0].partitions[0].error_code, ErrorCode::IllegalGeneration);
+}
+
+#[test]
+fn offsets_name_their_topics_by_id_from_version_6_on() {
+    let mut story = Story::new();
+    let mut request = offsets(story.producer, 7);
+    let topic_id = story.world.metadata(NodeId(1), &[TOPIC]).topics[0].topic_id;
+    request.topics.push(TxnOffsetCommitRequestTopic { topic_id, ..request.topics[0].clone() });
+    request.topics[0].topic_id = Uuid([9; 16]);
+    let told = story.call(&request, 6).topics;
+    let told: Vec<_> = told.iter().map(|topic| (topic.topic_id, topic.partitions[0].error_code)).collect();
+    assert_eq!(told, [(request.topics[0].topic_id, ErrorCode::UnknownTopicId), (topic_id, ErrorCode::None)]);
 }
 
 #[test]

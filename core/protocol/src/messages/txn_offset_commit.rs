@@ -1,7 +1,7 @@
 //! TxnOffsetCommit (28): offsets that a consumer group commits if a transaction does (KIP-98, KIP-447).
 
-use super::offset_commit::OffsetCommitResponseTopic;
-use crate::wire::Str;
+use super::offset_commit::OffsetCommitResponsePartition;
+use crate::wire::{Str, Uuid};
 
 message! {
     TxnOffsetCommit request -> TxnOffsetCommitResponse
@@ -20,7 +20,9 @@ message! {
 
 structure! {
     pub struct TxnOffsetCommitRequestTopic {
-        name: Str [0..],
+        name: Str [0..=5, ignorable],
+        /// Instead of the name (KIP-1319).
+        topic_id: Uuid [6.., ignorable],
         partitions: Vec<TxnOffsetCommitRequestPartition> [0..],
     }
 }
@@ -39,6 +41,14 @@ message! {
     TxnOffsetCommit response
     pub struct TxnOffsetCommitResponse {
         throttle_time_ms: i32 [0..],
-        topics: Vec<OffsetCommitResponseTopic> [0..],
+        topics: Vec<TxnOffsetCommitResponseTopic> [0..],
+    }
+}
+
+structure! {
+    pub struct TxnOffsetCommitResponseTopic {
+        name: Str [0..=5, ignorable],
+        topic_id: Uuid [6.., ignorable],
+        partitions: Vec<OffsetCommitResponsePartition> [0..],
     }
 }

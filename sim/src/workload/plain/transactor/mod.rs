@@ -351,7 +351,7 @@ impl Transactor {
             ),
             Operation::CommitOffset(committed_offset) => {
                 let partitions = vec![TxnOffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-                let topics = vec![TxnOffsetCommitRequestTopic { name, partitions }];
+                let topics = vec![TxnOffsetCommitRequestTopic { name, partitions, ..Default::default() }];
                 let request = TxnOffsetCommitRequest {
                     transactional_id,
                     group_id,
