@@ -1,6 +1,6 @@
 //! Moves partitions, changes the intent of nodes, and describes the balance of a cluster.
 //!
-//! Reassignments are Kafka's (KIP-455). The other operations use APIs of Kauri's own, and end with
+//! Reassignments and features are Kafka's (KIP-455, KIP-584). The other operations use APIs of Kauri's own, and end with
 //! [`AdminError::Unsendable`] on other brokers.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -9,9 +9,10 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         AlterNodesRequest, AlterPartitionReassignmentsRequest, DescribeBalanceRequest, DescribeBalanceResponse,
-        ListPartitionReassignmentsRequest, Request, Response, UnpinPartitionsRequest,
+        ListPartitionReassignmentsRequest, Request, Response, UnpinPartitionsRequest, UpdateFeaturesRequest,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
         describe_balance::{BalanceMove, BalanceNode},
+        update_features::FeatureUpdateKey,
     },
     wire::Str,
 };
@@ -48,6 +49,10 @@ pub struct Balance {
     pub mode: String,
     /// Partitions whose nodes an operator chose.
     pub pinned_partitions: u64,
+    /// The cluster's `kauri.version`.
+    pub feature_level: i16,
+    /// For how long every node has known a higher level. `None`: one does not.
+    pub upgraded_for: Option<Duration>,
     pub nodes: BTreeMap<i32, NodeStatus>,
     /// Those under way, then those planned in the order in which they start, then those that cannot be planned.
     pub moves: Vec<Move>,
@@ -64,6 +69,8 @@ pub struct NodeStatus {
     pub rack: Option<String>,
     /// Empty if it never started.
     pub peer_address: String,
+    /// The highest `kauri.version` that the build of its last start knows.
+    pub newest_level: i16,
     /// Including those that are coming or leaving.
     pub replicas: u64,
     pub leaders: u64,
@@ -171,6 +178,13 @@ impl Admin {
         self.start(now, Task::DescribeBalance(DescribeBalance { request, controller: None }), timeout)
     }
 
+    /// Ends with [`AdminAnswer::FeatureFinalized`] when the cluster has this level of the feature (KIP-584). It cannot be
+    /// undone.
+    pub fn finalize_feature(&mut self, now: Now, feature: &str, level: i16, timeout: Duration) -> OperationId {
+        let update = FeatureUpdateKey { feature: feature.into(), max_version_level: level, ..Default::default() };
+        self.ask_any(now, UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() }, timeout)
+    }
+
     fn ask_any(&mut self, now: Now, request: impl Into<Request>, timeout: Duration) -> OperationId {
         self.start(now, Task::AnyBroker(AnyBroker { request: Box::new(request.into()), interpret }), timeout)
     }
@@ -211,6 +225,11 @@ fn interpret(response: Response) -> Result<AdminAnswer, AdminError> {
             check(it.error_code, it.error_message.as_ref())?;
             AdminAnswer::NodesAltered
         }
+        Response::UpdateFeatures(it) => {
+            check(it.error_code, it.error_message.as_ref())?;
+            it.results.iter().try_for_each(|it| check(it.error_code, it.error_message.as_ref()))?;
+            AdminAnswer::FeatureFinalized
+        }
         _ => unreachable!("a response is decoded as its request's API"),
     })
 }
@@ -223,6 +242,8 @@ impl DescribeBalance {
             controller: response.controller_id,
             mode: response.mode.to_string(),
             pinned_partitions: unsigned(response.pinned_partitions),
+            feature_level: response.feature_level,
+            upgraded_for: response.upgraded_ms.try_into().ok().map(Duration::from_millis),
             nodes: response.nodes.iter().map(|node| (node.node_id, node_status(node))).collect(),
             moves: response.moves.into_iter().map(move_status).collect(),
         })
@@ -237,6 +258,7 @@ fn node_status(node: &BalanceNode) -> NodeStatus {
         is_voter: node.is_voter,
         rack: node.rack.as_ref().map(Str::to_string),
         peer_address: node.peer_address.to_string(),
+        newest_level: node.newest_level,
         replicas: unsigned(node.replicas),
         leaders: unsigned(node.leaders),
         sole_replicas: unsigned(node.sole_replicas),

@@ -112,6 +112,7 @@ pub enum AdminAnswer {
     /// How many partitions were pinned.
     Unpinned(u64),
     NodesAltered,
+    FeatureFinalized,
     Balance(Balance),
 }
 

@@ -352,6 +352,14 @@ impl Handle {
         }
     }
 
+    /// See [`Admin::finalize_feature`].
+    pub async fn finalize_feature(&self, feature: &str, level: i16) -> Result<(), AdminError> {
+        match self.run(|admin, now, timeout| admin.finalize_feature(now, feature, level, timeout)).await? {
+            AdminAnswer::FeatureFinalized => Ok(()),
+            other => unexpected(&other),
+        }
+    }
+
     /// See [`Admin::describe_balance`].
     pub async fn describe_balance(&self, assume_leaving: &[i32]) -> Result<Balance, AdminError> {
         match self.run(|admin, now, timeout| admin.describe_balance(now, assume_leaving, timeout)).await? {

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fmt, num::NonZeroU32, str::FromStr, time::Durat
 use bytes::Bytes;
 
 use crate::{
-    ids::NodeId,
+    ids::{FeatureLevel, NodeId},
     limits,
     security::{Mode, SecurityConfig},
 };
@@ -66,6 +66,8 @@ pub struct NodeConfig {
     /// The controller replaces the replicas of a node that is down for this long. After a third of it, it cancels its own
     /// moves to the node and gives its vote in the metadata group to another node.
     pub replace_down_after: Duration,
+    /// The node behaves as a build that knows no higher level.
+    pub newest_level: FeatureLevel,
     /// Bytes per second that this node fetches for all moves together (Kafka's follower.replication.throttled.rate).
     pub move_bytes_per_second: Option<u64>,
     /// Where clients are told to connect to.
@@ -205,6 +207,7 @@ impl NodeConfig {
             formation_delay: Duration::ZERO,
             balance: BalanceMode::Auto,
             replace_down_after: limits::REPLACE_DOWN_AFTER,
+            newest_level: FeatureLevel::NEWEST,
             move_bytes_per_second: None,
             advertised,
             rack: None,

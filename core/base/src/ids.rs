@@ -78,6 +78,12 @@ impl FeatureLevel {
     }
 }
 
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 impl Default for FeatureLevel {
     fn default() -> Self {
         Self::FIRST

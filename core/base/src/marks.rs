@@ -106,6 +106,8 @@ sites! {
         PromisesForgotten = "promises-forgotten",
         /// An empty directory takes the place of one that is gone.
         DirectoryReplaced = "directory-replaced",
+        /// A node ends because the cluster has finalized a feature level that its build does not know.
+        BuildTooOld = "build-too-old",
         /// What an earlier life of a directory left is removed.
         LeftoversRemoved = "leftovers-removed",
         /// A batch comes again that was written before.

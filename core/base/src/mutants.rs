@@ -208,6 +208,12 @@ mutants! {
     RemovalUnheard = "removal-unheard",
     /// A replica is deleted as soon as the target does not name it.
     DeletedBeforeSettled = "deleted-before-settled",
+    /// The controller raises the feature level although a node that is down has an older build.
+    LevelRaisedWithoutAbsentNode = "level-raised-without-absent-node",
+    /// A leader writes entries at the newest level of its build.
+    NewFormatTooEarly = "new-format-too-early",
+    /// A node writes at a new feature level before its identity file names that level.
+    LevelSavedLate = "level-saved-late",
     /// The balancer moves replicas of one leaving node to another leaving node.
     TwoLeavingNodesSwap = "two-leaving-nodes-swap",
     /// The balancer does not count the bytes that are on their way to a node.

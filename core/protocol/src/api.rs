@@ -107,6 +107,8 @@ macro_rules! with_api_table {
                 alter_user_scram_credentials::{AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse};
             DescribeQuorum = 55, supported 0..=2, advertised from 0, flexible from 0,
                 describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse};
+            UpdateFeatures = 57, supported 0..=2, advertised from 0, flexible from 0,
+                update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
             DescribeCluster = 60, supported 0..=1, advertised from 0, flexible from 0,
                 describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
             DescribeProducers = 61, supported 0..=0, advertised from 0, flexible from 0,

@@ -1,34 +1,69 @@
 //! ApiVersions: what this broker speaks.
 
+use std::ops::RangeInclusive;
+
 use kauri_protocol::{
     api::ApiKey,
     error::ErrorCode,
     messages::{
         ApiVersionsRequest, ApiVersionsResponse,
         api_versions::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey},
+        update_features::{KAURI_VERSION, TRANSACTION_VERSION},
     },
     wire::Str,
 };
 
 use super::{Progress, RequestContext, respond, respond_in_version};
-use crate::{broker::Broker, metadata::node::TRANSACTION_VERSION, session::Reply, time::Now};
+use crate::{broker::Broker, ids::FeatureLevel, metadata::node, session::Reply, time::Now};
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
-    Progress::Done(answer(context, request, broker.image().transaction_version()))
+    Progress::Done(answer(context, request, Some(broker)))
 }
 
-/// `finalized`: the cluster's `transaction.version`; 0 if there is none yet, or this node does not know it.
-pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, finalized: u8) -> Reply {
+/// Without a broker the node has no metadata yet, and tells only its APIs.
+pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, broker: Option<&Broker>) -> Reply {
+    if let Err(error_code) = check(context, &request, broker) {
+        return respond(context, &ApiVersionsResponse { error_code, ..Default::default() });
+    }
+    let mut response = ApiVersionsResponse::from_table();
+    if let Some(broker) = broker {
+        let image = broker.image();
+        let levels = FeatureLevel::FIRST.0..=broker.config.newest_level.0;
+        add_feature(&mut response, context, KAURI_VERSION, levels, image.level().0);
+        let served = 0..=node::TRANSACTION_VERSION;
+        add_feature(&mut response, context, TRANSACTION_VERSION, served, image.transaction_version());
+    }
+    respond(context, &response)
+}
+
+fn check(context: &RequestContext, request: &ApiVersionsRequest, broker: Option<&Broker>) -> Result<(), ErrorCode> {
     let named = context.version < 3
         || (is_software_name(&request.client_software_name) && is_software_name(&request.client_software_version));
-    if !named {
-        return respond(context, &ApiVersionsResponse { error_code: ErrorCode::InvalidRequest, ..Default::default() });
+    if !named || request.cluster_id.is_some() != (request.node_id != -1) {
+        return Err(ErrorCode::InvalidRequest);
     }
-    let name = Str::from_static("transaction.version");
-    let mut response = ApiVersionsResponse::from_table();
+    // Another node may have the address that the client remembers (KIP-1242).
+    if let (Some(meant), Some(broker)) = (&request.cluster_id, broker)
+        && let Some(cluster) = broker.image().cluster()
+        && (request.node_id != broker.config.node.0 || meant.as_str() != cluster.to_string())
+    {
+        return Err(ErrorCode::RebootstrapRequired);
+    }
+    Ok(())
+}
+
+/// `finalized` is 0 while the feature is off.
+fn add_feature(
+    response: &mut ApiVersionsResponse,
+    context: &RequestContext,
+    name: &'static str,
+    supported: RangeInclusive<u8>,
+    finalized: u8,
+) {
+    let name = Str::from_static(name);
     if finalized > 0 {
-        // The only feature only grows, so its level can be the epoch.
-        response.finalized_features_epoch = finalized.into();
+        // Levels only grow, so their sum can be the epoch.
+        response.finalized_features_epoch = response.finalized_features_epoch.max(0) + i64::from(finalized);
         let (name, level) = (name.clone(), finalized.into());
         response.finalized_features.push(FinalizedFeatureKey {
             name,
@@ -36,14 +71,10 @@ pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, fina
             min_version_level: level,
         });
     }
-    if context.version >= 4 {
-        response.supported_features.push(SupportedFeatureKey {
-            name,
-            min_version: 0,
-            max_version: TRANSACTION_VERSION.into(),
-        });
+    let (min_version, max_version) = ((*supported.start()).into(), (*supported.end()).into());
+    if context.version >= 4 || min_version > 0 {
+        response.supported_features.push(SupportedFeatureKey { name, min_version, max_version });
     }
-    respond(context, &response)
 }
 
 /// The answer to a version that is not supported: version 0, naming the versions of this API (KIP-511).

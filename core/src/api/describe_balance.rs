@@ -17,7 +17,7 @@ use super::{Operation, Progress, RequestContext, access, done, security_changes:
 use crate::{
     broker::{Broker, MoveStatus, NodeStatus},
     ids::NodeId,
-    metadata::{MetadataImage, NodeIntent},
+    metadata::{MetadataImage, Node, NodeIntent},
     time::Now,
 };
 
@@ -63,6 +63,8 @@ fn describe(broker: &Broker, now: Now, request: DescribeBalanceRequest) -> Descr
         controller_id: broker.config.node.0,
         mode: Str::from_static(report.mode.name()),
         pinned_partitions: count(image.partitions().filter(|partition| partition.is_pinned).count()),
+        feature_level: image.level().0.into(),
+        upgraded_ms: image.upgraded_at().map_or(-1, |at| now.wall.0.saturating_sub(at.0).max(0)),
         nodes: report.nodes.iter().map(|node| describe_node(&image, node, &sole)).collect(),
         moves: report.moves.iter().map(|status| describe_move(&image, status)).collect(),
         ..Default::default()
@@ -79,6 +81,7 @@ fn describe_node(image: &MetadataImage, status: &NodeStatus, sole: &BTreeMap<Nod
         is_voter: status.is_voter,
         rack: registration.and_then(|known| known.rack.as_deref()).map(Str::from),
         peer_address: registration.map(|known| known.peer_address.as_str().into()).unwrap_or_default(),
+        newest_level: image.node(status.node).map(Node::newest_level).unwrap_or_default().0.into(),
         replicas: count(status.replicas),
         leaders: count(status.leaders),
         sole_replicas: count(sole.get(&status.node).copied().unwrap_or(0)),

@@ -56,6 +56,7 @@ mod sync_group;
 pub mod table;
 mod transactions;
 mod txn_offset_commit;
+mod update_features;
 mod users;
 mod wait;
 mod write_txn_markers;
@@ -107,7 +108,7 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
     if request.context.api != ApiKey::ApiVersions {
         return Reply::Close(CloseReason::NotServing);
     }
-    decode(&mut request).map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body, 0))
+    decode(&mut request).map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body, None))
 }
 
 /// Tells where a leader is that an error names, once: saves the client a request for metadata (KIP-951).

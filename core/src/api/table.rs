@@ -97,6 +97,7 @@ table! {
     DescribeUserScramCredentials: users::describe, [Describe Cluster], Responses, Drop;
     AlterUserScramCredentials: users::alter, [Alter Cluster], Responses, Drop;
     DescribeQuorum: describe_quorum::start, [Describe Cluster], Responses, Drop;
+    UpdateFeatures: update_features::start, [Alter Cluster], Responses, Drop;
     DescribeCluster: describe_cluster::start, [], Responses, Drop;
     DescribeProducers: describe_producers::start, [Read Topic], Responses, Drop;
     UnregisterBroker: nodes::unregister, [Alter Cluster], Responses, Drop;

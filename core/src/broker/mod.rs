@@ -23,6 +23,7 @@ mod coordinators;
 mod deadlines;
 mod decompression_budget;
 mod event;
+mod feature_level;
 pub(crate) mod fetch_sessions;
 mod follower_fetch;
 mod full_disks;
@@ -116,7 +117,9 @@ use self::{
 use crate::{
     config::NodeConfig,
     coordinator::runtime::Runtime,
-    ids::{ClusterId, ConnectionId, GroupId, NodeId, OperationId, ReplicaId, RequestId, Uuid, WriteNumber},
+    ids::{
+        ClusterId, ConnectionId, FeatureLevel, GroupId, NodeId, OperationId, ReplicaId, RequestId, Uuid, WriteNumber,
+    },
     io::{DiskError, DiskOutput, Effects, Exit, FileName, Input, Notice, OperationIds, Urgency},
     limits,
     log::{
@@ -248,13 +251,17 @@ impl Broker {
             boot: identity.boot,
             directory: identity.directory,
             cluster: identity.cluster,
+            newest_level: config.newest_level,
             configuration: crate::metadata::formation::configuration_hash(&config),
             address: address.to_owned(),
             advertised: config.advertised.clone(),
             rack: config.rack.clone(),
         };
         let wal_full = wal.is_full();
-        let registration = Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address);
+        let registration = Registration {
+            levels: FeatureLevel::FIRST..=config.newest_level,
+            ..Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address)
+        };
         let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
         // The metadata on the disk may have users and rules that were revoked meanwhile.
         let has_metadata = replicas.contains_key(&GroupId::METADATA) && !config.requires_login();
@@ -264,6 +271,7 @@ impl Broker {
         let stream = |purpose| Stream::new(config.seed, config.node, purpose, identity.boot.0);
         let mut peers = Peers::new(own, recovered, stream("peers"));
         let addresses: Addresses = config.peers.iter().map(|peer| (peer.node, peer.address.clone())).collect();
+        peers.raise_level(identity.level);
         peers.admit_guests(addresses.clone());
         peers.set_peers(now, &addresses);
         peers.set_seeds(now, &config.join);
@@ -472,10 +480,12 @@ impl Broker {
         self.needs_another_turn = has_creations || has_batches;
         // A checkpoint waits for logs that are being written, and goes on in the turn in which the last of them is done.
         self.with_logs(|logs, host| logs.settle_logs(host, now, effects));
-        self.advance_checkpoint(now, effects);
-        self.with_logs(|logs, host| logs.record_trims(host));
-        // Once per turn, when everything that the turn appends is there: it shares one write and one sync.
-        self.wal.poll(now, effects, &mut self.ids, &mut self.wal_events);
+        if self.is_level_durable() {
+            self.advance_checkpoint(now, effects);
+            self.with_logs(|logs, host| logs.record_trims(host));
+            // Once per turn, when everything that the turn appends is there: it shares one write and one sync.
+            self.wal.poll(now, effects, &mut self.ids, &mut self.wal_events);
+        }
         self.take_wal_events(now);
         self.write_behind(now, effects);
         self.keeper.poll(effects, &mut self.ids);
@@ -573,15 +583,15 @@ impl Broker {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
-        let fixed = [Some(self.tick_at), self.wal.next_deadline(), self.peers.next_deadline(), self.deadlines.next()];
-        let checkpoint = self.checkpoint_deadline();
+        let fixed = [Some(self.tick_at), self.peers.next_deadline(), self.deadlines.next()];
+        let disk = earliest(self.wal.next_deadline(), self.checkpoint_deadline()).filter(|_| self.is_level_durable());
         let rest = [
             self.controller_client.next_deadline(),
             self.campaigns.at,
             self.lost_majority.check_at,
             self.joining.next_deadline(),
             self.logs.next_deadline(),
-            checkpoint,
+            disk,
         ];
         let rest = rest.into_iter().chain([
             self.transfers.next_deadline(),

@@ -95,7 +95,13 @@ impl Broker {
                         warn!(self.logger, "a message of an unknown kind"; "from" => from.0, "kind" => unknown.0);
                     }
                 },
+                PeerEvent::Level(level) => {
+                    self.follow_level(level);
+                }
                 PeerEvent::Rejected { from, reason, .. } => {
+                    if let Rejection::Level(level) = reason {
+                        self.follow_level(level);
+                    }
                     if let (Some(node), Rejection::ReplacedDirectory(directory)) = (from, &reason) {
                         self.heard_replaced_directory(now, node, *directory);
                     }

@@ -136,6 +136,7 @@ impl Broker {
             let spared = if spares { self.full_nodes() } else { BTreeSet::new() };
             let wall = if proposes { self.wall(now) } else { now.wall };
             let topic = self.image.topic_of_group(id).filter(|_| proposes).map(|(topic, _)| Arc::clone(topic));
+            let level = self.entry_level();
             let replica = self.replicas.get_mut(&id).expect("it was just looked at");
             if proposes {
                 let before = replica.group.unapplied_bytes();
@@ -150,7 +151,7 @@ impl Broker {
                 if lacks_room {
                     replica.refuse_batches();
                 }
-                replica.propose_queued(wall, self.image.level(), allowed.min(room).min(until_full), topic.as_deref());
+                replica.propose_queued(wall, level, allowed.min(room).min(until_full), topic.as_deref());
                 if let Some(all) = &mut self.unapplied_while_slow {
                     *all += replica.group.unapplied_bytes().saturating_sub(before);
                 }

@@ -26,6 +26,9 @@ impl Broker {
     /// Takes over what the metadata group's state shows now.
     pub(super) fn follow_image(&mut self, now: Now) {
         let Some(image) = self.metadata_image().cloned() else { return };
+        if !self.follow_level(image.level()) {
+            return;
+        }
         let first = self.image.version() == ImageVersion(0);
         let delta = image.changes_since(&self.image);
         let has_deletions = image.has_deletions_since(&self.image);
@@ -38,7 +41,6 @@ impl Broker {
             }
             self.logs.reconfigure(now.monotonic, &self.config);
         }
-        self.peers.set_level(image.level());
         self.security.follow(self.image.security(), image.security());
         // Hibernating leaders have to notice that a preferred leader may lead again.
         let is_back =

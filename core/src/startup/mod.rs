@@ -109,7 +109,7 @@ struct BaseFound {
 impl Startup {
     pub(crate) fn new(config: NodeConfig, logger: Logger) -> Self {
         let mut random = Stream::new(config.seed, config.node, "identity", 0);
-        let keeper = IdentityKeeper::start(config.node, &mut random);
+        let keeper = IdentityKeeper::start(config.node, config.newest_level, &mut random);
         Self {
             config,
             logger,
@@ -356,7 +356,8 @@ impl Startup {
         recovered: crate::ids::WriteNumber,
         checkpoints: CheckpointStart,
     ) -> Start {
-        let unused = IdentityKeeper::start(self.config.node, &mut Stream::new(0, self.config.node, "unused", 0));
+        let NodeConfig { node, newest_level, .. } = self.config;
+        let unused = IdentityKeeper::start(node, newest_level, &mut Stream::new(0, node, "unused", 0));
         let Replayed { wal, replicas, destroyed, writer } = replayed;
         self.keeper.set_trust(DirectoryState::Sound);
         info!(self.logger, "recovered"; "groups" => replicas.len());

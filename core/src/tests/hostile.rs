@@ -15,7 +15,7 @@ use kauri_protocol::{
         InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
         ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
         OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
-        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest,
+        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         create_acls::AclCreation,
         delete_acls::DeleteAclsFilter,
@@ -32,6 +32,7 @@ use kauri_protocol::{
         offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
         offset_fetch::{OffsetFetchRequestGroup, OffsetFetchRequestTopic},
         offset_for_leader_epoch::{OffsetForLeaderPartition, OffsetForLeaderTopic},
+        update_features::{FeatureUpdateKey, KAURI_VERSION},
     },
     wire::Str,
 };
@@ -128,6 +129,9 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
     for number in [-1, 0, 1] {
         all(&reassign_request(TOPIC, number, None), frames);
         all(&UnregisterBrokerRequest { broker_id: number }, frames);
+        let update =
+            FeatureUpdateKey { feature: KAURI_VERSION.into(), max_version_level: number as i16, ..Default::default() };
+        all(&UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() }, frames);
     }
     for topics in [None, Some(vec![Str::from(TOPIC), Str::from("none")])] {
         all(&UnpinPartitionsRequest { topics }, frames);

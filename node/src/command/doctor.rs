@@ -33,6 +33,8 @@ const ELECTION: Duration = Duration::from_secs(4);
 
 /// A node that is down for less is probably restarting.
 const LONG_DOWN: Duration = Duration::from_secs(10 * 60);
+/// An upgrade that is not finalized for less is probably still on trial.
+const LONG_UNFINALIZED: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// A transaction that is younger is not worth a finding.
 const OLD_TRANSACTION_SECONDS: i64 = 10;
 
@@ -199,6 +201,8 @@ enum Cause {
     NodeDown { node: i32, time: Duration },
     /// Of no partition: a node is in maintenance.
     InMaintenance { node: i32 },
+    /// Of no partition: every node has had a newer build for long.
+    NotFinalized { level: i16, time: Duration },
 }
 
 impl Cause {
@@ -221,6 +225,7 @@ impl Cause {
             Self::MoveBlocked { .. } => "move-blocked",
             Self::NodeDown { .. } => "node-down",
             Self::InMaintenance { .. } => "node-in-maintenance",
+            Self::NotFinalized { .. } => "upgrade-not-finalized",
         }
     }
 
@@ -232,6 +237,12 @@ impl Cause {
             Self::MoveBlocked { obstacle } => obstacle.clone(),
             Self::NodeDown { node, time } => format!("node {node} is down for at least {}", span(*time)),
             Self::InMaintenance { node } => format!("node {node} leads nothing, and is not replaced while it is down"),
+            Self::NotFinalized { level, time } => {
+                format!(
+                    "the cluster has feature level {level}, and every node has known a newer one for {}",
+                    span(*time)
+                )
+            }
             Self::NoLeader { nodes } => format!("the nodes {} are up and elect no leader", list(nodes)),
             Self::LeaderOutOfReach { node, address, error } => {
                 format!("node {node} leads them, and {address} cannot be reached from here: {error}")
@@ -276,6 +287,7 @@ impl Cause {
             }
             Self::NodeDown { .. } => "start it, or remove it with `kauri node remove NODE`",
             Self::InMaintenance { .. } => "when the work is done, restart it or run `kauri node activate NODE`",
+            Self::NotFinalized { .. } => "run `kauri upgrade finalize` when you no longer need the old build",
         }
     }
 }
@@ -320,6 +332,9 @@ impl Seen {
             let down = status.down_for.filter(|time| *time >= LONG_DOWN).map(|time| Cause::NodeDown { node, time });
             let drained = (status.intent == Some(NodeIntent::Maintenance)).then_some(Cause::InMaintenance { node });
             findings.extend(down.into_iter().chain(drained).map(|cause| (cause, Vec::new())));
+        }
+        if let Some(time) = balance.upgraded_for.filter(|time| *time >= LONG_UNFINALIZED) {
+            findings.insert(Cause::NotFinalized { level: balance.feature_level, time }, Vec::new());
         }
         findings.into_iter().map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
@@ -409,6 +424,24 @@ mod tests {
         let mut findings = seen.findings();
         assert!(findings.len() <= 1);
         findings.pop().map(|finding| finding.cause)
+    }
+
+    #[test]
+    fn an_upgrade_is_named_when_it_is_not_finalized_for_a_week() {
+        let findings = |days: u64| {
+            let balance = Balance {
+                controller: 1,
+                mode: "auto".to_owned(),
+                pinned_partitions: 0,
+                feature_level: 1,
+                upgraded_for: Some(Duration::from_secs(days * 24 * 60 * 60)),
+                nodes: BTreeMap::new(),
+                moves: Vec::new(),
+            };
+            Seen::default().findings_of(&balance).iter().map(Finding::text).collect::<String>()
+        };
+        assert_eq!(findings(6), "");
+        assert!(findings(7).contains("kauri upgrade finalize"));
     }
 
     #[test]

@@ -166,6 +166,8 @@ pub(crate) enum Failure {
     NoNode(String),
     #[error("{nodes} cannot be removed: {why}")]
     RemovalRefused { nodes: String, why: String },
+    #[error("the feature level stays as it is: {0}")]
+    LevelRefused(String),
     #[error("node {0} is no longer leaving: another command has changed its intent")]
     RemovalStopped(i32),
     #[error(
@@ -199,6 +201,7 @@ impl Failure {
             | Self::KeyExists(_)
             | Self::NoConsent
             | Self::RemovalRefused { .. }
+            | Self::LevelRefused(_)
             | Self::NoConsentToReset
             | Self::NoConsentToAbort
             | Self::NoConsentToDelete

@@ -31,6 +31,7 @@ mod server;
 mod status;
 mod topic;
 mod transaction;
+mod upgrade;
 mod user;
 
 use std::{
@@ -81,6 +82,7 @@ enum Command {
     Cluster(status::ClusterCommand),
     Node(node::NodeCommand),
     Balance(balance::BalanceCommand),
+    Upgrade(upgrade::UpgradeCommand),
     Doctor(doctor::Doctor),
     Completions(completions::Completions),
     Man(completions::Man),
@@ -108,6 +110,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Cluster(cluster) => cluster.run(),
         Command::Node(node) => node.run(),
         Command::Balance(balance) => balance.run(),
+        Command::Upgrade(upgrade) => upgrade.run(),
         Command::Doctor(doctor) => doctor.run(),
         Command::Completions(completions) => completions.run(CommandLine::command()),
         Command::Man(man) => man.run(CommandLine::command()),

@@ -265,7 +265,7 @@ async fn alter(admin: &admin::Handle, change: NodeChange) -> Result<(), Failure>
     })
 }
 
-fn named(nodes: &[i32]) -> String {
+pub(super) fn named(nodes: &[i32]) -> String {
     let list = nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
     if nodes.len() == 1 { format!("node {list}") } else { format!("nodes {list}") }
 }

@@ -78,6 +78,9 @@ pub(super) struct Server {
     /// How long a node may be down before other nodes get its replicas [default: 1800000]
     #[arg(long, value_name = "MS")]
     replace_down_after_ms: Option<String>,
+    /// Behave as a build that knows no higher feature level, to try an upgrade [default: the newest of this build]
+    #[arg(long, value_name = "LEVEL")]
+    newest_feature_level: Option<String>,
     /// The most that this node fetches for all moves together [default: it adapts to the disk]
     #[arg(long, value_name = "BYTES")]
     move_bytes_per_second: Option<String>,
@@ -279,6 +282,7 @@ impl Server {
             .with_flag(Key::PeerAdvertised, self.peer_advertised)
             .with_flag(Key::Balance, self.balance)
             .with_flag(Key::ReplaceDownAfter, self.replace_down_after_ms)
+            .with_flag(Key::NewestFeatureLevel, self.newest_feature_level)
             .with_flag(Key::MoveBytesPerSecond, self.move_bytes_per_second)
             .with_flag(Key::Listen, self.listen)
             .with_flag(Key::PeerListen, self.peer_listen)

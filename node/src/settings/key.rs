@@ -10,6 +10,7 @@ pub enum Key {
     PeerAdvertised,
     Balance,
     ReplaceDownAfter,
+    NewestFeatureLevel,
     MoveBytesPerSecond,
     Listen,
     PeerListen,
@@ -65,7 +66,7 @@ pub(crate) enum Kind {
 }
 
 impl Key {
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 50] = [
         Self::Node,
         Self::DataDirectory,
         Self::Nodes,
@@ -73,6 +74,7 @@ impl Key {
         Self::PeerAdvertised,
         Self::Balance,
         Self::ReplaceDownAfter,
+        Self::NewestFeatureLevel,
         Self::MoveBytesPerSecond,
         Self::Listen,
         Self::PeerListen,
@@ -127,6 +129,7 @@ impl Key {
             Self::PeerAdvertised => "peer_advertised",
             Self::Balance => "balance",
             Self::ReplaceDownAfter => "replace_down_after_ms",
+            Self::NewestFeatureLevel => "newest_feature_level",
             Self::MoveBytesPerSecond => "move_bytes_per_second",
             Self::Listen => "listen",
             Self::PeerListen => "peer_listen",
@@ -196,6 +199,7 @@ impl Key {
             | Self::SegmentBytes
             | Self::ScrubBytesPerSecond
             | Self::ReplaceDownAfter
+            | Self::NewestFeatureLevel
             | Self::MoveBytesPerSecond
             | Self::GroupMaxSize
             | Self::GroupInitialRebalanceDelay

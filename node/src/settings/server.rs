@@ -11,7 +11,7 @@ use std::{
 
 use kauri_core::{
     config::{BalanceMode, ConfigError, Endpoint, NodeConfig, PeerConfig},
-    ids::NodeId,
+    ids::{FeatureLevel, NodeId},
 };
 use slog::Level;
 
@@ -134,6 +134,9 @@ impl ServerSettings {
         let after = values.optional(Key::ReplaceDownAfter, POSITIVE)?;
         config.replace_down_after =
             after.map_or(config.replace_down_after, |after: NonZeroU32| MILLISECOND * after.get());
+        let level = values.optional(Key::NewestFeatureLevel, POSITIVE)?;
+        let level = level.and_then(|level: NonZeroU32| FeatureLevel::supported(level.get().try_into().ok()?));
+        config.newest_level = level.unwrap_or(config.newest_level);
         config.move_bytes_per_second = values.optional(Key::MoveBytesPerSecond, POSITIVE)?.map(NonZeroU64::get);
         config.rack = values.optional(Key::Rack, "a name")?;
         config.directory = data_directory.display().to_string();

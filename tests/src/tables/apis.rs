@@ -82,7 +82,7 @@ const KAFKA: &[KafkaApi] = &[
     api(54, "EndQuorumEpoch", (0, 1), "Kafka's nodes talk to each other by it."),
     api(55, "DescribeQuorum", (0, 2), "The metadata group, as its leader sees it, through any node. Offsets are indexes of its Raft log."),
     api(56, "AlterPartition", (2, 3), "Kafka's nodes talk to each other by it."),
-    api(57, "UpdateFeatures", (0, 2), "Nodes of different builds do not run together before version 1.0."),
+    api(57, "UpdateFeatures", (0, 2), "Raises `kauri.version` after an [upgrade](upgrading.md). No level can be lowered."),
     api(58, "Envelope", (0, 0), "Kafka's nodes talk to each other by it."),
     api(59, "FetchSnapshot", (0, 1), "Kafka's nodes talk to each other by it."),
     api(60, "DescribeCluster", (0, 2), ""),
@@ -129,7 +129,7 @@ pub(super) fn page() -> String {
         let ours = ours.map_or_else(|| "-".to_owned(), |row| range(row.versions.min, row.versions.max));
         writeln!(page, "| {key} | {name} | {} | {ours} | {note} |", range(*first, *last)).expect("it is a string");
     }
-    page.push_str("\n## Kauri's own\n\n`kauri node` and `kauri balance` use these. Other clients skip keys that they do not know.\n\n");
+    page.push_str("\n## Kauri's own\n\n`kauri node`, `kauri balance` and `kauri upgrade` use these. Other clients skip keys that they do not know.\n\n");
     page.push_str("| key | API | versions |\n|---|---|---|\n");
     for api in API_TABLE.iter().filter(|api| api.is_own()) {
         let (key, versions) = (i16::from(api.key), range(api.supported.min, api.supported.max));

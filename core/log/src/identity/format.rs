@@ -5,7 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use kauri_base::{
-    ids::{BootNumber, ClusterId, DirectoryId, NodeId, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, NodeId, Uuid},
     io::{Exit, FileName},
 };
 
@@ -14,8 +14,8 @@ use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
 /// Stands for the whole directory: a start reads this file first.
-const VERSION: u16 = 6;
-/// Magic, version, zero, CRC.
+const VERSION: u16 = 7;
+/// Magic, version, feature level, CRC. Every level keeps them in place, so that an older build can refuse the directory.
 const PREFIX_BYTES: usize = 16;
 /// A copy takes whole blocks.
 const BLOCK_BYTES: usize = 4096;
@@ -29,7 +29,7 @@ const IS_NEEDED: u8 = 8;
 const TRUST_SHIFT: u32 = 4;
 
 impl Identity {
-    /// The whole file: two copies of the text. All numbers are little-endian: magic, version (u16), zero (u16), CRC-32C of
+    /// The whole file: two copies of the text. All numbers are little-endian: magic, version (u16), level (u16), CRC-32C of
     /// the rest of the copy (u32), node (i32), directory id (16 bytes), boot number (u64), key of the WAL (u64), flags (u8: 1
     /// has a WAL, 2 has a cluster, 4 has previous files, 8 is needed; from 16 on a number: 1 suspect, 2 unexplained, 3
     /// acknowledgements lost, 4 needs an operator), cluster id (16 bytes), length of the formation (u32), formation, the
@@ -39,7 +39,7 @@ impl Identity {
         let mut out = Vec::with_capacity(2 * BLOCK_BYTES);
         out.put_slice(&MAGIC);
         out.put_u16_le(VERSION);
-        out.put_u16_le(0);
+        out.put_u16_le(self.level.0.into());
         out.put_u32_le(0); // CRC, below
         out.put_i32_le(self.node.0);
         out.put_slice(&self.directory.0.0);
@@ -88,7 +88,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// [`Exit::Damaged`] or, for a version this build does not know, [`Exit::Refused`].
+    /// [`Exit::Damaged`] or, for a version or a level that this build does not know, [`Exit::Refused`].
     pub fn decode(bytes: &Bytes) -> Result<Self, Exit> {
         let middle = bytes.len() / 2;
         if middle == 0 || !bytes.len().is_multiple_of(2 * BLOCK_BYTES) {
@@ -97,6 +97,13 @@ impl Identity {
         decode_copy(&bytes.slice(..middle), 0)
             .or_else(|first| decode_copy(&bytes.slice(middle..), middle).map_err(|_| first))
     }
+}
+
+/// The directory has a feature level above `newest`.
+pub(super) fn too_new(level: u16, newest: FeatureLevel) -> Exit {
+    Exit::Refused(format!(
+        "the data directory has feature level {level}, and this build knows levels up to {newest}: start a newer build"
+    ))
 }
 
 fn damaged(offset: usize, what: &str) -> Exit {
@@ -111,7 +118,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         return Err(damaged(0, "this is not an identity file"));
     }
     prefix.advance(8);
-    let version = prefix.get_u16_le();
+    let (version, level) = (prefix.get_u16_le(), prefix.get_u16_le());
     if !crc_holds(bytes) {
         return Err(damaged(PREFIX_BYTES, "the checksum does not match"));
     }
@@ -126,6 +133,8 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
             "the file identity has version {version}, which this build does not know: start a newer one"
         )));
     }
+    let level =
+        u8::try_from(level).ok().and_then(FeatureLevel::supported).ok_or(too_new(level, FeatureLevel::NEWEST))?;
     let mut body = bytes.slice(PREFIX_BYTES..);
     let short = || damaged(bytes.len(), "the file is too short");
     let node = NodeId(body.try_get_i32_le().map_err(|_| short())?);
@@ -163,6 +172,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         directory,
         boot,
         wal_key,
+        level,
         has_wal: flags & HAS_WAL != 0,
         cluster: (flags & HAS_CLUSTER != 0).then_some(cluster),
         formation,

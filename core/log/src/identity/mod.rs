@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{BootNumber, ClusterId, DirectoryId, NodeId, OperationId, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, NodeId, OperationId, Uuid},
     io::{
         Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds,
         PreviousFiles,
@@ -38,6 +38,8 @@ pub struct Identity {
     /// The number of this start, from 1.
     pub boot: BootNumber,
     pub wal_key: WalKey,
+    /// No other file of the directory holds anything of a higher level.
+    pub level: FeatureLevel,
     /// A WAL was opened here before: its absence is damage.
     pub has_wal: bool,
     /// Set once this node knows that the cluster has formed.
@@ -122,6 +124,7 @@ impl Identity {
 #[derive(Debug)]
 pub struct IdentityKeeper {
     node: NodeId,
+    newest_level: FeatureLevel,
     fresh: Fresh,
     /// What is on the disk.
     durable: Option<Identity>,
@@ -163,10 +166,12 @@ enum Step {
 }
 
 impl IdentityKeeper {
-    /// `random` gives a new directory its id and the key of its WAL; it must differ from start to start.
-    pub fn start(node: NodeId, random: &mut Stream) -> Self {
+    /// `random` gives a new directory its id and the key of its WAL; it must differ from start to start. A directory above
+    /// `newest_level` is refused.
+    pub fn start(node: NodeId, newest_level: FeatureLevel, random: &mut Stream) -> Self {
         let fresh = Fresh { directory: DirectoryId(Uuid(random.bytes16())), wal_key: WalKey(random.next_u64()) };
-        Self { node, fresh, durable: None, wanted: None, step: Step::Read, operation: None, window: window() }
+        let (step, window) = (Step::Read, window());
+        Self { node, newest_level, fresh, durable: None, wanted: None, step, operation: None, window }
     }
 
     /// After the file was found damaged: reads it once more, because perhaps it is not the disk that is wrong.
@@ -214,6 +219,17 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").trust = trust;
     }
 
+    /// Raises [`Identity::level`]. Nothing of that level may be written until [`IdentityKeeper::has_level`] says so.
+    pub fn raise_level(&mut self, level: FeatureLevel) {
+        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        wanted.level = wanted.level.max(level);
+    }
+
+    /// Whether the file on the disk names this level or a higher one.
+    pub fn has_level(&self, level: FeatureLevel) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.level >= level)
+    }
+
     /// `previous/` was removed.
     pub fn forget_previous_files(&mut self) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
@@ -226,6 +242,7 @@ impl IdentityKeeper {
             directory: self.fresh.directory,
             boot: BootNumber(1),
             wal_key: self.fresh.wal_key,
+            level: FeatureLevel::FIRST,
             has_wal: false,
             cluster: None,
             formation: Bytes::new(),
@@ -396,6 +413,9 @@ impl IdentityKeeper {
                  {}, or correct the node id",
                 found.node, self.node, self.node
             )));
+        }
+        if found.level > self.newest_level {
+            return Err(format::too_new(found.level.0.into(), self.newest_level));
         }
         let boot = BootNumber(found.boot.0 + 1);
         self.wanted = Some(Identity { boot, ..found.clone() });

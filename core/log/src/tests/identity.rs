@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{BootNumber, ClusterId, DirectoryId, FileSequence, NodeId, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, FileSequence, NodeId, Uuid},
     io::{Effects, Exit, FileName, OperationIds},
     rng::Stream,
 };
@@ -25,7 +25,7 @@ struct Start {
 
 impl Start {
     fn new(node: NodeId, number: u64, operations_left: u64) -> Self {
-        let keeper = IdentityKeeper::start(node, &mut Stream::new(1, node, "identity", number));
+        let keeper = IdentityKeeper::start(node, FeatureLevel::NEWEST, &mut Stream::new(1, node, "identity", number));
         Self { keeper, ids: OperationIds::default(), operations_left }
     }
 
@@ -191,6 +191,7 @@ fn the_format_is_what_it_was() {
         directory: DirectoryId(Uuid(*b"directory id 16B")),
         boot: BootNumber(5),
         wal_key: WalKey(0x0102_0304_0506_0708),
+        level: FeatureLevel::FIRST,
         has_wal: true,
         cluster: Some(ClusterId(Uuid(*b"cluster id, 16 B"))),
         formation: Bytes::from_static(b"formation"),
@@ -211,9 +212,12 @@ fn the_format_is_what_it_was() {
         boot: BootNumber(2),
     };
     let identity = Identity { trust: DirectoryState::AcksLost, is_needed: true, before: Some(before), ..identity };
-    let mut copy = golden(include_str!("identity-v6.hex"));
+    let mut copy = golden(include_str!("identity-v7.hex"));
     copy.resize(4096, 0);
     let file = [&copy[..], &copy].concat();
-    assert_eq!(identity.encode(), file, "the format of version 6 never changes");
+    assert_eq!(identity.encode(), file, "the format of version 7 never changes");
     assert_eq!(Identity::decode(&file.into()).unwrap(), identity);
+
+    let newer = Identity { level: FeatureLevel(FeatureLevel::NEWEST.0 + 1), ..identity };
+    assert!(matches!(Identity::decode(&newer.encode()), Err(Exit::Refused(why)) if why.contains("a newer build")));
 }

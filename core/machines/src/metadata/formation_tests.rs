@@ -40,6 +40,7 @@ fn identity(node: i32, directory: u8) -> Identity {
         directory: DirectoryId(Uuid([directory; 16])),
         boot: BootNumber(1),
         wal_key: WalKey(1),
+        level: kauri_base::ids::FeatureLevel::FIRST,
         has_wal: false,
         cluster: None,
         formation: Bytes::new(),

@@ -12,6 +12,7 @@ use kauri_base::ids::{
     AssignmentNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId,
     TopicId,
 };
+use kauri_base::time::Wall;
 
 use super::{
     creation::{GroupCreation, GroupMember},
@@ -25,6 +26,7 @@ use super::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetadataImage {
     pub(super) level: FeatureLevel,
+    pub(super) upgraded_at: Option<Wall>,
     pub(super) version: ImageVersion,
     pub(super) cluster: Option<ClusterId>,
     pub(super) nodes: Arc<BTreeMap<NodeId, Arc<Node>>>,
@@ -80,6 +82,16 @@ impl MetadataImage {
     /// The level of the cluster: that of the metadata group. Leaders raise their groups to it.
     pub fn level(&self) -> FeatureLevel {
         self.level
+    }
+
+    /// The highest level that every node knows.
+    pub fn common_level(&self) -> FeatureLevel {
+        self.nodes().map(Node::newest_level).min().unwrap_or_default()
+    }
+
+    /// Since when every node knows a higher level than the cluster has.
+    pub fn upgraded_at(&self) -> Option<Wall> {
+        self.upgraded_at
     }
 
     /// The finalized `transaction.version`, which every node serves. It only grows, and is 0 until all nodes have registered.

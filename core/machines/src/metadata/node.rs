@@ -173,6 +173,11 @@ impl Node {
         self.up && self.registration.is_some()
     }
 
+    /// The highest level that the build of its last registration knows.
+    pub fn newest_level(&self) -> FeatureLevel {
+        self.registration.as_ref().map_or(FeatureLevel::FIRST, |known| *known.levels.end())
+    }
+
     pub fn rack(&self) -> Option<&str> {
         self.registration.as_ref()?.rack.as_deref()
     }

@@ -6,7 +6,7 @@
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{BootNumber, ClusterId, DirectoryId, NodeId, TopicId},
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, NodeId, TopicId},
 };
 use kauri_protocol::ErrorCode;
 
@@ -123,6 +123,12 @@ pub enum Refusal {
     NoReassignment,
     #[error("the nodes or the partition have changed since these replicas were chosen: try again")]
     OutdatedPlan,
+    #[error("the cluster has finalized feature level {0}, which this build does not know: start a newer build")]
+    UnknownLevel(FeatureLevel),
+    #[error("the cluster has finalized feature level {0}, and a level cannot be lowered")]
+    LevelCannotFall(FeatureLevel),
+    #[error("node {node} last started with a build that does not know feature level {level}: upgrade it, or remove it")]
+    NodeLacksLevel { node: NodeId, level: FeatureLevel },
 }
 
 /// What a configuration may be instead.
@@ -147,9 +153,11 @@ impl Refusal {
                 ErrorCode::DuplicateBrokerRegistration
             }
             // Like those, these end the node.
-            Self::OldBuild { .. } | Self::NodeRemoved(_) | Self::NodeIdTaken(_) | Self::CannotJoin(_) => {
-                ErrorCode::DuplicateBrokerRegistration
-            }
+            Self::OldBuild { .. }
+            | Self::UnknownLevel(_)
+            | Self::NodeRemoved(_)
+            | Self::NodeIdTaken(_)
+            | Self::CannotJoin(_) => ErrorCode::DuplicateBrokerRegistration,
             // The other process may be about to be found dead.
             Self::DirectoryInUse { .. } => ErrorCode::BrokerNotAvailable,
             Self::StaleBoot { .. } => ErrorCode::StaleBrokerEpoch,
@@ -172,6 +180,7 @@ impl Refusal {
             Self::NoReassignment => ErrorCode::NoReassignmentInProgress,
             // Admin clients retry after this one.
             Self::OutdatedPlan => ErrorCode::NotController,
+            Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -276,6 +285,12 @@ impl Refusal {
             Self::UnknownPartition => out.put_u8(38),
             Self::NoReassignment => out.put_u8(39),
             Self::OutdatedPlan => out.put_u8(40),
+            Self::UnknownLevel(level) => out.put(&[41, level.0]),
+            Self::LevelCannotFall(level) => out.put(&[42, level.0]),
+            Self::NodeLacksLevel { node, level } => {
+                put_node(out, 43, *node);
+                out.put_u8(level.0);
+            }
         }
     }
 
@@ -337,6 +352,9 @@ impl Refusal {
             38 => Self::UnknownPartition,
             39 => Self::NoReassignment,
             40 => Self::OutdatedPlan,
+            41 => Self::UnknownLevel(FeatureLevel(from.u8()?)),
+            42 => Self::LevelCannotFall(FeatureLevel(from.u8()?)),
+            43 => Self::NodeLacksLevel { node: NodeId(from.i32()?), level: FeatureLevel(from.u8()?) },
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -382,6 +400,9 @@ mod tests {
             Refusal::NotDynamic("a".to_owned()),
             Refusal::ClusterWideConfig("b".to_owned()),
             Refusal::OldBuild { transaction_version: 2 },
+            Refusal::UnknownLevel(FeatureLevel(3)),
+            Refusal::LevelCannotFall(FeatureLevel(2)),
+            Refusal::NodeLacksLevel { node: NodeId(4), level: FeatureLevel(2) },
             Refusal::SecurityFull,
             Refusal::NodeRemoved(node),
             Refusal::NodeIdTaken(node),

@@ -15,6 +15,7 @@ use kauri_base::{
         Term, TopicId,
     },
     limits::REPLICAS_MAX,
+    time::Wall,
 };
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
@@ -104,13 +105,20 @@ impl MetadataState {
         if registration.transaction_version < self.image.transaction_version {
             return Err(Refusal::OldBuild { transaction_version: self.image.transaction_version });
         }
+        if !registration.levels.contains(&self.image.level) {
+            return Err(Refusal::UnknownLevel(self.image.level));
+        }
         Ok(())
     }
 
-    /// Raises `transaction.version` to what all nodes serve. Clients check nothing but this feature (KIP-890).
+    /// Raises `transaction.version` to what all nodes serve. Clients check nothing but this feature (KIP-890). A new cluster
+    /// also gets the highest feature level of its founders, when the last of them has registered.
     pub(super) fn finalize_features(&mut self) {
         let served = |node: &Node| node.registration.as_ref().map_or(0, |known| known.transaction_version);
         let by_all = self.image.nodes().map(served).min().unwrap_or(0);
+        if self.image.transaction_version == 0 && by_all > 0 {
+            self.image.level = self.image.level.max(self.image.common_level());
+        }
         self.image.transaction_version = self.image.transaction_version.max(by_all);
     }
 
@@ -256,6 +264,10 @@ impl StateMachine for MetadataState {
             .expect("committed commands were encoded by a leader of a level that this replica understands");
         let version = ImageVersion(entry.index.0);
         let result = command.apply(self, version);
+        if self.image.version == version {
+            let is_upgraded = self.image.common_level() > self.image.level;
+            self.image.upgraded_at = is_upgraded.then(|| self.image.upgraded_at.unwrap_or(entry.header.stamp));
+        }
         out.respond(entry, MetadataResponse { version: self.image.version, result });
     }
 
@@ -280,6 +292,7 @@ impl StateMachine for MetadataState {
             out.put_i32(node.0);
         }
         out.put_bool(self.image.has_resized);
+        out.put_option(self.image.upgraded_at, |at, out| out.put_i64(at.0));
         self.image.dynamic_configs.encode(out);
         out.put_u8(self.image.transaction_version);
         self.image.security.encode(out);
@@ -305,6 +318,7 @@ impl StateMachine for MetadataState {
         let assignment = AssignmentNumber(from.u64()?);
         let removed = from.list(20, |from| Ok((DirectoryId(from.uuid()?), NodeId(from.i32()?))))?;
         let has_resized = from.bool()?;
+        let upgraded_at = from.option(|from| from.i64().map(Wall))?;
         let dynamic_configs = DynamicConfigs::decode(from)?;
         let transaction_version = from.u8()?;
         let security = SecurityState::decode(from)?;
@@ -326,6 +340,7 @@ impl StateMachine for MetadataState {
         let state = Self {
             image: MetadataImage {
                 level,
+                upgraded_at,
                 version,
                 cluster,
                 nodes: Arc::new(nodes.into_iter().collect()),

@@ -23,6 +23,10 @@ message! {
         mode: Str [0..],
         /// Partitions whose nodes an operator chose.
         pinned_partitions: i32 [0..],
+        /// The cluster's `kauri.version`.
+        feature_level: i16 [0..],
+        /// For how long every node has known a higher level; -1 if one does not.
+        upgraded_ms: i64 [0..] = -1,
         nodes: Vec<BalanceNode> [0..],
         /// Those under way, then those planned in the order in which they start, then those that cannot be planned.
         moves: Vec<BalanceMove> [0..],
@@ -42,6 +46,8 @@ structure! {
         rack: Option<Str> [0..],
         /// `host:port` of its listener for peers; empty if it never started.
         peer_address: Str [0..],
+        /// The highest `kauri.version` that the build of its last start knows.
+        newest_level: i16 [0..],
         /// Including those that are coming or leaving.
         replicas: i32 [0..],
         leaders: i32 [0..],

@@ -61,6 +61,7 @@ pub mod sync_group;
 pub mod txn_offset_commit;
 pub mod unpin_partitions;
 pub mod unregister_broker;
+pub mod update_features;
 pub mod write_txn_markers;
 
 /// The request or response of an API.

@@ -60,7 +60,7 @@ pub struct Received {
 /// What every frame says about its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The format of the frame. A node closes a link on which it meets a level that it does not support.
+    /// The format of the sections. The header is the same at every level, so that an older build learns why it must end.
     pub level: FeatureLevel,
     pub lane: Lane,
     /// None until the sender's cluster is formed.
@@ -170,7 +170,9 @@ impl Frame {
                 return Some(Err(FrameError::Magic(magic)));
             }
             let version = cursor.u16()?;
-            let Some(level) = u8::try_from(version).ok().and_then(FeatureLevel::supported) else {
+            let Some(level) =
+                u8::try_from(version).ok().map(FeatureLevel).filter(|level| *level >= FeatureLevel::FIRST)
+            else {
                 return Some(Err(FrameError::Version(version)));
             };
             let (lane, flags, checksum) = (cursor.u8()?, cursor.u8()?, cursor.u32()?);

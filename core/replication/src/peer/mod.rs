@@ -63,6 +63,8 @@ pub struct Identity {
     pub directory: DirectoryId,
     /// None until the cluster is formed.
     pub cluster: Option<ClusterId>,
+    /// Frames of a higher level are refused.
+    pub newest_level: FeatureLevel,
     /// See [`Hello::configuration`].
     pub configuration: u64,
     /// `host:port` where peers reach this node.
@@ -98,6 +100,9 @@ pub enum PeerEvent {
         kind: ControlKind,
         bytes: Bytes,
     },
+    /// A node of this cluster writes at a higher level than this one, so the cluster has finalized that level. It comes
+    /// before anything else of that frame.
+    Level(FeatureLevel),
     /// A link was closed because of what came over it. [`Rejection::PositionLost`] is about this node's own disk.
     Rejected {
         link: LinkId,
@@ -320,9 +325,9 @@ impl Peers {
         Some(if is_wrong { Wall(now.wall.0.saturating_add(offset)) } else { now.wall })
     }
 
-    /// Frames are written at the cluster's level.
-    pub fn set_level(&mut self, level: FeatureLevel) {
-        self.level = level;
+    /// Frames are written at the highest level that was given here.
+    pub fn raise_level(&mut self, level: FeatureLevel) {
+        self.level = self.level.max(level);
     }
 
     /// This node's WAL is durable up to here.

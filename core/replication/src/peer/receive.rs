@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{BootNumber, ClusterId, DirectoryId, LinkId, NodeId, WriteNumber},
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, LinkId, NodeId, WriteNumber},
     limits,
     time::{Monotonic, Now, Wall},
 };
@@ -36,6 +36,9 @@ pub enum Rejection {
     UnknownNode(NodeId),
     #[error("it belongs to cluster {0}")]
     WrongCluster(ClusterId),
+    /// This node cannot be a member any more with this build.
+    #[error("it has feature level {0}, which this build does not know")]
+    Level(FeatureLevel),
     #[error("it comes from boot {theirs} of a node that runs as boot {known}")]
     StaleBoot { theirs: BootNumber, known: BootNumber },
     #[error("it comes from data directory {0}, which was replaced or removed")]
@@ -138,6 +141,9 @@ impl Peers {
             }
         };
         let made_room = self.heard(now, link, &header, length);
+        if header.level > self.level && self.own.cluster.is_some() && self.own.cluster == header.cluster {
+            self.events.push(PeerEvent::Level(header.level));
+        }
         if let Some(hello) = hello.filter(|_| header.lane == Lane::Raft) {
             self.events.push(PeerEvent::Hello { from, boot: header.boot, cluster: header.cluster, hello });
         }
@@ -188,6 +194,9 @@ impl Peers {
             && ours != theirs
         {
             return Err(Rejection::WrongCluster(theirs));
+        }
+        if header.level > self.own.newest_level {
+            return Err(Rejection::Level(header.level));
         }
         Ok(())
     }

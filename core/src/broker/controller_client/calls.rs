@@ -310,6 +310,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             refused.iter().all(|(position, _)| (*position as usize) < command.partitions.len())
         }
         (MetadataCommand::FormCluster(_), MetadataOutcome::ClusterFormed)
+        | (MetadataCommand::FinalizeLevel(_), MetadataOutcome::LevelFinalized)
         | (MetadataCommand::ReportMoves(_), MetadataOutcome::MovesReported)
         | (
             MetadataCommand::SetNodeIntent(_) | MetadataCommand::SetVoters(_) | MetadataCommand::RemoveNode(_),
@@ -339,6 +340,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             | MetadataOutcome::NodesChanged
             | MetadataOutcome::Reassigned(_)
             | MetadataOutcome::MovesReported
+            | MetadataOutcome::LevelFinalized
             | MetadataOutcome::PartitionsAdded(_),
         ) => false,
     }

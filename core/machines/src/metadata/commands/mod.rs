@@ -10,6 +10,7 @@ mod alter_security;
 mod alter_topic_configs;
 mod create_topic;
 mod delete_topic;
+mod finalize_level;
 mod form_cluster;
 mod join_node;
 mod reassign;
@@ -29,6 +30,7 @@ pub use alter_topic_configs::AlterTopicConfigs;
 use bytes::Bytes;
 pub use create_topic::{Chosen, CreateTopic};
 pub use delete_topic::DeleteTopic;
+pub use finalize_level::FinalizeLevel;
 pub use form_cluster::FormCluster;
 pub use join_node::JoinNode;
 use kauri_base::{
@@ -66,6 +68,7 @@ pub enum MetadataCommand {
     RemoveNode(RemoveNode),
     Reassign(Reassign),
     ReportMoves(ReportMoves),
+    FinalizeLevel(FinalizeLevel),
 }
 
 /// What a command did.
@@ -93,6 +96,7 @@ pub enum MetadataOutcome {
     /// The partitions that were refused, each by its position in the command. All others have their new target.
     Reassigned(Vec<(u32, Refusal)>),
     MovesReported,
+    LevelFinalized,
 }
 
 /// The answer to a command. Whoever forwarded it to another node waits until its own image is at least `version`
@@ -123,6 +127,7 @@ mod kind {
     pub(super) const REMOVE_NODE: u8 = 15;
     pub(super) const REASSIGN: u8 = 16;
     pub(super) const REPORT_MOVES: u8 = 17;
+    pub(super) const FINALIZE_LEVEL: u8 = 18;
 }
 
 impl MetadataCommand {
@@ -146,6 +151,7 @@ impl MetadataCommand {
             Self::RemoveNode(_) => kind::REMOVE_NODE,
             Self::Reassign(_) => kind::REASSIGN,
             Self::ReportMoves(_) => kind::REPORT_MOVES,
+            Self::FinalizeLevel(_) => kind::FINALIZE_LEVEL,
         }
     }
 
@@ -170,6 +176,7 @@ impl MetadataCommand {
             Self::RemoveNode(command) => command.encode(&mut out),
             Self::Reassign(command) => command.encode(&mut out),
             Self::ReportMoves(command) => command.encode(&mut out),
+            Self::FinalizeLevel(command) => command.encode(&mut out),
         }
         Bytes::from(out)
     }
@@ -196,6 +203,7 @@ impl MetadataCommand {
             kind::REMOVE_NODE => Self::RemoveNode(RemoveNode::decode(&mut from)?),
             kind::REASSIGN => Self::Reassign(Reassign::decode(&mut from)?),
             kind::REPORT_MOVES => Self::ReportMoves(ReportMoves::decode(&mut from)?),
+            kind::FINALIZE_LEVEL => Self::FinalizeLevel(FinalizeLevel::decode(&mut from)?),
             _ => return Err(CodecError::Value("the kind of a metadata command")),
         };
         from.finish()?;
@@ -221,6 +229,7 @@ impl MetadataCommand {
             Self::RemoveNode(command) => command.apply(state, version),
             Self::Reassign(command) => Ok(command.apply(state, version)),
             Self::ReportMoves(command) => Ok(command.apply(state, version)),
+            Self::FinalizeLevel(command) => command.apply(state, version),
         }
     }
 }
@@ -272,6 +281,7 @@ impl MetadataResponse {
                 }
             }
             Ok(MetadataOutcome::MovesReported) => out.put_u8(11),
+            Ok(MetadataOutcome::LevelFinalized) => out.put_u8(12),
         }
         out
     }
@@ -296,6 +306,7 @@ impl MetadataResponse {
             9 => Ok(MetadataOutcome::NodesChanged),
             10 => Ok(MetadataOutcome::Reassigned(from.list(5, |from| Ok((from.u32()?, Refusal::decode(from)?)))?)),
             11 => Ok(MetadataOutcome::MovesReported),
+            12 => Ok(MetadataOutcome::LevelFinalized),
             _ => return Err(CodecError::Value("the outcome of a metadata command")),
         };
         from.finish()?;

@@ -148,6 +148,7 @@ fn golden_bytes() {
 
 #[test]
 fn golden_bytes_of_nodes_and_moves() {
+    check(MetadataCommand::FinalizeLevel(FinalizeLevel(kauri_base::ids::FeatureLevel(2))), 18, &[&[1, 2]]);
     let (one_node, group): (&[u8], &[u8]) = (&[0, 0, 0, 1, 0, 0, 0, 4], &[0, 0, 0, 0, 0, 0, 0, 7]);
     let intent = SetNodeIntent { nodes: vec![NodeId(4)], intent: NodeIntent::Leaving, lowers_replicas: true };
     check(MetadataCommand::SetNodeIntent(intent), 13, &[&[1], one_node, &[3, 1]]);

@@ -233,8 +233,8 @@ fn every_changed_byte_is_noticed() {
 #[test]
 fn another_version_is_refused_by_name() {
     let mut frame = FrameBuilder::new().finish(&header()).concat()[PREFIX_BYTES..].to_vec();
-    frame[5] = 9;
-    assert_eq!(Frame::decode(frame.into()).unwrap_err(), FrameError::Version(9));
+    frame[5] = 0;
+    assert_eq!(Frame::decode(frame.into()).unwrap_err(), FrameError::Version(0));
 }
 
 /// A frame around a body that no builder would make, with a good checksum.

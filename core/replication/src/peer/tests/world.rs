@@ -106,6 +106,7 @@ pub(super) fn identity(node: NodeId, boot: u64) -> Identity {
         boot: BootNumber(boot),
         directory: DirectoryId(Uuid([node.0 as u8; 16])),
         cluster: Some(CLUSTER),
+        newest_level: kauri_base::ids::FeatureLevel::NEWEST,
         configuration: 42,
         advertised: Endpoint { host: format!("node-{node}"), port: 9092 },
         rack: None,
@@ -266,6 +267,7 @@ impl World {
             | PeerEvent::Hello { .. }
             | PeerEvent::Raft { .. }
             | PeerEvent::Control { .. }
+            | PeerEvent::Level(_)
             | PeerEvent::Rejected { .. } => None,
         };
         self.take_events(node).into_iter().filter_map(verdict).collect()
@@ -280,6 +282,7 @@ impl World {
             | PeerEvent::Unreachable(_)
             | PeerEvent::Hello { .. }
             | PeerEvent::Control { .. }
+            | PeerEvent::Level(_)
             | PeerEvent::Rejected { .. } => None,
         };
         self.take_events(node).into_iter().filter_map(message).collect()

@@ -1,0 +1,47 @@
+//! An operator raises the cluster's feature level after an upgrade.
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{FeatureLevel, ImageVersion},
+};
+
+use super::MetadataOutcome;
+use crate::metadata::{MetadataImage, Node, refusal::Refusal, state::MetadataState};
+
+/// Its entry has the old level, and apply checks the nodes: one may register with an older build while it is under way.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FinalizeLevel(pub FeatureLevel);
+
+impl FinalizeLevel {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.0.0);
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(Self(FeatureLevel(from.u8()?)))
+    }
+
+    /// Also for a dry run. A node that is down counts with the build of its last registration.
+    pub fn check(&self, image: &MetadataImage) -> Result<(), Refusal> {
+        let Self(level) = *self;
+        if level < image.level {
+            return Err(Refusal::LevelCannotFall(image.level));
+        }
+        let counts = |node: &&Node| node.up || !planted!(LevelRaisedWithoutAbsentNode);
+        match image.nodes().filter(counts).find(|node| node.newest_level() < level) {
+            Some(node) if level > image.level => Err(Refusal::NodeLacksLevel { node: node.id, level }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
+        if state.image.cluster.is_none() {
+            return Err(Refusal::NotFormed);
+        }
+        self.check(&state.image)?;
+        if self.0 > state.image.level {
+            (state.image.level, state.image.version) = (self.0, version);
+        }
+        Ok(MetadataOutcome::LevelFinalized)
+    }
+}
