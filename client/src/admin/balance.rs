@@ -39,6 +39,8 @@ pub struct NodeChange {
     /// Nodes may leave although partitions have more replicas than nodes stay. Those partitions lose replicas.
     pub lower_replicas: bool,
     pub validate_only: bool,
+    /// With one leaving node: the node that gets its replicas. If that is no member yet, the node leaves when it joins.
+    pub successor: Option<i32>,
 }
 
 /// What the controller knows about nodes and moves.
@@ -62,6 +64,8 @@ pub struct Balance {
 pub struct NodeStatus {
     /// `None`: one that this client does not know.
     pub intent: Option<NodeIntent>,
+    /// See [`NodeChange::successor`].
+    pub successor: Option<i32>,
     /// `None` while it is up. A new controller counts from its election.
     pub down_for: Option<Duration>,
     /// It votes in the metadata group.
@@ -167,9 +171,10 @@ impl Admin {
     /// Ends with [`AdminAnswer::NodesAltered`] when all the nodes have the intent. [`Admin::describe_balance`] shows what
     /// follows from it.
     pub fn alter_nodes(&mut self, now: Now, change: NodeChange, timeout: Duration) -> OperationId {
-        let NodeChange { nodes: node_ids, intent, lower_replicas, validate_only } = change;
+        let NodeChange { nodes: node_ids, intent, lower_replicas, validate_only, successor } = change;
+        let successor_id = successor.unwrap_or(-1);
         let intent = Str::from_static(intent.name());
-        self.ask_any(now, AlterNodesRequest { node_ids, intent, lower_replicas, validate_only }, timeout)
+        self.ask_any(now, AlterNodesRequest { node_ids, intent, lower_replicas, validate_only, successor_id }, timeout)
     }
 
     /// Ends with [`AdminAnswer::Balance`]. The plan is made as if the nodes of `assume_leaving` were leaving.
@@ -255,6 +260,7 @@ fn node_status(node: &BalanceNode) -> NodeStatus {
     NodeStatus {
         intent: intents.into_iter().find(|intent| intent.name() == &*node.intent),
         down_for: (!node.is_up).then(|| Duration::from_millis(unsigned(node.down_ms))),
+        successor: Some(node.successor_id).filter(|successor| *successor >= 0),
         is_voter: node.is_voter,
         rack: node.rack.as_ref().map(Str::to_string),
         peer_address: node.peer_address.to_string(),

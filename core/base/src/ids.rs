@@ -69,8 +69,10 @@ pub struct FeatureLevel(pub u8);
 impl FeatureLevel {
     /// The level of a group before its first command.
     pub const FIRST: Self = Self(1);
+    /// A node can name the node that replaces it.
+    pub const SUCCESSORS: Self = Self(2);
     /// The highest level that this build reads and writes.
-    pub const NEWEST: Self = Self(1);
+    pub const NEWEST: Self = Self::SUCCESSORS;
 
     /// The level with this number, if this build supports it.
     pub fn supported(number: u8) -> Option<Self> {

@@ -124,7 +124,7 @@ macro_rules! with_api_table {
             DescribeTopicPartitions = 75, supported 0..=0, advertised from 0, flexible from 0,
                 describe_topic_partitions::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
             // Kauri's own. Clients skip keys that they do not know; other brokers have theirs from 10000 and 15000 on.
-            AlterNodes = 21000, supported 0..=0, advertised from 0, flexible from 0,
+            AlterNodes = 21000, supported 0..=1, advertised from 0, flexible from 0,
                 alter_nodes::{AlterNodesRequest, AlterNodesResponse};
             DescribeBalance = 21001, supported 0..=0, advertised from 0, flexible from 0,
                 describe_balance::{DescribeBalanceRequest, DescribeBalanceResponse};

@@ -82,6 +82,7 @@ fn describe_node(image: &MetadataImage, status: &NodeStatus, sole: &BTreeMap<Nod
         rack: registration.and_then(|known| known.rack.as_deref()).map(Str::from),
         peer_address: registration.map(|known| known.peer_address.as_str().into()).unwrap_or_default(),
         newest_level: image.node(status.node).map(Node::newest_level).unwrap_or_default().0.into(),
+        successor_id: image.node(status.node).and_then(|node| node.successor).map_or(-1, |node| node.0),
         replicas: count(status.replicas),
         leaders: count(status.leaders),
         sole_replicas: count(sole.get(&status.node).copied().unwrap_or(0)),

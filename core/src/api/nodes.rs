@@ -17,7 +17,10 @@ use super::{
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{NodeId, Waiter},
-    metadata::{MetadataCommand, NodeIntent, Refusal, commands::SetNodeIntent},
+    metadata::{
+        MetadataCommand, NodeIntent, Refusal,
+        commands::{SetNodeIntent, SetSuccessor},
+    },
     time::{Monotonic, Now},
 };
 
@@ -41,21 +44,38 @@ pub(super) fn alter(broker: &mut Broker, now: Now, context: &RequestContext, req
     };
     let nodes: BTreeSet<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
     let command = SetNodeIntent { nodes: nodes.into_iter().collect(), intent, lowers_replicas: request.lower_replicas };
-    confirmed(broker, now, context, (command, request.validate_only), |broker, now, context, state, read| {
-        let (command, validate_only) = state;
-        let checked = read
-            .map_err(|(code, message)| ControllerError::new(code, message))
-            .and_then(|()| Ok(command.check(broker.image())?));
-        if checked.is_err() || validate_only {
-            return altered(context, checked);
+    let replacement = match (&command.nodes[..], intent, request.successor_id) {
+        (_, _, -1) => None,
+        (&[node], NodeIntent::Leaving, successor) => Some(SetSuccessor { node, successor: NodeId(successor) }),
+        _ => {
+            let message = "only a single leaving node can have a successor";
+            return altered(context, Err(ControllerError::new(ErrorCode::InvalidRequest, message)));
         }
-        match propose(broker, now, context, command) {
-            Ok(()) => {
-                wait((), |_, _, context, (), Decided::Controller { outcome }| altered(context, outcome.map(drop)))
+    };
+    confirmed(
+        broker,
+        now,
+        context,
+        (command, replacement, request.validate_only),
+        |broker, now, context, state, read| {
+            let (command, replacement, validate_only) = state;
+            let (checked, command) = match replacement {
+                Some(replacement) => (replacement.check(broker.image()), MetadataCommand::SetSuccessor(replacement)),
+                None => (command.check(broker.image()), MetadataCommand::SetNodeIntent(command)),
+            };
+            let checked =
+                read.map_err(|(code, message)| ControllerError::new(code, message)).and_then(|()| Ok(checked?));
+            if checked.is_err() || validate_only {
+                return altered(context, checked);
             }
-            Err(error) => altered(context, Err(error)),
-        }
-    })
+            match propose(broker, now, context, command) {
+                Ok(()) => {
+                    wait((), |_, _, context, (), Decided::Controller { outcome }| altered(context, outcome.map(drop)))
+                }
+                Err(error) => altered(context, Err(error)),
+            }
+        },
+    )
 }
 
 fn altered(context: &RequestContext, result: Result<(), ControllerError>) -> Progress {
@@ -67,10 +87,10 @@ fn propose(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    command: SetNodeIntent,
+    command: MetadataCommand,
 ) -> Result<(), ControllerError> {
     let waiter = Waiter { request: context.id, part: 0 };
-    broker.controller_client.call(now.monotonic, MetadataCommand::SetNodeIntent(command), waiter)
+    broker.controller_client.call(now.monotonic, command, waiter)
 }
 
 /// Kafka unregisters a broker that has the only copy of a partition. Kauri refuses until the node has no replica.
@@ -88,7 +108,7 @@ pub(super) fn unregister(
         let started = match read {
             Err((code, message)) => Err(ControllerError::new(code, message)),
             Ok(()) if broker.image().replicas_on(node) > 0 => Err(Refusal::NodeNotEmpty(node).into()),
-            Ok(()) => propose(broker, now, context, command),
+            Ok(()) => propose(broker, now, context, MetadataCommand::SetNodeIntent(command)),
         };
         if started.is_err() {
             return unregistered(context, started);

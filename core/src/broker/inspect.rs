@@ -3,8 +3,8 @@
 use super::{Broker, RepairCounts, ScrubCounts};
 use crate::{
     ids::{
-        BootNumber, CheckpointNumber, DirectoryId, GroupId, LogIndex, NodeId, Offset, PartitionIndex, ReplicaId, Term,
-        TopicId,
+        BootNumber, CheckpointNumber, DirectoryId, FeatureLevel, GroupId, LogIndex, NodeId, Offset, PartitionIndex,
+        ReplicaId, Term, TopicId,
     },
     log::segment::Content,
     replication::group::{Membership, Role},
@@ -63,6 +63,8 @@ pub struct PlacementCounts {
     pub memberships: u64,
     /// Commands that the balancer on this node has proposed to move partitions.
     pub plans: u64,
+    /// The level at which the node writes.
+    pub level: FeatureLevel,
 }
 
 /// How much waits for something, by what remembers it. All zero on a node that nobody asks anything.
@@ -137,7 +139,7 @@ impl Broker {
     }
 
     pub(crate) fn placement_counts(&self) -> PlacementCounts {
-        self.balancing.counts
+        PlacementCounts { level: self.identity.level, ..self.balancing.counts }
     }
 
     /// `requests`: how many are started and not answered.

@@ -9,7 +9,7 @@ use crate::{
     io::{Directory, DiskAction, DiskError, DiskOutput, FileName, PreviousFiles, SegmentFile},
 };
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Disk {
     files: BTreeMap<FileName, Vec<u8>>,
     /// The directories in `previous/`.

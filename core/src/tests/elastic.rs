@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kauri_protocol::error::ErrorCode;
+use kauri_protocol::{error::ErrorCode, messages::AlterNodesRequest};
 
-use super::{client::*, world::World};
+use super::{client::*, reassignments::nodes_request, world::World};
 use crate::{
     config::BalanceMode,
     ids::{GroupId, NodeId},
@@ -26,7 +26,7 @@ impl World {
     }
 
     /// The newest one.
-    fn image(&self) -> MetadataImage {
+    pub(super) fn image(&self) -> MetadataImage {
         let images = self.nodes.values().filter_map(|node| node.shard.as_ref().and_then(Shard::broker));
         images.map(|broker| broker.image().clone()).max_by_key(MetadataImage::version).unwrap()
     }
@@ -42,7 +42,7 @@ impl World {
         self.command(MetadataCommand::Reassign(Reassign { at: self.clocks().wall, partitions }));
     }
 
-    fn move_to(&mut self, nodes: &[i32]) {
+    pub(super) fn move_to(&mut self, nodes: &[i32]) {
         self.reassign(Change::To(ids(nodes), MoveCause::Operator));
     }
 
@@ -59,7 +59,7 @@ impl World {
     }
 
     /// The partition is on exactly these nodes, and so are its files.
-    fn run_until_on(&mut self, nodes: &[i32]) {
+    pub(super) fn run_until_on(&mut self, nodes: &[i32]) {
         let expected: BTreeSet<NodeId> = ids(nodes).into_iter().collect();
         self.run_until("the move ends", |world| {
             world.image().partition_of_group(GROUP).unwrap().moving.is_none() && world.hosts(GROUP) == expected
@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    fn append(&mut self, value: &str) {
+    pub(super) fn append(&mut self, value: &str) {
         self.run_for(Duration::from_secs(3));
         let leader = self.run_until_led(GROUP);
         let connection = self.connect(leader);
@@ -219,6 +219,32 @@ fn a_node_that_is_down_can_be_removed_and_its_directory_is_refused() {
     world.start(NodeId(3));
     world.run_until_removed(&[3]);
     assert_eq!(world.read_all(), ["a"]);
+}
+
+#[test]
+fn a_successor_gets_the_replicas_of_its_node_and_no_others_move() {
+    let mut world = World::formed(4);
+    let connection = world.connect(NodeId(1));
+    assert_eq!(world.call(connection, &create_request(&["many"], 8, 2), 7).topics[0].error_code, ErrorCode::None);
+    world.run_for(Duration::from_secs(30));
+    let placement = |world: &World| world.image().partitions().map(|partition| partition.nodes()).collect::<Vec<_>>();
+    let mut expected = placement(&world);
+    expected.iter_mut().flatten().filter(|node| node.0 == 4).for_each(|node| *node = NodeId(7));
+
+    let mut replace = |node, successor_id| {
+        let request = AlterNodesRequest { successor_id, ..nodes_request(&[node], "leaving") };
+        world.call(connection, &request, 1).error_code
+    };
+    assert_eq!(replace(4, 4), ErrorCode::PolicyViolation);
+    assert_eq!(replace(4, 7), ErrorCode::None);
+    assert_eq!(replace(3, 7), ErrorCode::PolicyViolation);
+    world.restart_running();
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(world.image().node(NodeId(4)).unwrap().intent, NodeIntent::Active, "its successor has not joined");
+    world.join(NodeId(7));
+    world.run_until_removed(&[4]);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(placement(&world), expected);
 }
 
 #[test]

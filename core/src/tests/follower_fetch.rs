@@ -229,6 +229,26 @@ fn a_follower_that_is_cut_off_sends_consumers_back_also_from_hibernation() {
 }
 
 #[test]
+fn a_removed_replica_that_hears_no_metadata_sends_consumers_back() {
+    let mut story = Story::new();
+    let controller = story.world.run_until_led(crate::ids::GroupId::METADATA);
+    let others: Vec<i32> = (1..=3).filter(|node| *node != controller.0).collect();
+    story.world.move_to(&others);
+    story.world.run_until_on(&others);
+    story.world.run_for(5 * SECOND);
+    (story.leader, story.follower) = (story.world.run_until_led(GROUP), NodeId(others[1]));
+    assert_eq!(story.leader.0, others[0]);
+    let connection = story.poll(1);
+    story.world.cut(controller, story.follower);
+    story.world.cut(story.follower, controller);
+    story.world.move_to(&others[..1]);
+    let (data, took) = story.wait(connection);
+    assert_eq!(data.error_code, ErrorCode::NotLeaderOrFollower);
+    assert!(took <= 5 * SECOND, "{took:?}");
+    assert!(story.world.groups(story.follower).contains_key(&GROUP), "it does not know that it was removed");
+}
+
+#[test]
 fn a_follower_that_hears_its_leader_and_cannot_apply_sends_consumers_back() {
     let mut story = Story::new();
     let connection = story.poll(1);

@@ -36,5 +36,6 @@ mod slowdown;
 mod topics;
 mod transactions;
 mod transfer;
+mod upgrades;
 mod wiped;
 mod world;

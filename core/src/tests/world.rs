@@ -63,6 +63,8 @@ pub(super) struct Node {
     /// Disk operations wait.
     pub(super) disk_held: bool,
     pub(super) exit: Option<Exit>,
+    /// It starts as a build that knows only the first feature level.
+    pub(super) has_old_build: bool,
     starts: u64,
     pub(super) polls: u64,
 }
@@ -162,6 +164,9 @@ impl World {
         config.join = self.nodes.keys().filter(|_| joins).map(address).collect();
         config.preferred_leader_after = Duration::from_secs(2);
         config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
+        if self.nodes[&node].has_old_build {
+            config.newest_level = crate::ids::FeatureLevel::FIRST;
+        }
         (self.change_config)(&mut config);
         config
     }

@@ -35,7 +35,8 @@ pub(super) fn nodes_table(balance: &Balance) -> String {
         [
             id.to_string(),
             node.down_for.map_or_else(|| "up".to_owned(), |time| format!("down for {}", span(time))),
-            intent(node).to_owned(),
+            node.successor
+                .map_or_else(|| intent(node).to_owned(), |next| format!("{}, successor {next}", intent(node))),
             metadata.to_owned(),
             node.replicas.to_string(),
             node.leaders.to_string(),
@@ -118,6 +119,7 @@ pub(super) fn nodes_json(balance: &Balance) -> Value {
             "up": node.down_for.is_none(),
             "down_seconds": node.down_for.map(|time| time.as_secs()),
             "intent": intent(node),
+            "successor": node.successor,
             "controller": *id == balance.controller,
             "voter": node.is_voter,
             "replicas": node.replicas,

@@ -1,4 +1,4 @@
-//! `kauri node`: lists nodes, and cordons, drains, activates and removes them.
+//! `kauri node`: lists nodes, and cordons, drains, activates, removes and replaces them.
 //!
 //! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes on
 //! when the command ends.
@@ -18,7 +18,7 @@ use super::{
     say,
 };
 
-/// Lists, cordons, drains and removes the nodes of a cluster
+/// Lists, cordons, drains, removes and replaces the nodes of a cluster
 #[derive(Debug, Args)]
 #[command(after_help = "A node is added by starting it: `kauri server --join`.\n\n\
                         Examples:\n  \
@@ -52,6 +52,7 @@ enum Action {
     #[command(after_help = "Examples:\n  kauri node activate 4")]
     Activate(Nodes),
     Remove(Remove),
+    Replace(Replace),
 }
 
 /// Lists the nodes with their state, replicas and disks
@@ -107,6 +108,29 @@ struct Remove {
     cluster: Cluster,
 }
 
+/// Moves everything of a node to one other node, and removes it from the cluster
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Run it before you start the new node with `kauri server --join`: then only the old node's replicas move.\n\
+                        The old node may be down.\n\n\
+                        Examples:\n  \
+                        kauri node replace 4 --with 7\n  \
+                        kauri node activate 4      stops it\n\n\
+                        Exits with 0 when the old node is removed; with 1 if it failed; with 3 if the cluster refuses."
+)]
+struct Replace {
+    #[arg(value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
+    node: i32,
+    /// The new node
+    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
+    with: i32,
+    /// Record it, and do not watch it
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
 impl NodeCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         block_on(async {
@@ -116,6 +140,7 @@ impl NodeCommand {
                 Action::Maintenance(nodes) => nodes.run(NodeIntent::Maintenance).await,
                 Action::Activate(nodes) => nodes.run(NodeIntent::Active).await,
                 Action::Remove(remove) => remove.run().await,
+                Action::Replace(replace) => replace.run().await,
             }
         })
     }
@@ -131,7 +156,13 @@ impl List {
 impl Nodes {
     async fn run(self, intent: NodeIntent) -> Result<(), Failure> {
         let (admin, named) = (self.cluster.admin()?, named(&self.nodes));
-        let change = NodeChange { nodes: self.nodes.clone(), intent, lower_replicas: false, validate_only: false };
+        let change = NodeChange {
+            nodes: self.nodes.clone(),
+            intent,
+            lower_replicas: false,
+            validate_only: false,
+            successor: None,
+        };
         alter(&admin, change).await?;
         if intent == NodeIntent::Maintenance {
             self.drain(&admin).await?;
@@ -188,9 +219,10 @@ impl Remove {
             intent: NodeIntent::Leaving,
             lower_replicas: self.lower_replicas,
             validate_only,
+            successor: None,
         };
         alter(&admin, change(true)).await?;
-        let plan = self.own_moves(describe(&admin, &self.nodes).await?);
+        let plan = moves_of(describe(&admin, &self.nodes).await?, &self.nodes);
         say(&if self.json { format!("{:#}\n", moves::balance_json(&plan)) } else { self.plan_text(&plan) })?;
         if self.dry_run {
             note("nothing was changed; run it without --dry-run to begin");
@@ -205,30 +237,7 @@ impl Remove {
         note(&format!(
             "{named}: leaving; Ctrl-C only stops watching, and `kauri node activate {ids}` stops the removal"
         ));
-        let mut progress = Progress::new();
-        loop {
-            let balance = admin.describe_balance(&[]).await;
-            let balance = balance.map_err(failed("the removal goes on, but its progress could not be read"))?;
-            let mut left = balance.nodes.iter().filter(|(id, _)| self.nodes.contains(id)).peekable();
-            if left.peek().is_none() {
-                break;
-            }
-            if let Some((node, _)) = left.find(|(_, node)| node.intent != Some(NodeIntent::Leaving)) {
-                return Err(Failure::RemovalStopped(*node));
-            }
-            progress.show(&self.own_moves(balance).moves, "waiting for votes to move and files to be deleted");
-            sleep(WATCH_INTERVAL).await;
-        }
-        let took = moves::span(progress.elapsed());
-        drop(progress);
-        note(&format!("{named}: removed after {took}"));
-        Ok(())
-    }
-
-    /// Keeps the moves that the removal waits for.
-    fn own_moves(&self, mut balance: Balance) -> Balance {
-        balance.moves.retain(|it| it.from.iter().chain(&it.to).any(|node| self.nodes.contains(node)));
-        balance
+        watch_removal(&admin, &self.nodes).await
     }
 
     fn plan_text(&self, plan: &Balance) -> String {
@@ -244,6 +253,62 @@ impl Remove {
         let table = moves::moves_table(&plan.moves, if self.dry_run { usize::MAX } else { ROWS_MAX });
         format!("{table}\nto remove {}: {}{lowered}\n", named(&self.nodes), moves::total(&plan.moves))
     }
+}
+
+impl Replace {
+    async fn run(self) -> Result<(), Failure> {
+        let (admin, Self { node, with, .. }) = (self.cluster.admin()?, &self);
+        let (nodes, intent, successor) = (vec![*node], NodeIntent::Leaving, Some(*with));
+        alter(&admin, NodeChange { nodes, intent, lower_replicas: false, validate_only: false, successor }).await?;
+        let balance = describe(&admin, &[]).await?;
+        if balance.nodes.contains_key(with) {
+            let plan = moves_of(balance, &[*node]).moves;
+            say(&format!(
+                "{}\nto replace node {node}: {}\n",
+                moves::moves_table(&plan, ROWS_MAX),
+                moves::total(&plan)
+            ))?;
+        } else {
+            note(&format!(
+                "node {node} leaves when node {with} joins: start it with `kauri server --node {with} --join ...`"
+            ));
+        }
+        if self.no_wait {
+            return Ok(());
+        }
+        note(&format!("Ctrl-C only stops watching, and `kauri node activate {node}` stops the replacement"));
+        watch_removal(&admin, &[*node]).await
+    }
+}
+
+/// Shows the progress until the nodes are removed.
+async fn watch_removal(admin: &admin::Handle, nodes: &[i32]) -> Result<(), Failure> {
+    let mut progress = Progress::new();
+    loop {
+        let balance = admin.describe_balance(&[]).await;
+        let balance = balance.map_err(failed("the removal goes on, but its progress could not be read"))?;
+        let mut left = balance.nodes.iter().filter(|(id, _)| nodes.contains(id)).peekable();
+        if left.peek().is_none() {
+            break;
+        }
+        let idle = match left.find(|(_, node)| node.intent != Some(NodeIntent::Leaving)) {
+            Some((id, node)) if node.successor.is_none() => return Err(Failure::RemovalStopped(*id)),
+            Some(_) => "waiting for the new node to join",
+            None => "waiting for votes to move and files to be deleted",
+        };
+        progress.show(&moves_of(balance, nodes).moves, idle);
+        sleep(WATCH_INTERVAL).await;
+    }
+    let took = moves::span(progress.elapsed());
+    drop(progress);
+    note(&format!("{}: removed after {took}", named(nodes)));
+    Ok(())
+}
+
+/// Keeps the moves that the removal of these nodes waits for.
+fn moves_of(mut balance: Balance, nodes: &[i32]) -> Balance {
+    balance.moves.retain(|it| it.from.iter().chain(&it.to).any(|node| nodes.contains(node)));
+    balance
 }
 
 pub(super) async fn describe(admin: &admin::Handle, leaving: &[i32]) -> Result<Balance, Failure> {

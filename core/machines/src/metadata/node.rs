@@ -30,6 +30,8 @@ pub struct Node {
     /// Whether the metadata group believes that the node runs.
     pub up: bool,
     pub intent: NodeIntent,
+    /// The node that gets its replicas when it leaves; perhaps no member yet. From [`FeatureLevel::SUCCESSORS`] on.
+    pub successor: Option<NodeId>,
 }
 
 /// What the operator wants of a node. Only an active node gets new replicas.
@@ -155,6 +157,7 @@ impl Node {
             registration: None,
             up: false,
             intent: NodeIntent::Active,
+            successor: None,
         }
     }
 
@@ -182,7 +185,7 @@ impl Node {
         self.registration.as_ref()?.rack.as_deref()
     }
 
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
         out.put_i32(self.id.0);
         out.put_bool(self.voter);
         out.put_uuid(self.directory.0);
@@ -197,9 +200,12 @@ impl Node {
         if let Some(registration) = &self.registration {
             registration.encode(out);
         }
+        if level >= FeatureLevel::SUCCESSORS {
+            out.put_option(self.successor, |successor, out| out.put_i32(successor.0));
+        }
     }
 
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    pub fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let id = NodeId(from.i32()?);
         let voter = from.bool()?;
         let directory = DirectoryId(from.uuid()?);
@@ -208,6 +214,8 @@ impl Node {
         let up = from.bool()?;
         let intent = NodeIntent::decode(from)?;
         let registration = if from.bool()? { Some(Registration::decode(from)?) } else { None };
-        Ok(Self { id, voter, directory, replaced, metadata_replica, registration, up, intent })
+        let successor =
+            if level >= FeatureLevel::SUCCESSORS { from.option(|from| from.i32().map(NodeId))? } else { None };
+        Ok(Self { id, voter, directory, replaced, metadata_replica, registration, up, intent, successor })
     }
 }

@@ -129,6 +129,10 @@ pub enum Refusal {
     LevelCannotFall(FeatureLevel),
     #[error("node {node} last started with a build that does not know feature level {level}: upgrade it, or remove it")]
     NodeLacksLevel { node: NodeId, level: FeatureLevel },
+    #[error("this needs feature level {0}: upgrade all nodes, and run `kauri upgrade finalize`")]
+    NeedsLevel(FeatureLevel),
+    #[error("node {0} cannot be the successor: choose another node, which replaces no other one")]
+    InvalidSuccessor(NodeId),
 }
 
 /// What a configuration may be instead.
@@ -181,6 +185,7 @@ impl Refusal {
             // Admin clients retry after this one.
             Self::OutdatedPlan => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
+            Self::NeedsLevel(_) | Self::InvalidSuccessor(_) => ErrorCode::PolicyViolation,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -287,6 +292,8 @@ impl Refusal {
             Self::OutdatedPlan => out.put_u8(40),
             Self::UnknownLevel(level) => out.put(&[41, level.0]),
             Self::LevelCannotFall(level) => out.put(&[42, level.0]),
+            Self::NeedsLevel(level) => out.put(&[44, level.0]),
+            Self::InvalidSuccessor(node) => put_node(out, 45, *node),
             Self::NodeLacksLevel { node, level } => {
                 put_node(out, 43, *node);
                 out.put_u8(level.0);
@@ -355,6 +362,8 @@ impl Refusal {
             41 => Self::UnknownLevel(FeatureLevel(from.u8()?)),
             42 => Self::LevelCannotFall(FeatureLevel(from.u8()?)),
             43 => Self::NodeLacksLevel { node: NodeId(from.i32()?), level: FeatureLevel(from.u8()?) },
+            44 => Self::NeedsLevel(FeatureLevel(from.u8()?)),
+            45 => Self::InvalidSuccessor(NodeId(from.i32()?)),
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -400,9 +409,6 @@ mod tests {
             Refusal::NotDynamic("a".to_owned()),
             Refusal::ClusterWideConfig("b".to_owned()),
             Refusal::OldBuild { transaction_version: 2 },
-            Refusal::UnknownLevel(FeatureLevel(3)),
-            Refusal::LevelCannotFall(FeatureLevel(2)),
-            Refusal::NodeLacksLevel { node: NodeId(4), level: FeatureLevel(2) },
             Refusal::SecurityFull,
             Refusal::NodeRemoved(node),
             Refusal::NodeIdTaken(node),
@@ -414,6 +420,11 @@ mod tests {
             Refusal::UnknownPartition,
             Refusal::NoReassignment,
             Refusal::OutdatedPlan,
+            Refusal::UnknownLevel(FeatureLevel(3)),
+            Refusal::LevelCannotFall(FeatureLevel(2)),
+            Refusal::NodeLacksLevel { node, level: FeatureLevel(2) },
+            Refusal::NeedsLevel(FeatureLevel(2)),
+            Refusal::InvalidSuccessor(node),
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let mut bytes = Vec::new();

@@ -283,7 +283,7 @@ impl StateMachine for MetadataState {
         }
         out.put_count(self.image.nodes.len());
         for node in self.image.nodes.values() {
-            node.encode(out);
+            node.encode(self.image.level, out);
         }
         out.put_u64(self.image.assignment.0);
         out.put_count(self.image.removed.len());
@@ -314,7 +314,7 @@ impl StateMachine for MetadataState {
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let version = ImageVersion(from.u64()?);
         let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
-        let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
+        let nodes = from.list(35, |from| Node::decode(from, level).map(|node| (node.id, Arc::new(node))))?;
         let assignment = AssignmentNumber(from.u64()?);
         let removed = from.list(20, |from| Ok((DirectoryId(from.uuid()?), NodeId(from.i32()?))))?;
         let has_resized = from.bool()?;

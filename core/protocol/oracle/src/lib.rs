@@ -99,7 +99,8 @@ where
         assert_eq!(unknown, none, "{case}: {theirs:?}");
 
         let mut their_numbers = numbers(&theirs).into_iter();
-        for pair in numbers(&ours) {
+        let is_newer = |name: &str| M::API.key == ApiKey::ApiVersions && name == "node_id";
+        for pair in numbers(&ours).into_iter().filter(|(name, _)| !is_newer(name)) {
             assert!(their_numbers.any(|theirs| theirs == pair), "{case}: {pair:?}\n{ours:?}\n{theirs:?}");
         }
     }

@@ -13,6 +13,8 @@ message! {
         /// Nodes may leave although partitions have more replicas than nodes stay.
         lower_replicas: bool [0..],
         validate_only: bool [0..],
+        /// With one leaving node: the node that replaces it, and that need not have joined yet.
+        successor_id: i32 [1..] = -1,
     }
 }
 

@@ -57,6 +57,8 @@ structure! {
         /// Of its file system; -1 if unknown.
         total_bytes: i64 [0..] = -1,
         usable_bytes: i64 [0..] = -1,
+        /// The node that replaces it.
+        successor_id: i32 [0.., tag 0] = -1,
     }
 }
 

@@ -313,7 +313,10 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
         | (MetadataCommand::FinalizeLevel(_), MetadataOutcome::LevelFinalized)
         | (MetadataCommand::ReportMoves(_), MetadataOutcome::MovesReported)
         | (
-            MetadataCommand::SetNodeIntent(_) | MetadataCommand::SetVoters(_) | MetadataCommand::RemoveNode(_),
+            MetadataCommand::SetNodeIntent(_)
+            | MetadataCommand::SetSuccessor(_)
+            | MetadataCommand::SetVoters(_)
+            | MetadataCommand::RemoveNode(_),
             MetadataOutcome::NodesChanged,
         )
         | (

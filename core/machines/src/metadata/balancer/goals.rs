@@ -86,7 +86,7 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(kauri_base
                 slots.iter().filter(|slot| draft.nodes[**slot].node.intent != NodeIntent::Leaving).count();
             if !(draft.facts.has_leader)(group) {
                 draft.block(number, from, Obstacle::NoLeader);
-            } else if let Some(to) = best_slot(draft, number, Some(from), |_| true) {
+            } else if let Some(to) = replacement(draft, number, from) {
                 draft.move_replica(number, from, to, cause);
             } else if cause == MoveCause::Removal && (1..slots.len()).contains(&staying) && staying_here == staying {
                 // The operator has accepted this: see `SetNodeIntent::lowers_replicas`.
@@ -97,6 +97,16 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(kauri_base
             }
         }
     }
+}
+
+/// The node's successor if it can take the replica and that costs no rack, or else the best node.
+fn replacement(draft: &Draft<'_>, number: usize, from: Slot) -> Option<Slot> {
+    let best = best_slot(draft, number, Some(from), |_| true)?;
+    let is_successor = |slot: Slot| {
+        Some(draft.nodes[slot].node.id) == draft.nodes[from].node.successor
+            && draft.in_rack(number, slot, Some(from)) <= draft.in_rack(number, best, Some(from))
+    };
+    best_slot(draft, number, Some(from), is_successor).or(Some(best))
 }
 
 /// Whether the partition may move for balance.

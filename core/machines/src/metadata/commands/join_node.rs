@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kauri_base::{ids::ImageVersion, limits::CLUSTER_NODES_MAX};
 
 use super::{MetadataOutcome, RegisterNode, ReplaceNode};
-use crate::metadata::{GroupMember, Node, refusal::Refusal, state::MetadataState};
+use crate::metadata::{GroupMember, Node, NodeIntent, refusal::Refusal, state::MetadataState};
 
 /// Sent instead of [`RegisterNode`] by a node that was started with addresses to join. It becomes a learner of the metadata
 /// group. With the id of a member it is that member's new disk only if it has the same peer address: a mistyped id must not
@@ -36,6 +36,10 @@ impl JoinNode {
         let member = GroupMember { replica: state.take_replica_id(), node, directory, voter: false };
         Arc::make_mut(&mut state.image.nodes).insert(node, Arc::new(Node::new(member)));
         state.image.has_resized = true;
+        let replaced = state.image.nodes().find(|other| other.successor == Some(node)).map(|other| other.id);
+        if let Some(replaced) = replaced {
+            state.change_node(replaced, version, |replaced| replaced.intent = NodeIntent::Leaving);
+        }
         state.reassign_metadata(version);
         command.apply(state, version)
     }

@@ -20,6 +20,7 @@ mod replace_node;
 mod report_moves;
 mod set_node_intent;
 mod set_node_liveness;
+mod set_successor;
 mod set_voters;
 
 pub use add_partitions::AddPartitions;
@@ -44,6 +45,7 @@ pub use replace_node::ReplaceNode;
 pub use report_moves::{MoveReport, ReportMoves};
 pub use set_node_intent::SetNodeIntent;
 pub use set_node_liveness::SetNodeLiveness;
+pub use set_successor::SetSuccessor;
 pub use set_voters::SetVoters;
 
 use super::{refusal::Refusal, state::MetadataState};
@@ -69,6 +71,7 @@ pub enum MetadataCommand {
     Reassign(Reassign),
     ReportMoves(ReportMoves),
     FinalizeLevel(FinalizeLevel),
+    SetSuccessor(SetSuccessor),
 }
 
 /// What a command did.
@@ -128,6 +131,7 @@ mod kind {
     pub(super) const REASSIGN: u8 = 16;
     pub(super) const REPORT_MOVES: u8 = 17;
     pub(super) const FINALIZE_LEVEL: u8 = 18;
+    pub(super) const SET_SUCCESSOR: u8 = 19;
 }
 
 impl MetadataCommand {
@@ -152,6 +156,7 @@ impl MetadataCommand {
             Self::Reassign(_) => kind::REASSIGN,
             Self::ReportMoves(_) => kind::REPORT_MOVES,
             Self::FinalizeLevel(_) => kind::FINALIZE_LEVEL,
+            Self::SetSuccessor(_) => kind::SET_SUCCESSOR,
         }
     }
 
@@ -177,6 +182,7 @@ impl MetadataCommand {
             Self::Reassign(command) => command.encode(&mut out),
             Self::ReportMoves(command) => command.encode(&mut out),
             Self::FinalizeLevel(command) => command.encode(&mut out),
+            Self::SetSuccessor(command) => command.encode(&mut out),
         }
         Bytes::from(out)
     }
@@ -204,6 +210,7 @@ impl MetadataCommand {
             kind::REASSIGN => Self::Reassign(Reassign::decode(&mut from)?),
             kind::REPORT_MOVES => Self::ReportMoves(ReportMoves::decode(&mut from)?),
             kind::FINALIZE_LEVEL => Self::FinalizeLevel(FinalizeLevel::decode(&mut from)?),
+            kind::SET_SUCCESSOR => Self::SetSuccessor(SetSuccessor::decode(&mut from)?),
             _ => return Err(CodecError::Value("the kind of a metadata command")),
         };
         from.finish()?;
@@ -230,6 +237,7 @@ impl MetadataCommand {
             Self::Reassign(command) => Ok(command.apply(state, version)),
             Self::ReportMoves(command) => Ok(command.apply(state, version)),
             Self::FinalizeLevel(command) => command.apply(state, version),
+            Self::SetSuccessor(command) => command.apply(state, version),
         }
     }
 }

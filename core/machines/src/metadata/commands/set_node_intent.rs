@@ -62,7 +62,7 @@ impl SetNodeIntent {
         for node in self.nodes {
             // An undone removal gets its voters and replicas back by the rules for a cluster that grows.
             state.image.has_resized |= self.intent == NodeIntent::Leaving;
-            state.change_node(node, version, |node| node.intent = self.intent);
+            state.change_node(node, version, |node| (node.intent, node.successor) = (self.intent, None));
         }
         Ok(MetadataOutcome::NodesChanged)
     }

@@ -55,7 +55,7 @@ fn golden_bytes() {
             registration: registration.clone(),
         }),
         2,
-        &[&[1], &[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1, 2]],
+        &[&[1], &[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 2, 2]],
     );
     check(
         MetadataCommand::ReplaceNode(ReplaceNode(RegisterNode {
@@ -64,7 +64,7 @@ fn golden_bytes() {
             registration,
         })),
         7,
-        &[&[1], &[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1, 2]],
+        &[&[1], &[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 2, 2]],
     );
     check(
         MetadataCommand::CreateTopic(CreateTopic {
@@ -148,6 +148,8 @@ fn golden_bytes() {
 
 #[test]
 fn golden_bytes_of_nodes_and_moves() {
+    let successor = SetSuccessor { node: NodeId(4), successor: NodeId(7) };
+    check(MetadataCommand::SetSuccessor(successor), 19, &[&[1, 0, 0, 0, 4, 0, 0, 0, 7]]);
     check(MetadataCommand::FinalizeLevel(FinalizeLevel(kauri_base::ids::FeatureLevel(2))), 18, &[&[1, 2]]);
     let (one_node, group): (&[u8], &[u8]) = (&[0, 0, 0, 1, 0, 0, 0, 4], &[0, 0, 0, 0, 0, 0, 0, 7]);
     let intent = SetNodeIntent { nodes: vec![NodeId(4)], intent: NodeIntent::Leaving, lowers_replicas: true };

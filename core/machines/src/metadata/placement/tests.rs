@@ -21,6 +21,7 @@ fn cluster(racks: &[&str]) -> MetadataImage {
             "p:1",
         );
         let node = Node {
+            successor: None,
             id: NodeId(id),
             voter: true,
             directory: DirectoryId(Uuid([id as u8; 16])),

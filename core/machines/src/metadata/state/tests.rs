@@ -432,20 +432,27 @@ fn a_new_leader_forms_the_cluster_unless_it_is_formed() {
 
 /// The image is in checkpoints: a change of the format needs a new feature level.
 #[test]
-fn golden_image() {
+fn golden_images() {
+    golden_image(FeatureLevel::FIRST, &[]);
+    golden_image(FeatureLevel::SUCCESSORS, &[0]);
+}
+
+fn golden_image(level: FeatureLevel, successor: &[u8]) {
     let mut replica = Replica::formed(1);
     replica.apply(create("t", 5, &[&[1]])).unwrap();
     replica.apply(delete(5)).unwrap();
     replica.apply(create("u", 6, &[&[1]])).unwrap();
-    replica.apply(replace(1, 9)).unwrap();
+    let MetadataCommand::ReplaceNode(mut command) = replace(1, 9) else { unreachable!() };
+    command.0.registration.levels = FeatureLevel::FIRST..=level;
+    replica.apply(MetadataCommand::ReplaceNode(command)).unwrap();
     let mut image = Vec::new();
     replica.state.encode_image(&mut image);
     #[rustfmt::skip]
     let golden = [
-        &[1][..], &[0, 0, 0, 0, 0, 0, 0, 6], &[1], &[0xc1; 16],
+        &[level.0][..], &[0, 0, 0, 0, 0, 0, 0, 6], &[1], &[0xc1; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 1], &[1], &[9; 16], &[0, 0, 0, 1], &[1; 16], &[0, 0, 0, 0, 0, 0, 0, 4], &[1],
         &[0], &[1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 1], &[0, 9], b"PLAINTEXT", &[0, 5], b"node1", &[0x23, 0x84],
-        &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, 1, 2],
+        &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, level.0, 2], successor,
         &[0, 0, 0, 0, 0, 0, 0, 6], &[0, 0, 0, 0], &[0], &[0],
         &[0, 0, 0, 0], &[2], &[0, 0, 0, 0],
         &[0, 0, 0, 1], &[6; 16], &[0, 1], b"u", &[1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0], &[0],
@@ -472,6 +479,12 @@ fn any_command() -> impl Strategy<Value = MetadataCommand> {
             create(name, id, &nodes.iter().map(Vec::as_slice).collect::<Vec<_>>())
         }),
         (0u8..8).prop_map(delete),
+        (1..6, 1..7).prop_map(|(node, successor)| {
+            MetadataCommand::SetSuccessor(crate::metadata::commands::SetSuccessor {
+                node: NodeId(node),
+                successor: NodeId(successor),
+            })
+        }),
         (1u64..6, proptest::option::of(proptest::collection::vec((1..6).prop_map(NodeId), 0..4))).prop_map(
             |(group, nodes)| {
                 let change = nodes.map_or(Change::Cancel, |nodes| Change::To(nodes, MoveCause::Operator));
