@@ -148,6 +148,12 @@ kinds! {
     Maintenance = "maintenance",
     /// A node began to leave.
     Leaving = "leaving",
+    /// A node was given a successor.
+    Replaced = "replaced",
+    /// A node started with another build than before.
+    BuildChanged = "build_changed",
+    /// The operator raised the feature level.
+    LevelFinalized = "level_finalized",
     /// A node joined a cluster that had formed.
     NodeJoined = "node_joined",
     /// A node was removed from its cluster.
@@ -181,6 +187,9 @@ impl Fault {
             Self::Operator(Operation::Cordon { .. }) => Bite::Cordoned,
             Self::Operator(Operation::Maintenance { .. }) => Bite::Maintenance,
             Self::Operator(Operation::Remove { .. }) => Bite::Leaving,
+            Self::Operator(Operation::Replace { .. }) => Bite::Replaced,
+            Self::Operator(Operation::Install { .. }) => Bite::BuildChanged,
+            Self::Operator(Operation::Finalize) => Bite::LevelFinalized,
         }
     }
 }

@@ -77,6 +77,7 @@ impl<C: Core> World<C> {
         }
         let counts = core.placement_counts();
         let before = std::mem::replace(&mut state.counts[index], counts);
+        self.builds.follow(index, counts.level, state.moves.image())?;
         if (counts != before || state.directories[index].is_none())
             && let Some(inspection) = core.placement()
         {
@@ -240,6 +241,8 @@ fn count_changes(old: &MetadataImage, new: &MetadataImage, bites: &mut Bites) {
         }
     }
     for node in new.nodes().filter(|_| old.cluster().is_some()) {
+        let is_named = |before: &kauri_core::metadata::Node| before.successor.is_none() && node.successor.is_some();
+        bites.add_if(old.node(node.id).is_some_and(is_named), Bite::Replaced);
         match (old.node(node.id).map(|before| before.intent == node.intent), node.intent) {
             (None, _) => bites.add(Bite::NodeJoined),
             (Some(true), _) | (_, NodeIntent::Active) => {}
@@ -248,6 +251,7 @@ fn count_changes(old: &MetadataImage, new: &MetadataImage, bites: &mut Bites) {
             (_, NodeIntent::Leaving) => bites.add(Bite::Leaving),
         }
     }
+    bites.add_if(old.transaction_version() > 0 && new.level() > old.level(), Bite::LevelFinalized);
     bites.add_if(old.nodes().any(|node| new.node(node.id).is_none()), Bite::NodeRemoved);
 }
 

@@ -38,6 +38,7 @@ pub mod time;
 pub mod trace;
 pub mod trace_groups;
 mod trace_json;
+mod upgrades;
 mod watch;
 pub mod why;
 pub mod workload;

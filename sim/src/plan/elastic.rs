@@ -36,6 +36,12 @@ pub enum Operation {
     Maintenance { nodes: Vec<usize>, lasting: Span },
     /// The nodes leave. `undo`: they are made active again after this time, if they are still members.
     Remove { nodes: Vec<usize>, lowers_replicas: bool, undo: Option<Span> },
+    /// The first node leaves, and the second gets its replicas.
+    Replace { nodes: Vec<usize> },
+    /// From their next start on the nodes run the old build, which knows only the first feature level, or the new one.
+    Install { nodes: Vec<usize>, is_old: bool },
+    /// The cluster gets the feature level of the new build.
+    Finalize,
     /// A partition gets these nodes.
     Reassign { of: PartitionChoice, nodes: Vec<usize> },
     /// The move of a partition is cancelled.
@@ -58,8 +64,10 @@ impl Operation {
             Self::Cordon { nodes, .. }
             | Self::Maintenance { nodes, .. }
             | Self::Remove { nodes, .. }
+            | Self::Replace { nodes }
+            | Self::Install { nodes, .. }
             | Self::Reassign { nodes, .. } => nodes,
-            Self::Cancel { .. } | Self::Unpin => &[],
+            Self::Cancel { .. } | Self::Unpin | Self::Finalize => &[],
         }
     }
 
@@ -68,8 +76,19 @@ impl Operation {
             Self::Cordon { nodes, .. }
             | Self::Maintenance { nodes, .. }
             | Self::Remove { nodes, .. }
+            | Self::Replace { nodes }
+            | Self::Install { nodes, .. }
             | Self::Reassign { nodes, .. } => Some(nodes),
-            Self::Cancel { .. } | Self::Unpin => None,
+            Self::Cancel { .. } | Self::Unpin | Self::Finalize => None,
+        }
+    }
+
+    /// The nodes that it asks to leave.
+    fn leaving(&self) -> &[usize] {
+        match self {
+            Self::Remove { nodes, .. } => nodes,
+            Self::Replace { nodes } => nodes.get(..1).unwrap_or_default(),
+            _ => &[],
         }
     }
 
@@ -78,7 +97,12 @@ impl Operation {
         match self {
             Self::Cordon { lasting, .. } | Self::Maintenance { lasting, .. } => Some(*lasting),
             Self::Remove { undo, .. } => *undo,
-            Self::Reassign { .. } | Self::Cancel { .. } | Self::Unpin => None,
+            Self::Replace { .. }
+            | Self::Install { .. }
+            | Self::Finalize
+            | Self::Reassign { .. }
+            | Self::Cancel { .. }
+            | Self::Unpin => None,
         }
     }
 
@@ -93,6 +117,9 @@ impl Operation {
                 lowers_replicas: f.take_or("lower_replicas", false)?,
                 undo: f.take_if_there("undo")?,
             },
+            "replace" => Self::Replace { nodes: f.take_with("nodes", list)? },
+            "install" => Self::Install { nodes: f.take_with("nodes", list)?, is_old: f.take("old")? },
+            "finalize" => Self::Finalize,
             "reassign" => Self::Reassign { of: choice(f)?, nodes: f.take_with("nodes", list)? },
             "cancel" => Self::Cancel { of: choice(f)? },
             "unpin" => Self::Unpin,
@@ -111,6 +138,9 @@ impl fmt::Display for Operation {
                 write!(f, "remove nodes={nodes} lower_replicas={lowers_replicas}")?;
                 undo.map_or(Ok(()), |after| write!(f, " undo={after}"))
             }
+            Self::Replace { .. } => write!(f, "replace nodes={nodes}"),
+            Self::Install { is_old, .. } => write!(f, "install nodes={nodes} old={is_old}"),
+            Self::Finalize => f.write_str("finalize"),
             Self::Reassign { of, .. } => write!(f, "reassign {of} nodes={nodes}"),
             Self::Cancel { of } => write!(f, "cancel {of}"),
             Self::Unpin => f.write_str("unpin"),
@@ -178,9 +208,7 @@ impl Plan {
 
     /// Whether an entry asks for the removal of this node.
     pub(crate) fn may_remove(&self, node: usize) -> bool {
-        let removes =
-            |operation: &Operation| matches!(operation, Operation::Remove { nodes, .. } if nodes.contains(&node));
-        self.operations().any(|(_, operation)| removes(operation))
+        self.operations().any(|(_, operation)| operation.leaving().contains(&node))
     }
 
     /// The operator's entries, with their times.
@@ -218,6 +246,7 @@ impl Plan {
         self.draw_interruptions();
         self.draw_low_disks();
         self.draw_long_crash();
+        self.draw_upgrade();
         self.faults.sort_by_key(|fault| fault.at);
     }
 
@@ -241,7 +270,7 @@ impl Plan {
     /// The nodes that have started and are not to be removed for good by then, in a random order.
     fn likely_members(&self, at: Span, dice: &mut Dice) -> Vec<usize> {
         let is_gone = |node: usize| {
-            let removes = |operation: &Operation| matches!(operation, Operation::Remove { nodes, undo: None, .. } if nodes.contains(&node));
+            let removes = |operation: &Operation| operation.leaving().contains(&node) && operation.lasting().is_none();
             self.nodes[node].returns.is_none() && self.operations().any(|(when, it)| when <= at && removes(it))
         };
         let has_started = |node: usize| self.nodes[node].joins.is_none_or(|joins| joins < at);
@@ -282,7 +311,14 @@ impl Plan {
                 self.add(at - before, Fault::Crash { nodes: vec![nodes[0]], kind: CrashKind::Power, down });
             }
             let lowers_replicas = !shape.has_damage && (shrinks_to_one || dice.below(4) > 0);
-            self.add(at, Fault::Operator(Operation::Remove { nodes, lowers_replicas, undo }));
+            let mut successors = Dice::new(self.seed, "plan successors", nodes[0], 0);
+            let successor = successors.index(self.nodes.len());
+            let is_replaced = nodes.len() == 1 && undo.is_none() && !shrinks_to_one && successor != nodes[0];
+            let operation = match is_replaced && successors.coin() {
+                true => Operation::Replace { nodes: vec![nodes[0], successor] },
+                false => Operation::Remove { nodes, lowers_replicas, undo },
+            };
+            self.add(at, Fault::Operator(operation));
         }
     }
 
@@ -366,6 +402,36 @@ impl Plan {
             };
             self.add(at, fault);
         }
+    }
+
+    /// Half of the clusters begin with the old build. Most nodes are upgraded, some go back, and the operator tries to
+    /// finalize at any time.
+    fn draw_upgrade(&mut self) {
+        let mut dice = Dice::new(self.seed, "plan upgrade", 0, 0);
+        if dice.coin() {
+            return;
+        }
+        let mut nodes: Vec<usize> = (0..self.nodes.len()).collect();
+        self.add(Span::ZERO, Fault::Operator(Operation::Install { nodes: nodes.clone(), is_old: true }));
+        dice.shuffle(&mut nodes);
+        let mut installs: Vec<(usize, bool)> = nodes.iter().map(|node| (*node, false)).collect();
+        for _ in 0..*dice.pick(&[0, 1, 1, 3]) {
+            let (node, position) = (*dice.pick(&nodes), dice.index(installs.len() + 1).max(nodes.len() - 1));
+            installs.splice(position..position, [(node, true), (node, false)]);
+        }
+        let (mut at, mean) = (dice.span(QUIET_START, Span::seconds(30)), Span::seconds(*dice.pick(&[1, 4])));
+        for (node, is_old) in installs {
+            let (nodes, down) = (vec![node], dice.heavy_tail(Span::milliseconds(500), Span::seconds(15)));
+            self.add(at, Fault::Operator(Operation::Install { nodes: nodes.clone(), is_old }));
+            let restart = [Fault::Shutdown { node, down }, Fault::Crash { nodes, kind: CrashKind::Power, down }];
+            self.add(at, dice.pick(&restart).clone());
+            // While the node is down, and around its registration.
+            for _ in 0..dice.below(3) {
+                self.add(at + dice.span(Span::ZERO, down + Span::seconds(1)), Fault::Operator(Operation::Finalize));
+            }
+            at += down + dice.exponential(mean);
+        }
+        self.add(at + dice.span(Span::ZERO, Span::seconds(10)), Fault::Operator(Operation::Finalize));
     }
 
     fn draw_low_disks(&mut self) {

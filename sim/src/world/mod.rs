@@ -36,6 +36,7 @@ use crate::{
     security,
     time::{Instant, Span},
     trace::{self, Kind, Trace},
+    upgrades::Builds,
     watch::Watch,
 };
 
@@ -118,6 +119,7 @@ pub struct World<C> {
     pub(crate) lost: BTreeSet<(GroupId, ReplicaId)>,
     pub(crate) aftermath: Aftermath,
     pub(crate) elasticity: Elasticity,
+    pub(crate) builds: Builds,
     /// Entries of the plan that have begun and will end.
     pub(crate) in_force: BTreeSet<usize>,
     pub(crate) trace: Trace,
@@ -171,6 +173,7 @@ impl<C: Core> World<C> {
             lost: BTreeSet::new(),
             aftermath: Aftermath::default(),
             elasticity: Elasticity::new(plan.nodes.len()),
+            builds: Builds::new(plan.nodes.len()),
             in_force: BTreeSet::new(),
             plan,
             schedule,

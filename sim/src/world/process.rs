@@ -40,6 +40,7 @@ impl<C: Core> World<C> {
         if now < self.nodes[node].off_until {
             return;
         }
+        self.install_build(node);
         let configuration = self.nodes[node].configure(now);
         let start = self.nodes[node].starts;
         self.trace.event(now, Kind::Process, || trace::Event::Started { node, start });
@@ -213,6 +214,7 @@ impl<C: Core> World<C> {
             let writes_wal = !effects.wal.is_empty();
             node.queue.submit(effects.wal.drain(..), effects.disk.drain(..));
             if writes_wal {
+                self.check_level_saved(index)?;
                 self.watch_votes(index);
             }
             self.start_operations(index);
@@ -299,7 +301,7 @@ impl<C: Core> World<C> {
     fn exited(&mut self, index: usize, exit: &Exit) -> Result<(), Failure> {
         let now = self.schedule.now();
         self.trace.event(now, Kind::Process, || trace::Event::Exited { node: index, why: exit.to_string() });
-        if self.ends_removed(index, exit) {
+        if self.ends_removed(index, exit) || self.ends_outdated(index, exit) {
             return Ok(());
         }
         match exit {

@@ -417,6 +417,9 @@ fn every_kind_of_fault_bites_in_some_seed() {
         Bite::Cordoned,
         Bite::Maintenance,
         Bite::Leaving,
+        Bite::Replaced,
+        Bite::BuildChanged,
+        Bite::LevelFinalized,
         Bite::NodeJoined,
         Bite::NodeRemoved,
     ];

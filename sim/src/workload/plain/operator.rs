@@ -1,4 +1,4 @@
-//! The operator of an elastic cluster: sends the plan's removals, cordons, reassignments and cancellations.
+//! The operator of an elastic cluster: sends the plan's removals, cordons, reassignments, cancellations and finalizations.
 //!
 //! Intents of nodes are sent in order, each until it is answered. A reassignment is sent once, whatever became of the one
 //! before it. The cluster may refuse any of them with the error that Kafka has for the reason. Invariant: after the chaos
@@ -6,14 +6,15 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use kauri_core::metadata::NodeIntent;
+use kauri_core::{ids::FeatureLevel, metadata::NodeIntent};
 use kauri_protocol::{
     ErrorCode, Message as _, Reader, Str,
     messages::{
         AlterNodesRequest, AlterNodesResponse, AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
         DescribeBalanceRequest, DescribeBalanceResponse, MetadataRequest, MetadataResponse, UnpinPartitionsRequest,
-        UnpinPartitionsResponse,
+        UnpinPartitionsResponse, UpdateFeaturesRequest, UpdateFeaturesResponse,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
+        update_features::{FeatureUpdateKey, KAURI_VERSION},
     },
 };
 
@@ -41,6 +42,7 @@ enum What {
     Intent,
     Reassign,
     Unpin,
+    Finalize,
     Describe,
 }
 
@@ -50,6 +52,7 @@ struct Intent {
     nodes: Vec<usize>,
     wanted: NodeIntent,
     lowers_replicas: bool,
+    successor: Option<usize>,
 }
 
 pub(in crate::workload) struct Operator {
@@ -80,12 +83,21 @@ impl Operator {
                 Operation::Cordon { .. } => (NodeIntent::Cordoned, false),
                 Operation::Maintenance { .. } => (NodeIntent::Maintenance, false),
                 Operation::Remove { lowers_replicas, .. } => (NodeIntent::Leaving, *lowers_replicas),
-                Operation::Reassign { .. } | Operation::Cancel { .. } | Operation::Unpin => {
+                Operation::Replace { nodes } => {
+                    if let [node, successor] = nodes[..] {
+                        let (wanted, successor) = (NodeIntent::Leaving, Some(successor));
+                        intents.push(Intent { wanted, successor, ..Intent::activate(at, node) });
+                    }
+                    continue;
+                }
+                // The machine does that.
+                Operation::Install { .. } => continue,
+                Operation::Reassign { .. } | Operation::Cancel { .. } | Operation::Unpin | Operation::Finalize => {
                     moves.push_back((at, operation.clone()));
                     continue;
                 }
             };
-            intents.push(Intent { at, nodes: operation.nodes().to_vec(), wanted, lowers_replicas });
+            intents.push(Intent { at, nodes: operation.nodes().to_vec(), wanted, lowers_replicas, successor: None });
             if let Some(lasting) = operation.lasting() {
                 intents.extend(operation.nodes().iter().map(|node| Intent::activate(at + lasting, *node)));
             }
@@ -124,16 +136,17 @@ impl Operator {
     }
 
     fn send_intent(&mut self, now: Instant, history: &mut History) {
-        let (node, Intent { nodes, wanted, lowers_replicas, .. }) = (self.node(), &self.intents[0]);
+        let (node, Intent { nodes, wanted, lowers_replicas, successor, .. }) = (self.node(), &self.intents[0]);
         history.note(|| format!("operator: asks node {node} to make nodes {nodes:?} {}", wanted.name()));
         let request = AlterNodesRequest {
             node_ids: ids(nodes),
             intent: Str::from_static(wanted.name()),
             lower_replicas: *lowers_replicas,
             validate_only: false,
+            successor_id: successor.map_or(-1, |node| node_id(node).0),
         };
         self.intent_at = None;
-        self.kafka.request(now, node, &request, 0, What::Intent);
+        self.kafka.request(now, node, &request, 1, What::Intent);
         let node = self.node();
         self.kafka.request(now, node, &DescribeBalanceRequest { assume_leaving: request.node_ids }, 0, What::Describe);
     }
@@ -143,6 +156,14 @@ impl Operator {
         let (of, replicas) = match operation {
             Operation::Reassign { of, nodes } => (of, Some(ids(nodes))),
             Operation::Cancel { of } => (of, None),
+            Operation::Finalize => {
+                history.note(|| format!("operator: asks node {node} to finalize the feature level"));
+                let (feature, max_version_level) = (Str::from_static(KAURI_VERSION), FeatureLevel::NEWEST.0.into());
+                let feature_updates = vec![FeatureUpdateKey { feature, max_version_level, ..Default::default() }];
+                let request = UpdateFeaturesRequest { feature_updates, ..Default::default() };
+                let version = version(&mut self.kafka.dice, UpdateFeaturesRequest::API);
+                return self.kafka.request(now, node, &request, version, What::Finalize);
+            }
             _ => return self.kafka.request(now, node, &UnpinPartitionsRequest { topics: None }, 0, What::Unpin),
         };
         let Some((name, partition_index)) = self.choose(of) else { return };
@@ -177,7 +198,14 @@ impl Operator {
                 if !error.is_retriable() {
                     self.intents.pop_front();
                 }
-                (error, &[ErrorCode::BrokerIdNotRegistered, ErrorCode::PolicyViolation])
+                (
+                    error,
+                    &[
+                        ErrorCode::BrokerIdNotRegistered,
+                        ErrorCode::PolicyViolation,
+                        ErrorCode::InvalidReplicaAssignment,
+                    ],
+                )
             }
             What::Reassign => {
                 let response: AlterPartitionReassignmentsResponse = wire::read(body, version)?;
@@ -186,6 +214,9 @@ impl Operator {
                 (error, &[ErrorCode::InvalidReplicaAssignment, ErrorCode::NoReassignmentInProgress])
             }
             What::Unpin => (wire::read::<UnpinPartitionsResponse>(body, version)?.error_code, &[]),
+            What::Finalize => {
+                (wire::read::<UpdateFeaturesResponse>(body, version)?.error_code, &[ErrorCode::InvalidUpdateVersion])
+            }
             What::Describe => (wire::read::<DescribeBalanceResponse>(body, version)?.error_code, &[]),
         };
         self.last_error = Some(error);
@@ -198,7 +229,7 @@ impl Operator {
 
 impl Intent {
     fn activate(at: Instant, node: usize) -> Self {
-        Self { at, nodes: vec![node], wanted: NodeIntent::Active, lowers_replicas: false }
+        Self { at, nodes: vec![node], wanted: NodeIntent::Active, lowers_replicas: false, successor: None }
     }
 }
 
@@ -230,14 +261,14 @@ impl Client for Operator {
                 if let Err(error) = self.answered(what, version, &mut body) {
                     history.refuse(format!("operator: {error}"));
                 }
-                if matches!(what, What::Intent | What::Reassign) {
+                if matches!(what, What::Intent | What::Reassign | What::Finalize) {
                     history.note(|| format!("operator: {what:?} got {:?}", self.last_error));
                 }
             }
             match what {
                 What::Look => self.look_at = Some(now + if self.has_topics { LOOK } else { RETRY }),
                 What::Intent => self.intent_at = Some(now + RETRY),
-                What::Reassign | What::Unpin | What::Describe => {}
+                What::Reassign | What::Unpin | What::Finalize | What::Describe => {}
             }
         }
         if self.next_look_at().is_some_and(|at| at <= now) {
