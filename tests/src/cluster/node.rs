@@ -73,12 +73,18 @@ impl Node {
 
     /// Starts the process, which must not be running.
     pub fn start(&mut self) {
+        self.start_with(&[]);
+    }
+
+    /// The flags override its configuration.
+    pub fn start_with(&mut self, flags: &[&str]) {
         assert!(self.process.is_none(), "node {} runs already", self.id);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log can be opened");
         let clone = |file: &File| file.try_clone().expect("a descriptor can be cloned");
         let process = Command::new(&self.binary)
             .args(["server", "--config"])
             .arg(&self.config)
+            .args(flags)
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| name == "RUST_BACKTRACE"))
             .envs(self.environment.iter().map(|(name, value)| (name, value)))

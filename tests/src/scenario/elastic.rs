@@ -1,9 +1,10 @@
 //! Nodes join, are drained and leave while an idempotent producer writes with acks=all. Everything is done with the commands
 //! that an operator has. Afterwards every acknowledged record is in the log once and in order.
 //!
-//! The full form has 300 partitions, and measures a large move beside producers.
+//! The full form has 300 partitions. Further scenarios measure a large move, a balancer at rest, and thirty nodes.
 
 use std::{
+    collections::BTreeSet,
     process::{Child, Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -32,8 +33,6 @@ const PARTITIONS: i32 = 4;
 const PATIENCE: Duration = Duration::from_secs(300);
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 const RECORDS: u64 = 500;
-/// Records of 1 KiB that the measured move finds, unless KAURI_MOVE_GIB says otherwise. Three quarters of them move.
-const BULK_GIB: u64 = 2;
 /// One measurement of latency.
 const SAMPLE_SECONDS: &str = "10";
 
@@ -41,9 +40,111 @@ pub(super) fn run(extent: Extent) {
     grow_drain_and_shrink(if extent == Extent::Full { 296 } else { 12 });
     one_to_three_to_one();
     join_with_a_cluster_key();
-    if extent == Extent::Full {
-        measure_a_move();
+    upgrade_and_replace();
+}
+
+/// The old build is this one with `newest_feature_level = 1`; `tests/soak operations` uses a real one.
+fn upgrade_and_replace() {
+    let mut cluster = Cluster::start_with(3, "newest_feature_level = 1");
+    kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
+    let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
+    let mut install = |cluster: &mut Cluster, id: i32, level: &str| {
+        assert!(cluster.node(id).terminate().success());
+        cluster.node(id).start_with(&["--newest-feature-level", level]);
+        cluster.wait_until_ready();
+        writer.wait_for(RECORDS, PATIENCE);
+    };
+    (1..=3).for_each(|id| install(&mut cluster, id, "2"));
+    assert!(kauri(&cluster, "upgrade status", 0).contains("every node knows level 2"));
+    assert!(kauri(&cluster, "node replace 3 --with 4", 3).contains("kauri upgrade finalize"));
+    install(&mut cluster, 2, "1");
+    assert!(kauri(&cluster, "upgrade status", 0).contains("upgrade node 2"));
+    assert!(kauri(&cluster, "upgrade finalize", 3).contains("node 2"));
+    install(&mut cluster, 2, "2");
+    kauri(&cluster, "upgrade finalize", 0);
+    writer.wait_for(RECORDS, PATIENCE);
+    assert!(cluster.node(2).terminate().success());
+    cluster.node(2).start();
+    assert_eq!(until("the end of the old build", PATIENCE, || cluster.node(2).ended()).code(), Some(3));
+    println!("three nodes were upgraded one by one; one went back before the finalization, and could not afterwards");
+
+    let replacement = spawn(&cluster, "node replace 2 --with 4");
+    until("a successor", PATIENCE, || balance(&cluster).nodes[&2].successor);
+    cluster.nodes.retain(|node| node.id != 2);
+    cluster.join_unchecked("");
+    finish(replacement, "node replace 2 --with 4", 0);
+    assert!(balance(&cluster).nodes.keys().eq(&[1, 3, 4]));
+    println!("a node that is down was replaced");
+    verify(&mut cluster, writer);
+}
+
+/// After a fourth node has its share of 300 partitions, nothing moves for an hour.
+pub(super) fn rest(extent: Extent) {
+    let mut cluster = Cluster::start(3);
+    kauri(&cluster, "topic create many --partitions 300", 0);
+    kauri(&cluster, "bench produce --topic many --records 300000", 0);
+    cluster.join("");
+    kauri(&cluster, "balance --watch", 0);
+    let shares = |cluster: &Cluster| -> Vec<_> {
+        balance(cluster).nodes.values().map(|node| (node.replicas, node.bytes >> 20)).collect()
+    };
+    println!("replicas and MiB of each node: {:?}", shares(&cluster));
+    let placement = |cluster: &Cluster| -> Vec<Vec<i32>> {
+        let topics =
+            runtime().block_on(async { admin::Handle::start(sdk_config(cluster), PATIENCE).list_topics().await });
+        let topics = topics.expect("the cluster answers").into_values().filter_map(Result::ok);
+        topics.flat_map(|topic| topic.partitions.into_values()).map(|partition| partition.replicas).collect()
+    };
+    let (before, started) = (placement(&cluster), Instant::now());
+    while started.elapsed() < Duration::from_secs(if extent == Extent::Full { 3600 } else { 20 }) {
+        kauri(&cluster, "bench produce --topic many --rate 100 --seconds 10", 0);
+        assert_eq!(balance(&cluster).moves, [], "after {:?}", started.elapsed());
+        assert_eq!(placement(&cluster), before, "after {:?}", started.elapsed());
     }
+    println!("no move for {} s beside a producer: {:?}", started.elapsed().as_secs(), shares(&cluster));
+    cluster.assert_all_running();
+}
+
+/// From one node to thirty and back to one, with the cost of idle nodes.
+pub(super) fn thirty_nodes(extent: Extent) {
+    const IDLE: Duration = Duration::from_secs(20);
+    let mut cluster = Cluster::start(1);
+    kauri(&cluster, &format!("topic create {TOPIC} --partitions 100"), 0);
+    kauri(&cluster, &format!("bench produce --topic {TOPIC} --records 10000"), 0);
+    let records = |cluster: &Cluster| {
+        let mut lines: Vec<String> = kauri(cluster, &format!("consume {TOPIC} --offset earliest --exit --json"), 0)
+            .lines()
+            .map(str::to_owned)
+            .collect();
+        lines.sort();
+        lines
+    };
+    let before = records(&cluster);
+    assert!(before.len() >= 10_000);
+    let most = if extent == Extent::Full { 30 } else { 7 };
+    for nodes in [3, most] {
+        let started = Instant::now();
+        (cluster.nodes.len()..nodes).for_each(|_| cluster.join(""));
+        kauri(&cluster, "balance --watch", 0);
+        let (took, balance) = (started.elapsed().as_secs(), balance(&cluster));
+        let replicas: BTreeSet<u64> = balance.nodes.values().map(|node| node.replicas).collect();
+        assert!(replicas.last() <= replicas.first().map(|least| least + 1).as_ref(), "{replicas:?}");
+        let voters = balance.nodes.values().filter(|node| node.is_voter).count();
+        let used = |cluster: &Cluster| cluster.nodes.iter().map(cluster::Node::processor_time).sum::<Duration>();
+        let busy = used(&cluster);
+        thread::sleep(IDLE);
+        let percent = 100.0 * (used(&cluster) - busy).as_secs_f64() / IDLE.as_secs_f64() / nodes as f64;
+        println!(
+            "{nodes} nodes after {took} s: {replicas:?} replicas each, {voters} voters, idle {percent:.2} % of a processor each"
+        );
+    }
+    let started = Instant::now();
+    let leaving: Vec<i32> = cluster.nodes.iter().skip(1).map(|node| node.id).collect();
+    let ids: Vec<String> = leaving.iter().map(i32::to_string).collect();
+    kauri(&cluster, &format!("node remove {} --lower-replicas", ids.join(" ")), 0);
+    leaving.into_iter().for_each(|id| await_end(&mut cluster, id));
+    assert!(records(&cluster) == before, "the records have changed");
+    println!("1 node after {} s, with all records", started.elapsed().as_secs());
 }
 
 fn grow_drain_and_shrink(idle_partitions: i32) {
@@ -157,9 +258,9 @@ fn join_with_a_cluster_key() {
 }
 
 /// A fourth node is filled while producers write at half of the rate that they reached without a limit.
-fn measure_a_move() {
-    let gib =
-        std::env::var("KAURI_MOVE_GIB").map_or(BULK_GIB, |text| text.parse().expect("KAURI_MOVE_GIB is a number"));
+pub(super) fn measure_a_move(extent: Extent) {
+    // Three quarters of it move. The full form needs 50 GiB of disk.
+    let gib: u64 = if extent == Extent::Full { 14 } else { 2 };
     let mut cluster = Cluster::start_with(3, "balance = \"suggest\"\nretention_check_interval_ms = 1000");
     let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
     client.create_topic("bulk", 12, 3);
@@ -191,7 +292,7 @@ fn measure_a_move() {
     });
     let moved = metrics::read(cluster.node(4), "kauri_moved_bytes_total", &[]);
     let (needed, in_gib) = (needed as f64, f64::from(1 << 30));
-    println!("{:.2} GiB moved in {took:.0} s: {:.1} GiB in 5 min", needed / in_gib, needed / in_gib * 300.0 / took);
+    println!("{:.2} GiB moved in {took:.0} s", needed / in_gib);
     println!(
         "p99 of produce at {rate:.0} records/s in ms, each of {SAMPLE_SECONDS} s: before {before:.1?}, during {during:.1?}"
     );
