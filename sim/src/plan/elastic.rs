@@ -419,6 +419,8 @@ impl Plan {
             let (node, position) = (*dice.pick(&nodes), dice.index(installs.len() + 1).max(nodes.len() - 1));
             installs.splice(position..position, [(node, true), (node, false)]);
         }
+        // Mostly too late.
+        installs.extend(dice.coin().then(|| (*dice.pick(&nodes), true)));
         let (mut at, mean) = (dice.span(QUIET_START, Span::seconds(30)), Span::seconds(*dice.pick(&[1, 4])));
         for (node, is_old) in installs {
             let (nodes, down) = (vec![node], dice.heavy_tail(Span::milliseconds(500), Span::seconds(15)));
