@@ -3,7 +3,12 @@
 use slog::info;
 
 use super::Broker;
-use crate::{ids::GroupId, io::Effects, time::Now};
+use crate::{
+    ids::{GroupId, NodeId},
+    io::Effects,
+    replication::group::Role,
+    time::Now,
+};
 
 impl Broker {
     pub(super) fn advance_formation(&mut self, now: Now, effects: &mut Effects) {
@@ -17,6 +22,18 @@ impl Broker {
         }
         self.joining.poll(now, &self.config, &mut self.keeper, &mut self.peers);
         self.keeper.poll(effects, &mut self.ids);
+    }
+
+    /// The node that forms the cluster campaigns before the others have the metadata group, and they drop its request. It
+    /// campaigns again when all have the group, so that the first election does not wait for the next voter's turn.
+    pub(super) fn receive_formation_message(&mut self, now: Now, from: NodeId, bytes: &[u8]) {
+        if self.joining.on_formation(from, bytes)
+            && let Some(replica) = self.replicas.get_mut(&GroupId::METADATA)
+            && replica.group.role() == Role::PreCandidate
+        {
+            replica.campaign = None;
+            self.on_leader_lost(now, GroupId::METADATA, false);
+        }
     }
 
     /// This node's replica of the metadata group begins, if the cluster was formed with this directory. Any other is

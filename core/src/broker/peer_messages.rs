@@ -44,6 +44,7 @@ impl Broker {
                 PeerEvent::Up(node) => {
                     info!(self.logger, "a node can be reached"; "node" => node.0);
                     self.peer_up(node);
+                    self.joining.on_peer_up(node);
                     self.tell_everything(now, node);
                 }
                 PeerEvent::Down(node) => {
@@ -61,7 +62,7 @@ impl Broker {
                 PeerEvent::Hello { from, boot: _, cluster: _, hello } => self.joining.on_hello(from, &hello),
                 PeerEvent::Raft { from, envelope, message } => self.step(from, envelope, message),
                 PeerEvent::Control { from, kind, bytes } => match kind {
-                    FORMATION => self.joining.on_formation(from, &bytes),
+                    FORMATION => self.receive_formation_message(now, from, &bytes),
                     GOSSIP => {
                         match self.leaders.merge(from, &bytes, &self.image) {
                             // Whoever created a topic waits for its leaders.

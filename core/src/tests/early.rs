@@ -107,3 +107,14 @@ fn a_leader_that_was_replaced_and_does_not_know_denies_nothing() {
     assert_eq!(world.errors(replaced, &[LATER, "never"]), [ErrorCode::None, ErrorCode::UnknownTopicOrPartition]);
     world.assert_nothing_waits();
 }
+
+#[test]
+fn a_new_cluster_serves_without_waiting_for_a_timer() {
+    for nodes in [1, 2, 3, 5] {
+        let mut world = World::new(nodes);
+        let began = world.clocks().monotonic;
+        world.run_until_formed();
+        let took = world.clocks().monotonic.since(began);
+        assert!(took < crate::limits::TICK, "{nodes} nodes took {took:?}");
+    }
+}

@@ -84,6 +84,8 @@ pub struct Formation {
     minter: Option<NodeId>,
     /// Nodes that belong to a cluster and have introduced themselves.
     contacts: BTreeSet<NodeId>,
+    /// On the node that minted the record in this start: the nodes that have not said yet that they hold it.
+    unconfirmed: BTreeSet<NodeId>,
     state: State,
     mint: Stream,
     steps: Vec<Step>,
@@ -95,6 +97,8 @@ enum State {
         /// Directories that answered, on the node that asks.
         answers: BTreeMap<NodeId, DirectoryId>,
         ask_at: Monotonic,
+        /// The first round of questions has begun.
+        has_asked: bool,
         tell_at: Monotonic,
         /// The directory of the minting node that this node promised itself to.
         promised: Option<DirectoryId>,
@@ -221,6 +225,7 @@ impl Formation {
             None => State::Empty {
                 answers: BTreeMap::new(),
                 ask_at: now.monotonic + if config.join.is_empty() { config.formation_delay } else { Duration::ZERO },
+                has_asked: false,
                 tell_at: now.monotonic + TELL_INTERVAL,
                 promised: None,
             },
@@ -233,6 +238,7 @@ impl Formation {
             nodes: config.peers.iter().map(|peer| (peer.node, peer.voter)).collect(),
             minter: config.peers.iter().filter(|peer| peer.voter && config.join.is_empty()).map(|peer| peer.node).min(),
             contacts: BTreeSet::new(),
+            unconfirmed: BTreeSet::new(),
             state,
             mint,
             steps: Vec::new(),
@@ -276,8 +282,16 @@ impl Formation {
         }
     }
 
-    /// A peer sent bytes about formation.
-    pub fn message(&mut self, from: NodeId, bytes: &[u8]) -> Result<(), CodecError> {
+    /// A peer can be reached. The question of this round was lost if it had no link then.
+    pub fn peer_up(&mut self, node: NodeId) {
+        if matches!(self.state, State::Empty { has_asked: true, .. }) && self.nodes.contains_key(&node) {
+            let ask = Message::Ask { configuration: self.configuration, directory: self.directory };
+            self.steps.push(Step::Send { to: node, bytes: ask.encode() });
+        }
+    }
+
+    /// A peer sent bytes about formation. Returns true once, on the node that minted the record, when all nodes hold it.
+    pub fn message(&mut self, from: NodeId, bytes: &[u8]) -> Result<bool, CodecError> {
         let message = Message::decode(bytes)?;
         let minter = self.minter;
         let own = self.directory;
@@ -307,10 +321,13 @@ impl Formation {
                 let promised = *promised;
                 self.join(record, (from, by), promised);
             }
-            (Message::Ask { .. }, State::Forming(_))
-            | (Message::Empty { .. } | Message::Formed { .. }, State::Forming(_) | State::Formed(_)) => {}
+            (Message::Formed { .. }, State::Formed(_)) => {
+                return Ok(self.unconfirmed.remove(&from) && self.unconfirmed.is_empty());
+            }
+            (Message::Ask { .. } | Message::Formed { .. }, State::Forming(_))
+            | (Message::Empty { .. }, State::Forming(_) | State::Formed(_)) => {}
         }
-        Ok(())
+        Ok(false)
     }
 
     /// A record arrived at this empty node, told by another one that belongs to that cluster.
@@ -356,6 +373,7 @@ impl Formation {
                 return;
             }
             let cluster = ClusterId(Uuid(self.mint.bytes16()));
+            self.unconfirmed = self.nodes.keys().copied().filter(|node| *node != self.own).collect();
             self.form(FormationRecord { cluster, members });
         }
     }
@@ -380,10 +398,10 @@ impl Formation {
         // Every empty node asks, because one that missed the record gets it in answer; only the minter is answered by
         // empty nodes.
         let mints = self.minter == Some(self.own);
-        if let State::Empty { answers, ask_at, tell_at, .. } = &mut self.state
+        if let State::Empty { answers, ask_at, has_asked, tell_at, .. } = &mut self.state
             && *ask_at <= now.monotonic
         {
-            *ask_at = now.monotonic + ASK_INTERVAL;
+            (*ask_at, *has_asked) = (now.monotonic + ASK_INTERVAL, true);
             if *tell_at <= now.monotonic {
                 *tell_at = now.monotonic + TELL_INTERVAL;
                 self.steps.push(Step::StillWaiting);

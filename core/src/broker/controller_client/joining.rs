@@ -91,10 +91,16 @@ impl Joining {
         self.formation.hello(from, hello.configuration, hello.empty);
     }
 
-    pub(in crate::broker) fn on_formation(&mut self, from: NodeId, bytes: &[u8]) {
-        if let Err(error) = self.formation.message(from, bytes) {
+    pub(in crate::broker) fn on_peer_up(&mut self, node: NodeId) {
+        self.formation.peer_up(node);
+    }
+
+    /// Returns true once, on the node that formed the cluster, when all nodes have joined it.
+    pub(in crate::broker) fn on_formation(&mut self, from: NodeId, bytes: &[u8]) -> bool {
+        self.formation.message(from, bytes).unwrap_or_else(|error| {
             warn!(self.logger, "malformed cluster formation message"; "from" => from.0, "reason" => %error);
-        }
+            false
+        })
     }
 
     /// Returns true once, when the formation has become durable.
