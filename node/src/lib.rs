@@ -1,12 +1,16 @@
 //! A Kauri node: the thin driver that plugs [`kauri_core`]'s state machine into sockets, files, threads and clocks,
 //! and everything around it that only a process needs: settings, logging, the command line.
 //!
+//! [`testing`] runs a cluster inside the process of a test.
+//!
 //! Invariant: nothing here knows Kafka's requests or Raft. What a node does is decided in the core; this crate carries
 //! it out and reports what happened.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "cli")]
 pub mod command;
 pub mod driver;
 pub mod logging;
 pub mod security;
 pub mod settings;
+pub mod testing;

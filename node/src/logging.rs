@@ -126,6 +126,24 @@ impl Drain for Lines {
     }
 }
 
+/// A logger that writes with `eprint!`, which Rust's test harness captures for each test and shows when the test fails.
+/// Unlike a [`Log`], it waits for standard error.
+pub(crate) fn captured(format: LogFormat, level: Level) -> Logger {
+    Logger::root(Fuse(LevelFilter::new(Captured(format), level)), o!())
+}
+
+struct Captured(LogFormat);
+
+impl Drain for Captured {
+    type Ok = ();
+    type Err = Never;
+
+    fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
+        eprint!("{}", format_line(self.0, wall_clock(), record, values));
+        Ok(())
+    }
+}
+
 fn format_line(format: LogFormat, time: Duration, record: &Record<'_>, values: &OwnedKVList) -> String {
     let mut pairs = Pairs { format, pairs: Vec::new() };
     // slog's serialisation cannot fail here, as `Pairs` never does. It lists the innermost values first.

@@ -10,10 +10,6 @@ use kauri_core::{
     ids::NodeId,
     io::Exit,
 };
-use rustix::{
-    process::{Resource, Rlimit, getrlimit, setrlimit},
-    rand::{GetRandomFlags, getrandom},
-};
 use slog::{Logger, error, info};
 use tokio::{
     runtime,
@@ -24,7 +20,7 @@ use tokio::{
 };
 
 use super::failure::Failure;
-use crate::driver::{Core, Node, NodeEnd, NodeSetup, NodeState};
+use crate::driver::{Core, Node, NodeEnd, NodeSetup, NodeState, allow_many_files, random_seed};
 
 /// How long nodes get for a clean end.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
@@ -272,19 +268,7 @@ pub(crate) fn listen(flag: &'static str, endpoint: &Endpoint) -> Result<TcpListe
 
 /// A seed for a node's randomness, from the system.
 pub(crate) fn seed() -> Result<u64, Failure> {
-    let mut seed = [0; 8];
-    let count = getrandom(&mut seed, GetRandomFlags::empty()).map_err(|error| Failure::System(error.into()))?;
-    assert_eq!(count, seed.len(), "getrandom delivers up to 256 bytes at once");
-    Ok(u64::from_ne_bytes(seed))
-}
-
-/// Connections and segments need more descriptors than the usual limit allows; the hard limit is ours to use.
-fn allow_many_files(logger: &Logger) {
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        info!(logger, "could not raise the open file limit";
-            "limit" => limit.current.unwrap_or(u64::MAX), "error" => %error);
-    }
+    random_seed().map_err(Failure::System)
 }
 
 #[cfg(test)]

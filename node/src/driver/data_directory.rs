@@ -16,6 +16,7 @@ pub struct DataDirectory {
     path: PathBuf,
     /// Locked until it is closed.
     _lock: File,
+    is_temporary: bool,
 }
 
 /// Why a data directory cannot be used.
@@ -56,7 +57,18 @@ impl DataDirectory {
             Err(TryLockError::WouldBlock) => return Err(DataDirectoryError::Locked { path: path.to_owned() }),
             Err(TryLockError::Error(error)) => return Err(unusable(error)),
         }
-        Ok(Self { path: path.to_owned(), _lock: lock })
+        Ok(Self { path: path.to_owned(), _lock: lock, is_temporary: false })
+    }
+
+    /// Opens a directory that is removed before the process ends. Its files survive the end of a node, but no power loss:
+    /// they are not synced, and new ones are sparse.
+    pub(crate) fn open_temporary(path: &Path) -> Result<Self, DataDirectoryError> {
+        fs::create_dir_all(path).map_err(|error| DataDirectoryError::Unusable { path: path.to_owned(), error })?;
+        Ok(Self { is_temporary: true, ..Self::open(path)? })
+    }
+
+    pub(super) fn is_temporary(&self) -> bool {
+        self.is_temporary
     }
 
     /// Whether there is such a directory. What is there and is none is an error.

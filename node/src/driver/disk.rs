@@ -78,7 +78,7 @@ impl Disk {
         let disk =
             Self { directory, open: Mutex::default(), lost_pages: LostPages::default(), pacing: Pacing::default() };
         for directory in Directory::DATA {
-            create_durably(&disk.directory_path(directory))?;
+            disk.create_directory(directory)?;
         }
         Ok(disk)
     }
@@ -90,6 +90,7 @@ impl Disk {
                 self.write_in_slices(file, offset, slices.into()).map(|()| DiskOutput::Done)
             }
             DiskAction::Sync { file } => self.sync(file).map(|()| DiskOutput::Done),
+            DiskAction::SyncDirectory { .. } if self.directory.is_temporary() => Ok(DiskOutput::Done),
             DiskAction::SyncDirectory { directory } => {
                 File::open(self.directory_path(directory)).and_then(|open| open.sync_all()).map(|()| DiskOutput::Done)
             }
@@ -141,6 +142,9 @@ impl Disk {
         let open = self.open(file, Missing::IsCreated)?;
         self.note_write(file, 0);
         open.set_len(0)?;
+        if self.directory.is_temporary() {
+            return open.set_len(size);
+        }
         let mut written = 0;
         while written < size {
             let chunk = usize::try_from(size - written).unwrap_or(usize::MAX).min(ZEROS.len());
@@ -179,7 +183,9 @@ impl Disk {
             open.unsynced_bytes = 0;
             open.writes
         });
-        open.sync_data().inspect_err(|_| forget_pages(&open))?;
+        if !self.directory.is_temporary() {
+            open.sync_data().inspect_err(|_| forget_pages(&open))?;
+        }
         if let Some(open) = self.lock().files.get_mut(&file) {
             open.synced = open.synced.max(writes);
         }
@@ -305,12 +311,17 @@ impl Disk {
         let opened = match options().open(&path) {
             // A directory that does not exist yet: the first file of a group.
             Err(error) if error.kind() == io::ErrorKind::NotFound && missing == Missing::IsCreated => {
-                create_durably(&self.directory_path(file.directory()))?;
+                self.create_directory(file.directory())?;
                 options().open(&path)?
             }
             result => result?,
         };
         Ok(open.insert(file, opened))
+    }
+
+    fn create_directory(&self, directory: Directory) -> io::Result<()> {
+        let path = self.directory_path(directory);
+        if self.directory.is_temporary() { fs::create_dir_all(path) } else { create_durably(&path) }
     }
 
     fn note_write(&self, file: FileName, bytes: u64) {

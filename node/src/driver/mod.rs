@@ -34,7 +34,9 @@ mod socket;
 mod thread;
 mod window;
 
+#[cfg(feature = "cli")]
 pub(crate) use self::clock::Clock;
+pub(crate) use self::process::{allow_many_files, random_seed};
 pub use self::{
     core::Core,
     data_directory::{DataDirectory, DataDirectoryError},

@@ -179,6 +179,17 @@ impl Node {
         drop(self.events.send(Event::Abandon));
     }
 
+    /// Abandons the node, and waits until nothing of it is left. Clients lose the responses that were not written yet. To be
+    /// called outside asynchronous code.
+    pub(crate) fn kill(self) {
+        self.abandon();
+        drop((self.crypto_runtime, self.clients_runtime, self.links_runtime));
+        for thread in self.threads {
+            // A panic was reported when it happened.
+            drop(thread.join());
+        }
+    }
+
     /// Waits until nothing of the node is left. To be called after the end, and outside asynchronous code.
     pub fn join(self) {
         self.crypto_runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(FLUSH_PATIENCE));

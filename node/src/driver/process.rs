@@ -1,12 +1,35 @@
-//! What the operating system says of this process, under the names that every Prometheus client uses.
+//! What the process gets from the operating system: its file limit, seeds, and its metrics under the names that every
+//! Prometheus client uses.
 
-use std::fs;
+use std::{fs, io};
 
 use kauri_core::metrics::{
     Family,
     Kind::{Counter, Gauge},
 };
-use rustix::param::{clock_ticks_per_second, page_size};
+use rustix::{
+    param::{clock_ticks_per_second, page_size},
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+    rand::{GetRandomFlags, getrandom},
+};
+use slog::{Logger, info};
+
+/// Connections and segments need more descriptors than the usual limit allows; the hard limit is ours to use.
+pub(crate) fn allow_many_files(logger: &Logger) {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        info!(logger, "could not raise the open file limit";
+            "limit" => limit.current.unwrap_or(u64::MAX), "error" => %error);
+    }
+}
+
+/// A seed for a node's randomness.
+pub(crate) fn random_seed() -> io::Result<u64> {
+    let mut seed = [0; 8];
+    let count = getrandom(&mut seed, GetRandomFlags::empty())?;
+    assert_eq!(count, seed.len(), "getrandom delivers up to 256 bytes at once");
+    Ok(u64::from_ne_bytes(seed))
+}
 
 /// Adds nothing where the system does not say it.
 pub(super) fn measure(families: &mut Vec<Family>) {

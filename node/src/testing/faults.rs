@@ -1,0 +1,112 @@
+//! Pauses a node's core, and cuts it off from its peers.
+//!
+//! Invariant: a cut holds back what passes between the core and its links, in order, and hands it over when it heals. TCP does
+//! the same, so no link that stays open has a gap. Does not look into frames.
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+use kauri_core::{
+    io::{Effects, Input, Urgency},
+    time::{Monotonic, Now},
+};
+
+use crate::driver::Core;
+
+/// The faults of one start of a node. The cluster sets them, and the core's thread obeys them.
+#[derive(Debug, Default)]
+pub(super) struct Switches {
+    faults: Mutex<Faults>,
+    changed: Condvar,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Faults {
+    pub(super) is_paused: bool,
+    pub(super) is_cut_off: bool,
+    /// The core does nothing more, even if inputs are queued ahead of its end.
+    pub(super) is_killed: bool,
+}
+
+impl Switches {
+    pub(super) fn set(&self, change: impl FnOnce(&mut Faults)) {
+        change(&mut self.lock());
+        self.changed.notify_all();
+    }
+
+    pub(super) fn faults(&self) -> Faults {
+        *self.lock()
+    }
+
+    fn wait_while_paused(&self) -> Faults {
+        let waited = self.changed.wait_while(self.lock(), |faults| faults.is_paused && !faults.is_killed);
+        *waited.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Faults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A core that obeys [`Switches`].
+pub(super) struct Faulty<C> {
+    core: C,
+    switches: Arc<Switches>,
+    held_inputs: Vec<Input>,
+    /// Only the effects on links.
+    held_effects: Effects,
+}
+
+impl<C: Core> Faulty<C> {
+    pub(super) fn new(core: C, switches: Arc<Switches>) -> Self {
+        Self { core, switches, held_inputs: Vec::new(), held_effects: Effects::default() }
+    }
+}
+
+impl<C: Core> Core for Faulty<C> {
+    fn handle(&mut self, now: Now, input: Input) -> Urgency {
+        let faults = self.switches.wait_while_paused();
+        let is_from_network = matches!(
+            input,
+            Input::LinkUp { .. }
+                | Input::LinkAccepted { .. }
+                | Input::LinkFrame { .. }
+                | Input::LinkWritten { .. }
+                | Input::LinkDown { .. }
+        );
+        if faults.is_killed {
+            Urgency::CanWait
+        } else if is_from_network && (faults.is_cut_off || !self.held_inputs.is_empty()) {
+            self.held_inputs.push(input);
+            if faults.is_cut_off { Urgency::CanWait } else { Urgency::Now }
+        } else {
+            self.core.handle(now, input)
+        }
+    }
+
+    fn poll(&mut self, now: Now, effects: &mut Effects) {
+        let faults = self.switches.wait_while_paused();
+        if faults.is_killed {
+            return;
+        }
+        if !faults.is_cut_off {
+            for input in self.held_inputs.drain(..) {
+                self.core.handle(now, input);
+            }
+        }
+        self.core.poll(now, effects);
+        move_link_effects(effects, &mut self.held_effects);
+        if !faults.is_cut_off {
+            move_link_effects(&mut self.held_effects, effects);
+        }
+    }
+
+    fn next_deadline(&self) -> Option<Monotonic> {
+        self.core.next_deadline()
+    }
+}
+
+fn move_link_effects(from: &mut Effects, to: &mut Effects) {
+    to.peer_dials.append(&mut from.peer_dials);
+    to.peer_sends.append(&mut from.peer_sends);
+    to.peer_closes.append(&mut from.peer_closes);
+}

@@ -1,0 +1,115 @@
+//! One node of a test cluster, over all its starts.
+//!
+//! Invariant: its ports and its data directory stay the same, and at most one start of it runs.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    thread,
+};
+
+use kauri_core::{config::NodeConfig, shard::Shard};
+use slog::{Logger, error, info};
+
+use super::{
+    Error,
+    faults::{Faults, Faulty, Switches},
+    port::Port,
+};
+use crate::driver::{DataDirectory, Node, NodeEnd, NodeSetup, NodeState, random_seed};
+
+pub(super) struct Member {
+    config: NodeConfig,
+    pub(super) client_port: Port,
+    peer_port: Port,
+    logger: Logger,
+    running: Mutex<Option<Running>>,
+}
+
+struct Running {
+    node: Node,
+    switches: Arc<Switches>,
+}
+
+impl Member {
+    pub(super) fn new(config: NodeConfig, client_port: Port, peer_port: Port, logger: Logger) -> Self {
+        Self { config, client_port, peer_port, logger, running: Mutex::new(None) }
+    }
+
+    pub(super) fn id(&self) -> i32 {
+        self.config.node.0
+    }
+
+    /// Kills the start before, if it still runs.
+    pub(super) fn start(&self) -> Result<(), Error> {
+        let mut running = self.lock();
+        self.end(&mut running);
+        let config = NodeConfig { seed: random_seed()?, ..self.config.clone() };
+        let setup = NodeSetup {
+            name: format!("node-{}", self.id()),
+            data_directory: DataDirectory::open_temporary(config.directory.as_ref())?,
+            client_listener: self.client_port.listen()?,
+            peer_listener: self.peer_port.listen()?,
+            metrics_listener: None,
+            security: None,
+            logger: self.logger.clone(),
+        };
+        let switches = Arc::<Switches>::default();
+        let (logger, obeyed) = (self.logger.clone(), Arc::clone(&switches));
+        let new_core = move || Faulty::new(Shard::new(config, logger), obeyed);
+        let node = outside_runtime(|| Node::start(setup, new_core))?;
+        *running = Some(Running { node, switches });
+        Ok(())
+    }
+
+    pub(super) fn kill(&self) {
+        self.end(&mut self.lock());
+    }
+
+    fn end(&self, running: &mut Option<Running>) {
+        let Some(Running { node, switches }) = running.take() else { return };
+        match node.state().borrow().end.as_ref() {
+            Some(end) => error!(self.logger, "the node had ended by itself"; "reason" => %end),
+            None => info!(self.logger, "the test kills the node"),
+        }
+        switches.set(|faults| faults.is_killed = true);
+        outside_runtime(|| node.kill());
+    }
+
+    /// Does nothing to a node that is down. `what` is for the log.
+    pub(super) fn set_faults(&self, what: &str, change: impl FnOnce(&mut Faults)) {
+        if let Some(running) = &*self.lock() {
+            info!(self.logger, "{}", what);
+            running.switches.set(change);
+        }
+    }
+
+    /// Whether it runs without a fault.
+    pub(super) fn is_healthy(&self) -> bool {
+        self.lock().as_ref().is_some_and(|running| {
+            running.switches.faults() == Faults::default() && running.node.state().borrow().end.is_none()
+        })
+    }
+
+    /// Waits until the running start has come so far.
+    pub(super) async fn wait_for(&self, is_reached: impl Fn(&NodeState) -> bool) -> Result<(), Error> {
+        let ended = |end: Option<NodeEnd>| Error::NodeEnded { node: self.id(), end: end.unwrap_or(NodeEnd::Abandoned) };
+        let mut state = self.lock().as_ref().map(|running| running.node.state()).ok_or_else(|| ended(None))?;
+        let state = state.wait_for(|state| is_reached(state) || state.end.is_some()).await.map_err(|_| ended(None))?;
+        state.end.clone().map_or(Ok(()), |end| Err(ended(Some(end))))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// A node owns tokio runtimes, and tokio panics when one is dropped on a thread that runs asynchronous code.
+fn outside_runtime<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

@@ -1,0 +1,262 @@
+//! `kauri::testing::Cluster`, used as the test of a service uses it.
+#![expect(clippy::disallowed_methods, reason = "these tests run real nodes, and measure real time")]
+
+use std::{
+    fs,
+    io::ErrorKind,
+    net::{TcpListener, TcpStream},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use kauri::testing::{Cluster, Error};
+use kauri_client::{
+    cluster::ClusterConfig,
+    consumer::{ConsumerConfig, Start},
+    producer::{ProducerConfig, ProducerRecord},
+    tokio::{admin, consumer, producer},
+};
+use tokio::{sync::RwLock, task::JoinSet, time::timeout};
+
+const TOPIC: &str = "orders";
+/// Longer than any election.
+const SILENCE: Duration = Duration::from_millis(1500);
+
+/// Tests that look at the whole process take it for writing.
+static PROCESS: RwLock<()> = RwLock::const_new(());
+
+fn config(bootstrap: &str) -> ClusterConfig {
+    let endpoint = |address: &str| {
+        let (host, port) = address.split_once(':').expect("an address has a port");
+        (host.to_owned(), port.parse().expect("a port is a number"))
+    };
+    ClusterConfig::new(bootstrap.split(',').map(endpoint).collect(), "test")
+}
+
+/// Returns the offset.
+async fn send(bootstrap: &str, value: &str) -> i64 {
+    let producer = producer::Handle::start(config(bootstrap), ProducerConfig::default());
+    let record = ProducerRecord { topic: TOPIC, value: Some(value.as_bytes()), ..ProducerRecord::default() };
+    let delivered = producer.send(record).await.expect("there is room").await.expect("it is delivered");
+    delivered.offset.expect("it is acknowledged")
+}
+
+/// All values of partition 0.
+async fn values(bootstrap: &str) -> Vec<String> {
+    let consumer = consumer::Handle::start(config(bootstrap), ConsumerConfig::default());
+    consumer.assign(TOPIC, 0, Start::Earliest);
+    let mut values = Vec::new();
+    for _ in 0..consumer.end_offset(TOPIC, 0, Duration::from_secs(30)).await.expect("the partition has a leader") {
+        let value = consumer.next().await.expect("it is read").value.expect("it has a value");
+        values.push(String::from_utf8_lossy(&value).into_owned());
+    }
+    values
+}
+
+async fn responds(address: &str, within: Duration) -> bool {
+    admin::Handle::start(config(address), within).list_topics().await.is_ok()
+}
+
+/// The address of another node.
+fn beside(cluster: &Cluster, node: i32) -> String {
+    cluster.address(node % 3 + 1)
+}
+
+/// It judges the fastest start: other work on the machine slows some starts, and a wait in the code slows all.
+#[tokio::test]
+async fn the_first_record_is_delivered_within_200_ms() {
+    let _alone = PROCESS.write().await;
+    let mut times = Vec::new();
+    for _ in 0..21 {
+        let began = Instant::now();
+        let cluster = Cluster::start(3).await.unwrap();
+        let ready = began.elapsed();
+        assert_eq!(send(&cluster.bootstrap(), "first").await, 0);
+        times.push((began.elapsed(), ready));
+    }
+    times.sort();
+    println!("(first record, ready): fastest {:?}, median {:?}, slowest {:?}", times[0], times[10], times[20]);
+    assert!(times[0].0 < Duration::from_millis(200), "{times:?}");
+}
+
+#[tokio::test]
+async fn clusters_of_any_size_replicate_to_three_nodes_or_all() {
+    let _shared = PROCESS.read().await;
+    for nodes in [1, 2, 4, 7] {
+        let cluster = Cluster::start(nodes).await.unwrap();
+        assert_eq!(cluster.bootstrap().split(',').count(), nodes);
+        send(&cluster.bootstrap(), "one").await;
+        let topics = admin::Handle::start(config(&cluster.bootstrap()), SILENCE * 20).list_topics().await.unwrap();
+        assert_eq!(topics[TOPIC].as_ref().unwrap().partitions[&0].replicas.len(), nodes.min(3));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clusters_in_parallel_restart_on_their_ports_and_keep_their_own_records() {
+    let _shared = PROCESS.read().await;
+    let mut tests = JoinSet::new();
+    for number in 0..16 {
+        tests.spawn(async move {
+            let cluster = Cluster::start(3).await.unwrap();
+            send(&cluster.bootstrap(), &number.to_string()).await;
+            cluster.restart(number % 3 + 1).await.unwrap();
+            assert_eq!(values(&cluster.bootstrap()).await, [number.to_string()]);
+        });
+    }
+    tests.join_all().await;
+}
+
+#[tokio::test]
+async fn a_killed_leader_is_replaced_and_returns_with_its_records() {
+    let _shared = PROCESS.read().await;
+    let cluster = Cluster::start(3).await.unwrap();
+    send(&cluster.bootstrap(), "before").await;
+    let leader = cluster.leader(TOPIC, 0).await.unwrap();
+    let address = cluster.address(leader);
+
+    cluster.kill(leader);
+    assert_eq!(TcpStream::connect(&address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    let stranger = tokio::net::TcpSocket::new_v4().unwrap().bind(address.parse().unwrap());
+    assert_eq!(stranger.unwrap_err().kind(), ErrorKind::AddrInUse, "the port stays reserved");
+    assert_ne!(cluster.leader(TOPIC, 0).await.unwrap(), leader);
+    send(&cluster.bootstrap(), "after").await;
+
+    cluster.restart(leader).await.unwrap();
+    // Without the restarted node there is no majority now.
+    cluster.kill(leader % 3 + 1);
+    send(&address, "last").await;
+    assert_eq!(values(&address).await, ["before", "after", "last"]);
+}
+
+#[tokio::test]
+async fn records_survive_the_death_of_all_nodes() {
+    let _shared = PROCESS.read().await;
+    let cluster = Cluster::start(3).await.unwrap();
+    send(&cluster.bootstrap(), "kept").await;
+    cluster.nodes().into_iter().for_each(|node| cluster.kill(node));
+    for node in cluster.nodes() {
+        cluster.restart(node).await.unwrap();
+    }
+    assert_eq!(values(&cluster.bootstrap()).await, ["kept"]);
+}
+
+#[tokio::test]
+async fn a_paused_node_accepts_connections_and_responds_when_it_resumes() {
+    let _shared = PROCESS.read().await;
+    let cluster = Cluster::start(3).await.unwrap();
+    send(&cluster.bootstrap(), "before").await;
+    let leader = cluster.leader(TOPIC, 0).await.unwrap();
+    let address = cluster.address(leader);
+
+    cluster.pause(leader);
+    TcpStream::connect(&address).unwrap();
+    assert!(!responds(&address, SILENCE).await);
+    assert_ne!(cluster.leader(TOPIC, 0).await.unwrap(), leader);
+    send(&beside(&cluster, leader), "during").await;
+
+    cluster.resume(leader);
+    cluster.kill(leader % 3 + 1);
+    send(&address, "after").await;
+    assert_eq!(values(&address).await, ["before", "during", "after"]);
+}
+
+#[tokio::test]
+async fn a_node_that_is_cut_off_responds_to_clients_and_catches_up_when_it_is_healed() {
+    let _shared = PROCESS.read().await;
+    let cluster = Cluster::start(3).await.unwrap();
+    send(&cluster.bootstrap(), "before").await;
+    let leader = cluster.leader(TOPIC, 0).await.unwrap();
+    let address = cluster.address(leader);
+
+    cluster.cut_off(leader);
+    let successor = cluster.leader(TOPIC, 0).await.unwrap();
+    assert_ne!(successor, leader);
+    assert!(responds(&address, SILENCE * 20).await);
+    send(&cluster.address(successor), "during").await;
+
+    cluster.kill(6 - leader - successor);
+    let bootstrap = cluster.address(successor);
+    let mut sent = std::pin::pin!(send(&bootstrap, "after"));
+    assert!(timeout(SILENCE, &mut sent).await.is_err(), "no majority can talk");
+    cluster.heal(leader);
+    sent.await;
+    assert_eq!(values(&address).await, ["before", "during", "after"]);
+}
+
+#[tokio::test]
+async fn a_dropped_cluster_leaves_nothing_whatever_state_its_nodes_are_in() {
+    let _alone = PROCESS.write().await;
+    let cluster = Cluster::start(4).await.unwrap();
+    send(&cluster.bootstrap(), "gone").await;
+    let (directory, bootstrap) = (cluster.directory().to_owned(), cluster.bootstrap());
+    let _idle_client = TcpStream::connect(cluster.address(4)).unwrap();
+    cluster.pause(1);
+    cluster.cut_off(2);
+    cluster.kill(3);
+    assert!(node_threads() > 0 && directory.join("node-3/identity").exists());
+
+    drop(cluster);
+    assert_eq!(node_threads(), 0);
+    assert!(!directory.exists());
+    for address in bootstrap.split(',') {
+        TcpListener::bind(address).unwrap();
+    }
+
+    assert!(timeout(Duration::ZERO, Cluster::start(7)).await.is_err());
+    assert_eq!(node_threads(), 0, "a start that is cancelled ends its nodes");
+}
+
+/// The system lists a thread for a moment after it was joined, with the flag PF_EXITING.
+fn node_threads() -> usize {
+    const EXITING: u64 = 4;
+    let tasks = fs::read_dir("/proc/self/task").expect("the system lists threads").flatten();
+    let states = tasks.filter_map(|task| fs::read_to_string(task.path().join("stat")).ok());
+    let flags = |state: &str| state.rsplit_once(')')?.1.split_whitespace().nth(6)?.parse::<u64>().ok();
+    states.filter(|state| state.contains("(node-") && flags(state).is_some_and(|flags| flags & EXITING == 0)).count()
+}
+
+#[tokio::test]
+async fn settings_reach_the_nodes() {
+    let _shared = PROCESS.read().await;
+    let cluster = Cluster::builder().nodes(1).set("default_partitions", 4).start().await.unwrap();
+    send(&cluster.bootstrap(), "one").await;
+    assert_eq!(cluster.leader(TOPIC, 3).await.unwrap(), 1);
+    let error = cluster.leader(TOPIC, 4).await.unwrap_err();
+    assert_eq!(error.to_string(), "topic orders has no partition 4: it has 4, counted from 0");
+    assert!(matches!(cluster.leader("missing", 0).await, Err(Error::Topic { .. })));
+}
+
+#[tokio::test]
+async fn wrong_settings_are_named() {
+    let refusal = async |key, value| Cluster::builder().set(key, value).start().await.unwrap_err().to_string();
+    assert_eq!(
+        refusal("default_partition", "4").await,
+        "Builder::set: there is no key \"default_partition\"; did you mean default_partitions?"
+    );
+    assert_eq!(
+        refusal("auto_create_topics", "no").await,
+        "Builder::set: auto_create_topics must be true or false, and \"no\" is not"
+    );
+    assert!(refusal("listen", "127.0.0.1:9092").await.starts_with("listen cannot be set in a test cluster"));
+    assert!(matches!(Cluster::start(0).await, Err(Error::Nodes(0))));
+}
+
+/// Runs itself in a process of its own, to see what the harness prints.
+#[tokio::test]
+async fn the_log_is_shown_only_for_a_test_that_fails() {
+    const OUTCOME: &str = "TEST_OUTCOME";
+    let _alone = PROCESS.write().await;
+    if let Ok(outcome) = std::env::var(OUTCOME) {
+        let _cluster = Cluster::start(1).await.unwrap();
+        assert_eq!(outcome, "passes");
+        return;
+    }
+    for (outcome, fails) in [("passes", false), ("fails", true)] {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.arg("the_log_is_shown_only").env(OUTCOME, outcome).env_remove("RUST_TEST_NOCAPTURE");
+        let output = command.output().unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.success(), !fails, "{printed}");
+        assert_eq!(printed.contains("the cluster is formed broker=1"), fails, "{printed}");
+    }
+}
