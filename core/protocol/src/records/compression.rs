@@ -2,7 +2,7 @@
 //!
 //! Snappy data are in the framing of snappy-java, which Kafka's clients write, or bare, which some others do. LZ4 is
 //! the standard frame with independent blocks, the only kind Kafka's Java client reads. The libraries are behind the
-//! feature `compression`.
+//! feature `compression`; zstd needs `libzstd` or `ruzstd` as well.
 
 use std::{fmt, io::BufRead};
 
@@ -126,10 +126,9 @@ mod libraries {
     };
 
     use flate2::{Compress, Crc, FlushCompress, Status};
-    use zstd::zstd_safe::{CCtx, DCtx, ResetDirective, compress_bound};
 
     use super::{BatchError, Compression, Reading};
-    use crate::records::lz4::FrameReader;
+    use crate::records::{lz4::FrameReader, zstd};
 
     /// What snappy-java writes in front: its magic, version 1, compatible with 1.
     const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
@@ -139,20 +138,14 @@ mod libraries {
     const SNAPPY_BLOCK_BYTES_MAX: usize = 64 << 20;
     /// A copy of 64 bytes takes three, so no valid data unpack to more than this many times their length.
     const SNAPPY_RATIO_MAX: usize = 22;
-    /// zstd allocates the window that a frame asks for. No level of a usual client asks for more than 2²³ bytes.
-    const ZSTD_WINDOW_LOG_MAX: u32 = 23;
-    /// A context that grew beyond this, by a large batch or because a frame asked for a large window, is not kept.
-    const ZSTD_KEPT_BYTES_MAX: usize = 1 << 20;
     /// How much is decompressed at a time if it is not kept, unless the format has blocks of its own.
     const PIECE_BYTES: usize = 16 * 1024;
     /// Compressed data follow; no name, no time, no hint about the level, unknown operating system (RFC 1952).
     const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
-    // Making a context costs more than packing or unpacking a small batch. Each is reset before it is used: what comes
+    // Making a context costs more than packing or unpacking a small batch. It is reset before it is used: what comes
     // out never depends on what it was used for before.
     thread_local! {
-        static PACK_ZSTD: RefCell<Option<CCtx<'static>>> = const { RefCell::new(None) };
-        static UNPACK_ZSTD: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
         static PACK_GZIP: RefCell<Option<Compress>> = const { RefCell::new(None) };
     }
 
@@ -162,7 +155,7 @@ mod libraries {
             Compression::Gzip => read_limited(compression, flate2::read::MultiGzDecoder::new(body), limit_bytes),
             Compression::Snappy => snappy(body, limit_bytes),
             Compression::Lz4 => read_limited(compression, lz4(body)?, limit_bytes),
-            Compression::Zstd => unpack_zstd(body, |decoder| read_limited(compression, decoder, limit_bytes)),
+            Compression::Zstd => zstd::unpack(body, |decoder| read_limited(compression, decoder, limit_bytes)),
         }
     }
 
@@ -179,31 +172,13 @@ mod libraries {
             Compression::Snappy => reading.read(SnappyReader::new(body)?),
             Compression::Lz4 => reading.read(lz4(body)?),
             Compression::Zstd => {
-                unpack_zstd(body, |decoder| reading.read(BufReader::with_capacity(PIECE_BYTES, decoder)))
+                zstd::unpack(body, |decoder| reading.read(BufReader::with_capacity(PIECE_BYTES, decoder)))
             }
         }
     }
 
     fn lz4(body: &[u8]) -> Result<FrameReader<'_>, BatchError> {
         FrameReader::new(body).ok_or(BatchError::DamagedCompression { compression: Compression::Lz4 })
-    }
-
-    fn unpack_zstd<T>(
-        body: &[u8],
-        read: impl FnOnce(zstd::stream::read::Decoder<'_, &[u8]>) -> Result<T, BatchError>,
-    ) -> Result<T, BatchError> {
-        let damaged = BatchError::DamagedCompression { compression: Compression::Zstd };
-        UNPACK_ZSTD.with_borrow_mut(|kept| {
-            let context = kept.get_or_insert_default();
-            context.reset(ResetDirective::SessionAndParameters).map_err(|_| damaged.clone())?;
-            let mut decoder = zstd::stream::read::Decoder::with_context(body, context);
-            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).map_err(|_| damaged)?;
-            let result = read(decoder);
-            if context.sizeof() > ZSTD_KEPT_BYTES_MAX {
-                *kept = None;
-            }
-            result
-        })
     }
 
     fn read_limited(compression: Compression, reader: impl Read, limit_bytes: usize) -> Result<Vec<u8>, BatchError> {
@@ -345,17 +320,7 @@ mod libraries {
                 encoder.write_all(body).expect(MEMORY);
                 encoder.finish().expect(MEMORY);
             }
-            Compression::Zstd => {
-                let packed = PACK_ZSTD.with_borrow_mut(|kept| {
-                    let context = kept.get_or_insert_default();
-                    let packed = pack_zstd(context, body);
-                    if context.sizeof() > ZSTD_KEPT_BYTES_MAX {
-                        *kept = None;
-                    }
-                    packed
-                });
-                output.extend_from_slice(&packed);
-            }
+            Compression::Zstd => zstd::pack(body, output)?,
         }
         Ok(())
     }
@@ -376,13 +341,5 @@ mod libraries {
         crc.update(body);
         output.extend_from_slice(&crc.sum().to_le_bytes());
         output.extend_from_slice(&crc.amount().to_le_bytes());
-    }
-
-    /// In one call, because zstd then knows the length: for a stream it clears tables of a megabyte and more, however
-    /// small the batch is.
-    fn pack_zstd(context: &mut CCtx<'static>, body: &[u8]) -> Vec<u8> {
-        let mut packed = Vec::with_capacity(compress_bound(body.len()));
-        context.compress(&mut packed, body, 0).expect("there is room for the worst case");
-        packed
     }
 }

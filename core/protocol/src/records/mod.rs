@@ -19,6 +19,8 @@ mod record;
 mod retain;
 mod validation;
 mod varint;
+#[cfg(feature = "compression")]
+mod zstd;
 
 pub use batch::{BatchView, Batches};
 pub use builder::{BatchBuilder, BatchKind};

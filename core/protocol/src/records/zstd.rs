@@ -1,0 +1,193 @@
+//! zstd, by the library that the build has: the reference library in C, one in Rust, or none.
+//!
+//! Invariant: each reads what the other writes, and both refuse a frame that asks for a large window.
+
+#[cfg(not(any(feature = "libzstd", feature = "ruzstd")))]
+pub(super) use self::missing::{pack, unpack};
+#[cfg(feature = "libzstd")]
+pub(super) use self::reference::{pack, unpack};
+#[cfg(all(feature = "ruzstd", not(feature = "libzstd")))]
+pub(super) use self::rust::{pack, unpack};
+use super::{BatchError, Compression};
+
+/// zstd allocates the window that a frame asks for. No level of a usual client asks for more than 2²³ bytes.
+#[cfg(any(feature = "libzstd", feature = "ruzstd"))]
+const WINDOW_LOG_MAX: u32 = 23;
+
+#[cfg(feature = "libzstd")]
+mod reference {
+    use std::{cell::RefCell, io::Read};
+
+    use zstd::zstd_safe::{CCtx, DCtx, ResetDirective, compress_bound};
+
+    use super::{BatchError, Compression, WINDOW_LOG_MAX};
+
+    /// A context that grew beyond this, by a large batch or because a frame asked for a large window, is not kept.
+    const KEPT_BYTES_MAX: usize = 1 << 20;
+
+    // Making a context costs more than packing or unpacking a small batch. Each is reset before it is used: what comes
+    // out never depends on what it was used for before.
+    thread_local! {
+        static PACK: RefCell<Option<CCtx<'static>>> = const { RefCell::new(None) };
+        static UNPACK: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
+    }
+
+    pub(in crate::records) fn unpack<T>(
+        body: &[u8],
+        read: impl FnOnce(&mut dyn Read) -> Result<T, BatchError>,
+    ) -> Result<T, BatchError> {
+        let damaged = BatchError::DamagedCompression { compression: Compression::Zstd };
+        UNPACK.with_borrow_mut(|kept| {
+            let context = kept.get_or_insert_default();
+            context.reset(ResetDirective::SessionAndParameters).map_err(|_| damaged.clone())?;
+            let mut decoder = zstd::stream::read::Decoder::with_context(body, context);
+            decoder.window_log_max(WINDOW_LOG_MAX).map_err(|_| damaged)?;
+            let result = read(&mut decoder);
+            drop(decoder);
+            if context.sizeof() > KEPT_BYTES_MAX {
+                *kept = None;
+            }
+            result
+        })
+    }
+
+    /// In one call, because zstd then knows the length: for a stream it clears tables of a megabyte and more, however
+    /// small the batch is.
+    pub(in crate::records) fn pack(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+        let mut packed = Vec::with_capacity(compress_bound(body.len()));
+        PACK.with_borrow_mut(|kept| {
+            let context = kept.get_or_insert_default();
+            context.compress(&mut packed, body, 0).expect("there is room for the worst case");
+            if context.sizeof() > KEPT_BYTES_MAX {
+                *kept = None;
+            }
+        });
+        output.extend_from_slice(&packed);
+        Ok(())
+    }
+}
+
+#[cfg(all(feature = "ruzstd", any(test, not(feature = "libzstd"))))]
+mod rust {
+    use std::io::{self, Read};
+
+    use ruzstd::{
+        decoding::{BlockDecodingStrategy, FrameDecoder},
+        encoding::{CompressionLevel, compress},
+    };
+
+    use super::{BatchError, Compression, WINDOW_LOG_MAX};
+
+    /// Reads one frame after the other: Kafka's Java client may write several.
+    struct Frames<'a> {
+        rest: &'a [u8],
+        decoder: FrameDecoder,
+    }
+
+    impl Read for Frames<'_> {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            let decoder = &mut self.decoder;
+            while decoder.can_collect() == 0 {
+                if !decoder.is_finished() {
+                    let one = BlockDecodingStrategy::UptoBlocks(1);
+                    decoder.decode_blocks(&mut self.rest, one).map_err(io::Error::other)?;
+                } else if decoder
+                    .get_checksum_from_data()
+                    .is_some_and(|sum| Some(sum) != decoder.get_calculated_checksum())
+                {
+                    return Err(io::ErrorKind::InvalidData.into());
+                } else if self.rest.is_empty() {
+                    return Ok(0);
+                } else {
+                    decoder.reset(&mut self.rest).map_err(io::Error::other)?;
+                }
+            }
+            decoder.read(buffer)
+        }
+    }
+
+    pub(in crate::records) fn unpack<T>(
+        mut body: &[u8],
+        read: impl FnOnce(&mut dyn Read) -> Result<T, BatchError>,
+    ) -> Result<T, BatchError> {
+        let mut decoder = FrameDecoder::new();
+        decoder.set_max_window_size(1 << WINDOW_LOG_MAX);
+        decoder.reset(&mut body).map_err(|_| BatchError::DamagedCompression { compression: Compression::Zstd })?;
+        read(&mut Frames { rest: body, decoder })
+    }
+
+    pub(in crate::records) fn pack(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+        compress(body, output, CompressionLevel::Fastest);
+        Ok(())
+    }
+}
+
+#[cfg(not(any(feature = "libzstd", feature = "ruzstd")))]
+mod missing {
+    use super::{BatchError, Compression};
+
+    pub(in crate::records) fn unpack<T>(
+        _: &[u8],
+        _: impl FnOnce(&mut dyn std::io::Read) -> Result<T, BatchError>,
+    ) -> Result<T, BatchError> {
+        Err(BatchError::CompressionNotBuilt { compression: Compression::Zstd })
+    }
+
+    pub(in crate::records) fn pack(_: &[u8], _: &mut Vec<u8>) -> Result<(), BatchError> {
+        Err(BatchError::CompressionNotBuilt { compression: Compression::Zstd })
+    }
+}
+
+#[cfg(test)]
+#[cfg(all(feature = "libzstd", feature = "ruzstd"))]
+mod tests {
+    use std::io::Read;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn all(reader: &mut dyn Read) -> Result<Vec<u8>, BatchError> {
+        let mut bytes = Vec::new();
+        reader.take(1 << 24).read_to_end(&mut bytes).map_err(|error| Compression::Zstd.failure(error))?;
+        Ok(bytes)
+    }
+
+    /// From nothing to several blocks, with repetitions.
+    fn body() -> impl Strategy<Value = Vec<u8>> {
+        let piece = (prop::collection::vec(any::<u8>(), 0..300), 1..400usize);
+        prop::collection::vec(piece.prop_map(|(bytes, times)| bytes.repeat(times)), 0..8).prop_map(|all| all.concat())
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn each_library_reads_the_frames_of_both(first in body(), second in body()) {
+            let mut packed = Vec::new();
+            reference::pack(&first, &mut packed).unwrap();
+            rust::pack(&second, &mut packed).unwrap();
+            let both = Ok([first, second].concat());
+            prop_assert!(reference::unpack(&packed, all) == both);
+            prop_assert!(rust::unpack(&packed, all) == both);
+        }
+
+        #[test]
+        fn damage_does_not_panic_and_a_cut_is_an_error(body in body(), at: prop::sample::Index, byte: u8) {
+            let mut packed = Vec::new();
+            reference::pack(&body, &mut packed).unwrap();
+            let at = at.index(packed.len());
+            prop_assert!(rust::unpack(&packed[..at], all).is_err());
+            packed[at] = byte;
+            drop(rust::unpack(&packed, all));
+        }
+    }
+
+    #[test]
+    fn a_large_window_is_refused() {
+        // Magic, no flags, the window's exponent, and an empty last block.
+        let frame = |window_log: u8| [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3, 1, 0, 0];
+        assert_eq!(rust::unpack(&frame(23), all), Ok(Vec::new()));
+        assert!(rust::unpack(&frame(24), all).is_err());
+    }
+}
