@@ -4,19 +4,9 @@
 //! cargo run -p kauri-client --example copy -- 127.0.0.1:9092 input output copier-1
 //! ```
 
-use std::{error::Error, time::Duration};
+use std::error::Error;
 
-use kauri_client::{
-    cluster::ClusterConfig,
-    consumer::ConsumerConfig,
-    group::{CommitMode, GroupConfig},
-    producer::{ProducerRecord, SendError, TransactionConfig},
-    tokio::{group, transaction},
-};
-use tokio::time::{Instant, timeout_at};
-
-/// Consumers of the output see records this much later.
-const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
+use kauri_client::{NewRecord, Record, Transaction};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -24,49 +14,25 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [bootstrap, input, output, id] = &arguments[..] else {
         return Err("usage: copy HOST:PORT,... INPUT OUTPUT ID".into());
     };
-    let nodes = bootstrap
-        .split(',')
-        .map(|node| node.rsplit_once(':').and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?))));
-    let cluster = ClusterConfig::new(nodes.collect::<Option<_>>().ok_or("an address is HOST:PORT")?, id);
-
-    let mut producer = transaction::Handle::start(cluster.clone(), TransactionConfig::new(id));
-    // Only transactions commit the group's offsets. With read_committed, a member waits for those of its predecessor.
-    let reading = ConsumerConfig { read_committed: true, ..ConsumerConfig::default() };
-    let group = GroupConfig::new(&format!("copy-{input}-{output}"), [input.as_str()]);
-    let group = GroupConfig { commits: CommitMode::Manual, session_timeout: Duration::from_secs(10), ..group };
-    let mut consumer = group::Handle::start(cluster, reading, group);
-
-    loop {
-        let transaction = producer.begin().await?;
-        let mut record = consumer.next().await?;
-        let commit_at = Instant::now() + COMMIT_INTERVAL;
-        loop {
-            let value = record.value.as_ref().map(|value| value.to_ascii_uppercase());
-            let copy = ProducerRecord {
-                topic: output,
-                key: record.key.as_deref(),
-                value: value.as_deref(),
-                ..Default::default()
-            };
-            match transaction.send(copy).await {
-                Ok(()) => transaction.consumed(&consumer.group_metadata(), &record),
-                // The commit says why.
-                Err(SendError::NoTransaction) => break,
-                Err(error) => return Err(error.into()),
-            }
-            if Instant::now() >= commit_at {
-                break;
-            }
-            let Ok(next) = timeout_at(commit_at, consumer.next()).await else { break };
-            record = next?;
-        }
-        match transaction.commit().await {
+    let kauri = kauri_client::Client::builder(bootstrap).client_id(id).connect().await?;
+    let mut transactions = kauri.transactions(id).await?;
+    let subscribe = kauri.subscribe(input).group(&format!("copy-{input}-{output}")).transactional();
+    let mut records = subscribe.session_timeout(std::time::Duration::from_secs(10)).await?;
+    while let Some(batch) = records.next_batch(1000).await {
+        match copy(transactions.begin_with(&records).await?, &batch?, output).await {
             Ok(()) => {}
-            Err(error) if error.is_fatal() => return Err(error.into()),
-            Err(error) => {
-                eprintln!("{error}; copying its records again");
-                consumer.rewind();
-            }
+            // The subscription hands the records out again.
+            Err(error) if error.is_retriable() => eprintln!("{error}"),
+            Err(error) => return Err(error.into()),
         }
     }
+    Ok(())
+}
+
+async fn copy(mut transaction: Transaction<'_>, batch: &[Record], output: &str) -> kauri_client::Result<()> {
+    for record in batch {
+        let value = record.value.as_ref().map(|value| value.to_ascii_uppercase());
+        transaction.send(output, NewRecord::copy_of(record).value(value)).await?;
+    }
+    transaction.commit().await
 }

@@ -1,78 +1,68 @@
-//! The Kauri client SDK, for Kauri and every other broker that speaks Kafka's protocol.
-//!
-//! The half in this crate's root is pure: connections, metadata, producer and consumer are state machines that are
-//! told the time and hand out effects, so that the simulator runs exactly what applications run. A thin driver on top
-//! plugs them into tokio. Does not depend on Kauri's core.
-//!
-//! With tokio, one handle each for writing, reading and administration:
+//! An async client for Kauri, Apache Kafka and other brokers that speak Kafka's protocol. It has consumer groups and
+//! transactions, and by default it needs no C compiler.
 //!
 //! ```no_run
-//! # #[cfg(feature = "tokio")]
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use kauri_client::{
-//!     cluster::ClusterConfig,
-//!     consumer::{ConsumerConfig, Start},
-//!     producer::{ProducerConfig, ProducerRecord},
-//!     tokio::{consumer, producer},
-//! };
-//!
-//! let cluster = ClusterConfig::new(vec![("127.0.0.1".to_owned(), 9092)], "example");
-//!
-//! let producer = producer::Handle::start(cluster.clone(), ProducerConfig::default());
-//! let record = ProducerRecord { topic: "greetings", value: Some(b"hello"), ..ProducerRecord::default() };
-//! let delivered = producer.send(record).await?.await?;
-//!
-//! let consumer = consumer::Handle::start(cluster, ConsumerConfig::default());
-//! consumer.assign("greetings", delivered.partition, Start::Earliest);
-//! let record = consumer.next().await?;
-//! # let _ = record;
-//! # Ok(())
-//! # }
+//! # async fn work(_: kauri_client::Record) -> kauri_client::Result<()> { Ok(()) }
+//! # async fn example() -> kauri_client::Result<()> {
+//! let kauri = kauri_client::connect("127.0.0.1:9092").await?;
+//! kauri.send("greetings", "hello").await?;                       // on the disks of a majority
+//! let mut records = kauri.subscribe("greetings").group("workers").await?;
+//! while let Some(record) = records.next().await { work(record?).await?; }   // a Stream; what was worked on is committed
+//! # Ok(()) }
 //! ```
 //!
-//! The first `await` of `send` waits for room, the second for the acknowledgement; many records may be under way at a
-//! time. Writing to a topic creates it, if the brokers allow that; if not, the record's failure says so. A consumer of a topic
-//! that does not exist hears of it once, by an error that is not [final](consumer::ConsumeError::is_final), and waits.
+//! | To | Start at |
+//! |---|---|
+//! | set TLS, a login, compression or timeouts, also from the environment | [`Builder`] |
+//! | send with keys, headers and timestamps, or with many records in flight | [`Client::send`], [`Client::send_all`] |
+//! | read with or without a consumer group | [`Client::subscribe`], [`Subscribe`] |
+//! | know what is committed; commit manually, seek or pause | [`Subscription`] |
+//! | write atomically, or copy exactly once | [`Transactions`] |
+//! | create topics, or look at consumer groups | [`Admin`] |
+//! | decide what to do after a failure | [`Error`] |
+//! | stop without losing a record | [`Client::close`] |
 //!
-//! Consumers that share the work of a topic are members of a [`group`]: [`tokio::group::Handle`] is one.
+//! # Guarantees
 //!
-//! [`tokio::transaction::Handle`] writes records and a group's offsets atomically. `examples/copy.rs` is a loop that consumes,
-//! transforms and produces exactly once.
+//! - An acknowledged record is in the log once, in the order of sending within its partition. An error tells whether the record
+//!   [may be there](Error::may_have_succeeded) nevertheless.
+//! - A consumer group processes every record at least once. A record is committed only after the application has asked for the
+//!   next one or has said that it is done; leaving the loop by `?` does not commit the record that failed.
+//! - Every future may be dropped, as `select!` and `timeout` do. Each method says under *Cancel safety* what happens then.
+//! - A missing topic is created if the broker allows that, and is an error otherwise. A refused connection, login or
+//!   certificate fails `connect` without waiting for a timeout.
 //!
-//! A secured cluster needs [TLS and a login](security). All handles take the same configuration:
+//! Kauri's deterministic simulator runs these futures against whole clusters while it breaks networks, disks and processes.
 //!
-//! ```no_run
-//! # fn example() -> std::io::Result<()> {
-//! use kauri_client::{
-//!     cluster::ClusterConfig,
-//!     security::{Login, Secret, Tls},
-//! };
+//! # Observability
 //!
-//! let password = Secret::new(std::fs::read_to_string("bob.password")?.trim_end());
-//! let cluster = ClusterConfig {
-//!     tls: Some(Tls { ca_pem: Some(std::fs::read("ca.pem")?), ..Tls::default() }),
-//!     login: Some(Login::scram("bob", password)),
-//!     ..ClusterConfig::new(vec![("kauri-1.example.com".to_owned(), 9092)], "example")
-//! };
-//! # let _ = cluster;
-//! # Ok(())
-//! # }
-//! ```
+//! The crate emits [`tracing`](https://docs.rs/tracing) events under the target `kauri_client`: failed records, stopped
+//! partitions and lost memberships at `WARN`, rebalances and failed connections at `INFO`. Records that succeed cause none.
+//! [`Client::metrics`] returns counters, which print in Prometheus's format.
 //!
-//! A refused login or certificate does not wait for a timeout. Records and operations fail, partitions stop, and group members
-//! and transactional producers end, each with an `Unsendable` error that holds an [`AccessError`](security::AccessError). What
-//! the access rules deny ends in the same way, as `Refused` with the broker's error code.
+//! # Features
 //!
-//! Without tokio, whoever owns the sockets runs this loop for any of the state machines: hand every
-//! [`Input`](io::Input) to `handle`, then call `poll`, carry out its [`Effects`](io::Effects), take results, and come
-//! back with the next input or at `next_deadline`. Every change (`send`, `assign`, ...) is followed by a `poll`.
+//! | Feature | Default | Adds |
+//! |---|---|---|
+//! | `tokio` | yes | `connect`, with sockets and timers of tokio |
+//! | `ruzstd` | yes | zstd in Rust; gzip, snappy and LZ4 are always there |
+//! | `serde` | no | `Json` and `Record::json` |
+//! | `tls` | no | TLS by rustls and ring; needs a C compiler |
+//! | `libzstd` | no | zstd by its reference library, which is faster; needs a C compiler |
+//!
+//! # The modules
+//!
+//! Applications need the modules only for detailed settings and descriptions. They hold the state machines behind the handles,
+//! which are told the time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a simulator.
 #![forbid(unsafe_code)]
 
 pub mod admin;
 pub mod cluster;
 pub mod connection;
 pub mod consumer;
+pub mod driver;
 pub mod group;
+mod handle;
 pub mod io;
 mod login;
 pub mod metadata;
@@ -80,4 +70,32 @@ pub mod offsets;
 pub mod producer;
 pub mod security;
 #[cfg(feature = "tokio")]
-pub mod tokio;
+mod tokio;
+
+pub use bytes::Bytes;
+pub use kauri_protocol::{error::ErrorCode, records::Compression, wire::Str};
+
+#[cfg(feature = "serde")]
+pub use self::handle::record::Json;
+#[cfg(feature = "tokio")]
+pub use self::tokio::connect;
+#[doc(inline)]
+pub use self::{
+    admin::NewTopic,
+    consumer::{ConsumedRecord as Record, OffsetReset, Start},
+    group::Rebalance,
+    handle::{
+        admin::Admin,
+        builder::Builder,
+        client::Client,
+        error::{Error, ErrorKind, Result},
+        metrics::Metrics,
+        producer::{Delivery, Sending},
+        record::{NewRecord, Payload},
+        subscribe::Subscribe,
+        subscription::{Event, Subscription},
+        transaction::{StartTransactions, Transaction, TransactionSending, Transactions},
+    },
+    producer::Delivered,
+    security::{Login, Secret, Tls},
+};

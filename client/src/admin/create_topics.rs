@@ -33,6 +33,29 @@ impl NewTopic {
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
     }
+
+    #[must_use]
+    pub fn partitions(self, count: i32) -> Self {
+        Self { partitions: Some(count), ..self }
+    }
+
+    #[must_use]
+    pub fn replication_factor(self, replicas: i16) -> Self {
+        Self { replication_factor: Some(replicas), ..self }
+    }
+
+    /// Sets a key of the topic's configuration, such as `cleanup.policy`.
+    #[must_use]
+    pub fn config(mut self, key: &str, value: &str) -> Self {
+        self.configs.insert(key.to_owned(), value.to_owned());
+        self
+    }
+}
+
+impl From<&str> for NewTopic {
+    fn from(name: &str) -> Self {
+        Self::new(name)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

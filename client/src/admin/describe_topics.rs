@@ -33,6 +33,8 @@ pub struct PartitionDescription {
 pub(super) struct DescribeTopics {
     /// `None` for all.
     pub(super) names: Option<BTreeSet<Str>>,
+    /// How often the broker is still asked to create those that are missing.
+    pub(super) creations: u8,
     pub(super) done: BTreeMap<Str, Result<TopicDescription, AdminError>>,
 }
 
@@ -41,7 +43,7 @@ impl DescribeTopics {
         let topic = |name: &Str| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
         MetadataRequest {
             topics: self.names.as_ref().map(|names| names.iter().map(topic).collect()),
-            allow_auto_topic_creation: false,
+            allow_auto_topic_creation: self.creations > 0,
             ..Default::default()
         }
     }
@@ -50,10 +52,14 @@ impl DescribeTopics {
     pub(super) fn take(&mut self, response: MetadataResponse) -> Option<ErrorCode> {
         let mut last = None;
         self.done.clear();
+        self.creations = self.creations.saturating_sub(1);
         for topic in response.topics {
             let Some(name) = topic.name.as_ref().map(Str::detached) else { continue };
             let error = topic.error_code;
-            if error.is_error() && error.is_retriable() && error != ErrorCode::UnknownTopicOrPartition {
+            if error.is_error()
+                && error.is_retriable()
+                && (error != ErrorCode::UnknownTopicOrPartition || self.creations > 0)
+            {
                 last = Some(error);
             }
             let partitions = topic.partitions.into_iter().map(|partition| {

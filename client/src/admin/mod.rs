@@ -54,6 +54,7 @@ pub use self::{
     security::{Acl, AclFilter, Changed, QuotaName, QuotaTarget, Quotas, ScramCredential, Users},
     transactions::{TransactionDescription, TransactionListing},
 };
+pub use crate::handle::operations::{Operations, TopicResults};
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target, throttle},
     connection::SendError,
@@ -64,6 +65,8 @@ use crate::{
 
 /// How long to wait after an error that may pass.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Kafka's brokers call a topic unknown while they create it. It is missing if they do so for a second.
+const CREATION_ATTEMPTS: u8 = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
@@ -74,6 +77,8 @@ pub enum AdminError {
     TimedOut { last: String },
     #[error(transparent)]
     Unsendable(#[from] SendError),
+    #[error("the client is closed")]
+    Closed,
 }
 
 /// An operation in progress.
@@ -207,7 +212,11 @@ impl Admin {
 
     /// Ends with [`AdminAnswer::Topics`], all topics.
     pub fn list_topics(&mut self, now: Now, timeout: Duration) -> OperationId {
-        self.start(now, Task::DescribeTopics(DescribeTopics { names: None, done: BTreeMap::new() }), timeout)
+        self.start(
+            now,
+            Task::DescribeTopics(DescribeTopics { names: None, creations: 0, done: BTreeMap::new() }),
+            timeout,
+        )
     }
 
     /// Ends with [`AdminAnswer::Topics`], the named ones.
@@ -218,7 +227,19 @@ impl Admin {
         timeout: Duration,
     ) -> OperationId {
         let names = Some(names.into_iter().map(Str::from).collect());
-        self.start(now, Task::DescribeTopics(DescribeTopics { names, done: BTreeMap::new() }), timeout)
+        self.start(now, Task::DescribeTopics(DescribeTopics { names, creations: 0, done: BTreeMap::new() }), timeout)
+    }
+
+    /// As [`Admin::describe_topics`], but the broker creates missing topics if it is configured to.
+    pub(crate) fn describe_or_create_topics<'a>(
+        &mut self,
+        now: Now,
+        names: impl IntoIterator<Item = &'a str>,
+        timeout: Duration,
+    ) -> OperationId {
+        let names = Some(names.into_iter().map(Str::from).collect());
+        let task = DescribeTopics { names, creations: CREATION_ATTEMPTS, done: BTreeMap::new() };
+        self.start(now, Task::DescribeTopics(task), timeout)
     }
 
     /// Ends with [`AdminAnswer::Configs`].
@@ -715,7 +736,7 @@ fn done_or_again(error: AdminError) -> Progress {
         AdminError::Refused { error, .. } if error.is_retriable() && error != ErrorCode::UnknownTopicOrPartition => {
             Progress::Again(error.to_string())
         }
-        AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_) => {
+        AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_) | AdminError::Closed => {
             Progress::Done(Err(error))
         }
     }

@@ -6,6 +6,7 @@
 //! unknown. Does not repeat calls: whoever made one knows whether that is safe.
 
 mod access;
+mod probe;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,7 +22,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
-pub(crate) use self::access::throttle;
+pub(crate) use self::{
+    access::throttle,
+    probe::{Probe, ProbeError},
+};
 use crate::{
     connection::{Connection, Received, SendError},
     io::{ConnectionId, Dial, Effects, Input, Monotonic, Now, Send},

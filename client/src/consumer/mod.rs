@@ -273,6 +273,39 @@ impl Consumer {
         }
     }
 
+    /// Up to `count_max` records, over all partitions, as [`Consumer::next_record`] would give them.
+    pub fn next_records(&mut self, count_max: usize) -> Vec<ConsumedRecord> {
+        let mut records = Vec::new();
+        while records.len() < count_max
+            && let Some((mut batch, generation)) = self.take_current()
+        {
+            let place = (batch.topic.clone(), batch.partition);
+            let partition = self.partitions.get_mut(&place).expect("its batch would be dropped with it");
+            loop {
+                if records.len() == count_max {
+                    self.current = Some((batch, generation));
+                    break;
+                }
+                match batch.next() {
+                    None => {
+                        partition.position = Some(batch.next_offset);
+                        break;
+                    }
+                    Some(Ok(record)) => {
+                        partition.position = Some(record.offset.saturating_add(1));
+                        records.push(record);
+                    }
+                    Some(Err(error)) => {
+                        let offset = partition.position.expect("records were taken from a position");
+                        self.stop(&place, ConsumeError::Damaged { offset, error });
+                        break;
+                    }
+                }
+            }
+        }
+        records
+    }
+
     /// The next batch as a whole, over all partitions; the position is after it at once. A damaged record in it is told
     /// by the batch only.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {

@@ -150,8 +150,8 @@ pub struct GroupConsumer {
     starting: BTreeSet<Place>,
     release: Option<Release>,
     rebalances: VecDeque<Rebalance>,
-    /// What the application has and may still be working on, and where that begins.
-    in_hand: Option<(Place, i64)>,
+    /// What the application has and may still be working on, and where that begins in each partition.
+    in_hand: Vec<(Place, i64)>,
     /// Who this member was when it gave the last record out.
     handed_out_to: GroupMetadata,
     /// Since when the application has something.
@@ -180,7 +180,7 @@ impl GroupConsumer {
             starting: BTreeSet::new(),
             release: None,
             rebalances: VecDeque::new(),
-            in_hand: None,
+            in_hand: Vec::new(),
             busy_since: None,
             commit_at: Monotonic::default(),
             presence: Presence::Here,
@@ -198,6 +198,11 @@ impl GroupConsumer {
     /// For positions, high watermarks and what is failing.
     pub fn consumer(&self) -> &Consumer {
         &self.consumer
+    }
+
+    /// For searches, and for changes of partitions that it reads already.
+    pub(crate) fn consumer_mut(&mut self) -> &mut Consumer {
+        &mut self.consumer
     }
 
     /// What this member reads at present.
@@ -223,7 +228,8 @@ impl GroupConsumer {
             self.starting.insert(place);
         }
         self.starts.cancel();
-        (self.in_hand, self.changed) = (None, true);
+        self.in_hand.clear();
+        self.changed = true;
     }
 
     /// What the group is known to have committed for a partition that this member reads.
@@ -279,6 +285,16 @@ impl GroupConsumer {
         Some(record)
     }
 
+    /// Up to `count_max` records, over all partitions. What was given out before counts as processed.
+    pub fn next_records(&mut self, count_max: usize) -> Vec<ConsumedRecord> {
+        self.know_everything();
+        let records = self.consumer.next_records(count_max);
+        for run in records.chunk_by(|one, next| one.partition == next.partition && one.topic == next.topic) {
+            self.hand_out((run[0].topic.clone(), run[0].partition), run[0].offset);
+        }
+        records
+    }
+
     /// The next batch as a whole, over all partitions. What was given out before counts as processed.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         self.know_everything();
@@ -303,8 +319,8 @@ impl GroupConsumer {
         if self.has_lost() {
             return self.commits.refuse();
         }
-        self.in_hand = None;
-        let mut offsets = self.uncommitted(None);
+        self.in_hand.clear();
+        let mut offsets = self.uncommitted();
         if let Some(release) = &self.release {
             let held = release.partitions.iter();
             offsets.extend(held.filter_map(|(place, held)| Some((place.clone(), held.uncommitted()?))));
@@ -339,7 +355,7 @@ impl GroupConsumer {
             self.presence = Presence::Closing { until: None };
             self.changed = true;
             if finished {
-                self.in_hand = None;
+                self.in_hand.clear();
             }
             // The commits of now are for the generation of now.
             self.membership.stop_joining();
@@ -401,7 +417,7 @@ impl GroupConsumer {
 
     /// The application has finished what it was given.
     fn come_back(&mut self) {
-        self.in_hand = None;
+        self.in_hand.clear();
         self.busy_since = None;
         if let Some(release) = &mut self.release
             && release.stage == Stage::Told
@@ -438,16 +454,18 @@ impl GroupConsumer {
             // The group refuses this generation.
             None => known.generation = i32::MAX,
         }
-        self.in_hand = Some((place, offset));
+        if self.in_hand.iter().all(|(busy, _)| *busy != place) {
+            self.in_hand.push((place, offset));
+        }
         self.busy_since = Some(self.polled.monotonic);
     }
 
     /// Positions that are not committed yet, up to what the application is working on.
-    fn uncommitted(&self, in_hand: Option<&(Place, i64)>) -> BTreeMap<Place, i64> {
+    fn uncommitted(&self) -> BTreeMap<Place, i64> {
         let position = |(place, committed): (&Place, &Option<i64>)| {
-            let position = match in_hand {
-                Some((busy, from)) if busy == place => *from,
-                Some(_) | None => self.consumer.position(&place.0, place.1)?,
+            let position = match self.in_hand.iter().find(|(busy, _)| busy == place) {
+                Some((_, from)) => *from,
+                None => self.consumer.position(&place.0, place.1)?,
             };
             (*committed != Some(position)).then(|| (place.clone(), position))
         };
@@ -554,7 +572,7 @@ impl GroupConsumer {
         self.starting.clear();
         self.starts.cancel();
         self.commits.give_up();
-        self.in_hand = None;
+        self.in_hand.clear();
         if !lost.is_empty() {
             self.rebalances.push_back(Rebalance::Lost(lost));
         }
@@ -622,7 +640,7 @@ impl GroupConsumer {
             && !self.membership.is_called()
         {
             self.commit_at = now.monotonic + interval;
-            let offsets = self.uncommitted(self.in_hand.as_ref());
+            let offsets = self.uncommitted();
             if !offsets.is_empty() {
                 self.commits.push(now, offsets, interval.max(LAST_COMMIT_MAX));
             }
@@ -642,10 +660,10 @@ impl GroupConsumer {
             let Some(release) = &mut self.release else { break };
             if closes && release.stage < Stage::Returned {
                 // Nobody will come back; what is in hand is not processed, as far as anybody knows.
-                if let Some((place, from)) = &self.in_hand
-                    && let Some(held) = release.partitions.get_mut(place)
-                {
-                    held.position = Some(*from);
+                for (place, from) in &self.in_hand {
+                    if let Some(held) = release.partitions.get_mut(place) {
+                        held.position = Some(*from);
+                    }
                 }
                 release.stage = Stage::Returned;
             }

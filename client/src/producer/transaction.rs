@@ -149,6 +149,15 @@ impl TransactionalProducer {
         }
     }
 
+    /// Whether the coordinator has given this producer its epoch.
+    pub(crate) fn has_started(&self) -> Result<bool, TransactionError> {
+        match &self.stage {
+            Stage::Failed(error) => Err(error.clone()),
+            Stage::Starting => Ok(false),
+            Stage::Ready | Stage::Open | Stage::Flushing | Stage::Ending(_) => Ok(true),
+        }
+    }
+
     /// Begins a transaction. `Ok(false)`: the producer is still starting, or the last transaction has not ended.
     pub fn begin(&mut self) -> Result<bool, TransactionError> {
         match &self.stage {

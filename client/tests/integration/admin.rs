@@ -32,7 +32,7 @@ fn finish(world: &mut World, admin: &mut Admin, id: OperationId) -> Result<Admin
 fn refusal<T>(result: &Result<T, AdminError>) -> Option<ErrorCode> {
     match result {
         Err(AdminError::Refused { error, .. }) => Some(*error),
-        Ok(_) | Err(AdminError::TimedOut { .. } | AdminError::Unsendable(_)) => None,
+        Ok(_) | Err(AdminError::TimedOut { .. } | AdminError::Unsendable(_) | AdminError::Closed) => None,
     }
 }
 

@@ -4,6 +4,7 @@ mod admin;
 mod cluster;
 mod consumer;
 mod group;
+mod handles;
 mod hostile;
 mod producer;
 mod producer_faults;

@@ -7,13 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_client::{
-    admin::NewTopic,
-    cluster::ClusterConfig,
-    consumer::{ConsumerConfig, Start},
-    producer::{Acks, ProducerConfig, ProducerRecord},
-    tokio::{admin, consumer, producer},
-};
+use kauri_client::{Builder, Client, Error, ErrorKind, NewTopic, cluster::ClusterConfig, producer::Acks};
 use kauri_protocol::{
     frame::{FrameLimits, FrameSplitter},
     header::RequestHeader,
@@ -26,7 +20,7 @@ use tokio::{
     sync::Notify,
 };
 
-use crate::support::{broker::Brokers, world::encode};
+use crate::support::{broker::Brokers, coordinator::Group, world::encode};
 
 /// One broker on a port of its own.
 struct Server {
@@ -46,6 +40,7 @@ impl Server {
         let port = listener.local_addr().unwrap().port();
         let mut brokers = Brokers::new(&[1]);
         brokers.create("t", 2);
+        (brokers.auto_create, brokers.group) = (Some(1), Some(Group::new(1)));
         let shared = Arc::new(Shared { brokers: Mutex::new(brokers), written: Notify::new() });
         let served = Arc::clone(&shared);
         tokio::spawn(async move {
@@ -54,6 +49,14 @@ impl Server {
             }
         });
         Self { shared, config: ClusterConfig::new(vec![("127.0.0.1".to_owned(), port)], "test") }
+    }
+
+    fn builder(&self) -> Builder {
+        self.config.clone().into()
+    }
+
+    fn written(&self, partition: i32) -> usize {
+        self.shared.brokers.lock().unwrap().partition("t", partition).records().len()
     }
 }
 
@@ -97,6 +100,11 @@ async fn answer(shared: &Shared, frame: Bytes, port: u16) -> Option<Bytes> {
                     broker.port = port.into();
                 }
             }
+            if let Response::FindCoordinator(found) = &mut answer {
+                for coordinator in &mut found.coordinators {
+                    (coordinator.host, coordinator.port) = ("127.0.0.1".into(), port.into());
+                }
+            }
             return Some(encode(&header, &answer));
         }
         if !patient {
@@ -106,113 +114,136 @@ async fn answer(shared: &Shared, frame: Bytes, port: u16) -> Option<Bytes> {
     }
 }
 
-fn record(partition: i32, value: &[u8]) -> ProducerRecord<'_> {
-    ProducerRecord { topic: "t", partition: Some(partition), value: Some(value), ..ProducerRecord::default() }
+#[tokio::test]
+async fn the_example_of_the_front_page_works_in_a_task() {
+    let server = Server::start().await;
+    let address = format!("127.0.0.1:{}", server.config.bootstrap[0].1);
+    let example = async move {
+        let kauri = kauri_client::connect(address).await?;
+        kauri.send("greetings", "hello").await?;
+        let mut records = kauri.subscribe("greetings").group("workers").await?;
+        assert_eq!(records.next().await.unwrap()?.text()?, "hello");
+        records.close().await?;
+        kauri.close().await
+    };
+    tokio::spawn(example).await.unwrap().unwrap();
+    let committed = server.shared.brokers.lock().unwrap().group.as_ref().unwrap().committed.clone();
+    assert_eq!(committed, [(("greetings".into(), 0), 1)].into());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_written_is_read() {
-    let server = Server::start().await;
-    let producer = producer::Handle::start(server.config.clone(), ProducerConfig::default());
-    let consumer = consumer::Handle::start(server.config.clone(), ConsumerConfig::default());
-    consumer.assign("t", 0, Start::Earliest);
-    consumer.assign("t", 1, Start::Latest);
+    let kauri = Server::start().await.builder().connect().await.unwrap();
+    let mut records = kauri.subscribe("t").await.unwrap();
     let mut deliveries = Vec::new();
     for value in 0..1000u32 {
-        deliveries.push(producer.send(record(0, &value.to_be_bytes())).await.unwrap());
+        deliveries.push(kauri.send("t", value.to_be_bytes()).partition(0).enqueue().await.unwrap());
     }
     for (offset, delivery) in (0..).zip(deliveries) {
         assert_eq!(delivery.await.unwrap().offset, Some(offset));
     }
     for value in 0..1000u32 {
-        let record = consumer.next().await.unwrap();
-        assert_eq!((record.offset, record.value), (i64::from(value), Some(value.to_be_bytes().to_vec().into())));
+        let record = records.next().await.unwrap().unwrap();
+        assert_eq!((record.offset, record.bytes()), (i64::from(value), &value.to_be_bytes()[..]));
     }
-    assert!(consumer.try_next().is_none());
-    assert_eq!(consumer.position("t", 0), Some(1000));
-    assert_eq!(consumer.end_offset("t", 0, Duration::from_secs(10)).await, Ok(1000));
+    assert_eq!(records.position("t", 0), Some(1000));
+    assert_eq!(records.end_offset("t", 0).await, Ok(1000));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_tasks_share_a_producer_and_a_small_buffer() {
     let server = Server::start().await;
-    let config = ProducerConfig { buffer_bytes: 20_000, linger: Duration::from_millis(1), ..ProducerConfig::default() };
-    let producer = producer::Handle::start(server.config.clone(), config);
-    let tasks: Vec<_> = (0..8)
-        .map(|_| {
-            let producer = producer.clone();
-            tokio::spawn(async move {
-                for _ in 0..100 {
-                    producer.send_and_forget(record(1, &[7; 500])).await.unwrap();
-                }
-            })
-        })
-        .collect();
-    for task in tasks {
+    let builder = server.builder().linger(Duration::from_millis(1));
+    let kauri = builder.producer_config(|config| config.buffer_bytes = 20_000).connect().await.unwrap();
+    let send = |kauri: Client| async move {
+        for _ in 0..100 {
+            kauri.send("t", &[7; 500]).partition(1).enqueue().await.unwrap();
+        }
+    };
+    for task in [(); 8].map(|()| tokio::spawn(send(kauri.clone()))) {
         task.await.unwrap();
     }
-    producer.flush().await;
-    assert_eq!(server.shared.brokers.lock().unwrap().partition("t", 1).records().len(), 800);
+    kauri.flush().await.unwrap();
+    assert_eq!(server.written(1), 800);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropping_the_last_handle_still_sends_what_was_taken() {
+async fn dropping_the_last_client_still_sends_what_was_taken() {
     for acks in [Acks::All, Acks::None] {
         let server = Server::start().await;
-        let config = ProducerConfig { acks, linger: Duration::from_secs(60), ..ProducerConfig::default() };
-        let producer = producer::Handle::start(server.config.clone(), config);
-        let delivery = producer.send(record(0, b"last")).await.unwrap();
-        drop(producer);
+        let builder = server.builder().linger(Duration::from_secs(60)).producer_config(|config| config.acks = acks);
+        let kauri = builder.connect().await.unwrap();
+        let delivery = kauri.send("t", "last").enqueue().await.unwrap();
+        drop(kauri);
         delivery.await.unwrap();
-        let consumer = consumer::Handle::start(server.config.clone(), ConsumerConfig::default());
-        consumer.assign("t", 0, Start::Earliest);
-        assert_eq!(consumer.next().await.unwrap().value, Some(Bytes::from("last")));
+        let mut records = server.builder().connect().await.unwrap().subscribe("t").await.unwrap();
+        assert_eq!(records.next().await.unwrap().unwrap().text(), Ok("last"));
     }
 }
 
 /// Nothing else happens that would have the producer look: connections and metadata are there, and the record would wait
 /// for a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropping_the_last_handle_of_a_producer_at_rest_sends_at_once() {
-    let server = Server::start().await;
-    let config = ProducerConfig { linger: Duration::from_secs(60), ..ProducerConfig::default() };
-    let producer = producer::Handle::start(server.config.clone(), config);
-    let first = producer.send(record(0, b"first")).await.unwrap();
-    producer.flush().await;
-    first.await.unwrap();
-    let last = producer.send(record(0, b"last")).await.unwrap();
-    drop(producer);
+async fn dropping_the_last_client_at_rest_sends_at_once() {
+    let kauri = Server::start().await.builder().linger(Duration::from_secs(60)).connect().await.unwrap();
+    kauri.send_all("t", ["first"]).await.unwrap();
+    let last = kauri.send("t", "last").enqueue().await.unwrap();
+    drop(kauri);
     tokio::time::timeout(Duration::from_secs(30), last).await.expect("long before it is given up").unwrap();
+}
+
+#[test]
+fn a_client_that_outlives_its_runtime_fails_instead_of_waiting() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (kauri, mut records, delivery) = runtime().block_on(async {
+        let kauri = Server::start().await.builder().connect().await.unwrap();
+        let records = kauri.subscribe("t").await.unwrap();
+        let delivery = kauri.send("t", "unsent").try_enqueue().unwrap();
+        (kauri, records, delivery)
+    });
+    runtime().block_on(async {
+        assert_eq!(delivery.await.unwrap_err().kind(), ErrorKind::Closed);
+        assert_eq!(kauri.send("t", "late").await, Err(Error::Closed));
+        assert_eq!((records.next().await, records.next().await), (Some(Err(Error::Closed)), None));
+        assert_eq!(kauri.transactions("id").await.unwrap_err(), Error::Closed);
+        assert!(matches!(kauri.close().await, Err(Error::Flush { failed: 1, .. })));
+    });
+    assert_eq!(Client::builder("localhost").connect_lazy().unwrap_err().kind(), ErrorKind::Config);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_are_administered() {
-    let server = Server::start().await;
-    let admin = admin::Handle::start(server.config.clone(), Duration::from_secs(10));
-    let created = admin.create_topics([NewTopic::new("new")], false).await.unwrap();
-    assert!(created["new"].is_ok());
-    assert_eq!(admin.list_topics().await.unwrap().len(), 2);
-    assert!(admin.delete_topics(["new"]).await.unwrap()["new"].is_ok());
-    assert_eq!(admin.list_topics().await.unwrap().len(), 1);
+    let admin = Server::start().await.builder().connect().await.unwrap().admin();
+    admin.create_topic(NewTopic::new("new").partitions(3)).await.unwrap();
+    assert_eq!(admin.create_topic("new").await.unwrap_err().kind(), ErrorKind::AlreadyExists);
+    admin.ensure_topic("new").await.unwrap();
+    assert_eq!(admin.offsets("new").await.unwrap(), [(0, 0..0), (1, 0..0), (2, 0..0)].into());
+    assert_eq!(admin.list_topics().await.unwrap(), ["new", "t"]);
+    admin.delete_topic("new").await.unwrap();
+    assert_eq!(admin.describe_topic("new").await, Err(Error::NoTopic("new".into())));
     assert_eq!(admin.describe_cluster().await.unwrap().controller, Some(1));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_there_is_an_error_and_not_a_wait_without_end() {
-    // A port that was just free; whoever takes it meanwhile does not speak Kafka.
-    let port = TcpListener::bind(("127.0.0.1", 0)).await.unwrap().local_addr().unwrap().port();
-    let config = ClusterConfig::new(vec![("127.0.0.1".to_owned(), port)], "test");
-    let admin = admin::Handle::start(config, Duration::from_millis(200));
-    assert!(admin.list_topics().await.is_err());
+#[tokio::test]
+async fn a_refused_connection_is_named() {
+    // Bound and not listening, so that nobody else takes the port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    let message = format!("{:?}", kauri_client::connect(&address).await.unwrap_err());
+    assert!([&address, "refused", "check the address"].iter().all(|part| message.contains(part)), "{message}");
+}
+
+#[cfg(not(feature = "tls"))]
+#[tokio::test]
+async fn tls_without_its_feature_is_an_error() {
+    let error = Server::start().await.builder().tls(kauri_client::Tls::default()).connect().await.unwrap_err();
+    assert!(error.to_string().contains("feature `tls`"), "{error}");
 }
 
 #[cfg(feature = "tls")]
 mod tls {
-    use kauri_client::{
-        admin::AdminError,
-        connection::SendError,
-        security::{AccessError, ClientCertificate, Secret, Tls},
-    };
+    use kauri_client::security::{AccessError, ClientCertificate, Secret, Tls};
     use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
     use tokio_rustls::{
         TlsAcceptor,
@@ -260,25 +291,23 @@ mod tls {
     #[tokio::test]
     async fn a_large_record_passes_through_mutual_tls() {
         let (config, value) = (start().await, vec![7; 500_000]);
-        let producer = producer::Handle::start(config.clone(), ProducerConfig::default());
-        let record = ProducerRecord { topic: "t", partition: Some(0), value: Some(&value), ..Default::default() };
-        producer.send(record).await.unwrap().await.unwrap();
-        let consumer = consumer::Handle::start(config, ConsumerConfig::default());
-        consumer.assign("t", 0, Start::Earliest);
-        assert_eq!(consumer.next().await.unwrap().value.as_deref(), Some(&value[..]));
+        let kauri = Builder::from(config).connect().await.unwrap();
+        kauri.send("t", &value).await.unwrap();
+        assert_eq!(kauri.subscribe("t").await.unwrap().next().await.unwrap().unwrap().bytes(), value);
     }
 
     #[tokio::test]
     async fn a_failed_verification_on_either_side_is_reported_without_a_timeout() {
         let config = start().await;
         let (right, other) = (config.tls.clone().unwrap(), certificate("broker"));
-        let failure = async |tls| {
-            let admin =
-                admin::Handle::start(ClusterConfig { tls: Some(tls), ..config.clone() }, Duration::from_secs(60));
-            match admin.describe_cluster().await {
-                Err(AdminError::Unsendable(SendError::Access(error))) => error,
-                other => panic!("{other:?}"),
-            }
+        let failure = async |tls| match Builder::from(config.clone())
+            .tls(tls)
+            .retry_for(Duration::from_secs(600))
+            .connect()
+            .await
+        {
+            Err(Error::Access(error)) => error,
+            other => panic!("{other:?}"),
         };
         let other_authority = Tls { ca_pem: Some(other.cert.pem().into_bytes()), ..right.clone() };
         assert!(matches!(failure(other_authority).await, AccessError::BrokerNotTrusted(_)));

@@ -123,7 +123,7 @@ impl Access {
             None if self.asks_for_tls() => Credentials { login: self.login()?, tls: Some(self.tls()?), node: None },
             None => Credentials::default(),
         };
-        credentials.tls.iter().try_for_each(kauri_client::tokio::check_tls).map_err(AccessFlagError::Tls)?;
+        credentials.tls.iter().try_for_each(Tls::check).map_err(AccessFlagError::Tls)?;
         Ok(credentials)
     }
 

@@ -1,10 +1,7 @@
 //! `kauri balance`: what moves and why, and the balancer's mode.
 
 use clap::Args;
-use kauri_client::{
-    admin::{Balance, ConfigResource, NodeIntent},
-    tokio::admin,
-};
+use kauri_client::admin::{Balance, ConfigResource, NodeIntent, Operations};
 use kauri_core::config::BalanceMode;
 use tokio::time::sleep;
 
@@ -69,7 +66,7 @@ impl BalanceCommand {
         })
     }
 
-    async fn change(&self, admin: &admin::Handle) -> Result<(), Failure> {
+    async fn change(&self, admin: &Operations) -> Result<(), Failure> {
         let rate = self.rate.map(|rate| (rate > 0).then(|| rate.to_string()));
         let mode = self.mode.map(|mode| ("balance.mode", Some(mode.name())));
         let rate = rate.as_ref().map(|rate| ("follower.replication.throttled.rate", rate.as_deref()));

@@ -10,9 +10,8 @@ use std::{
 
 use clap::Args;
 use kauri_client::{
-    admin::{AdminError, Changed, TopicDescription},
+    admin::{AdminError, Changed, Operations, TopicDescription},
     cluster::ClusterConfig,
-    tokio::admin,
 };
 use kauri_core::config::Endpoint;
 use kauri_protocol::error::ErrorCode;
@@ -47,7 +46,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// The first call reads the files with the credentials.
-    pub(super) fn config(&self) -> Result<ClusterConfig, Failure> {
+    fn config(&self) -> Result<ClusterConfig, Failure> {
         if let Some(config) = self.config.get() {
             return Ok(config.clone());
         }
@@ -71,14 +70,19 @@ impl Cluster {
         Self { timeout: self.timeout.min(timeout.as_secs().try_into().unwrap_or(u32::MAX)), ..self.clone() }
     }
 
+    /// Commands connect lazily, so that they wait for a cluster that starts and fail with the name of what they wanted.
+    pub(super) fn builder(&self) -> Result<kauri_client::Builder, Failure> {
+        Ok(kauri_client::Builder::from(self.config()?).timeout(self.timeout()))
+    }
+
     /// To be called within a runtime.
-    pub(super) fn admin(&self) -> Result<admin::Handle, Failure> {
+    pub(super) fn admin(&self) -> Result<Operations, Failure> {
         self.admin_within(self.timeout())
     }
 
     /// The same, for calls that may take so long each.
-    pub(super) fn admin_within(&self, timeout: Duration) -> Result<admin::Handle, Failure> {
-        Ok(admin::Handle::start(self.config()?, timeout))
+    pub(super) fn admin_within(&self, timeout: Duration) -> Result<Operations, Failure> {
+        Ok(self.builder()?.timeout(timeout).connect_lazy()?.admin().operations())
     }
 
     /// What all nodes list, sorted, and the nodes that may know more and do not answer. Whoever leads a partition of the
@@ -86,7 +90,7 @@ impl Cluster {
     pub(super) async fn list_from_coordinators<T, F>(
         &self,
         topic: &str,
-        list: impl Fn(admin::Handle, i32) -> F,
+        list: impl Fn(Operations, i32) -> F,
     ) -> Result<(Vec<T>, BTreeSet<i32>), Failure>
     where
         T: Ord + Send + 'static,
@@ -130,9 +134,10 @@ impl Cluster {
         let mut topics = self.admin()?.describe_topics([name]).await.map_err(failure)?;
         topics.remove(name).ok_or_else(missing)?.map_err(|error| match error {
             AdminError::Refused { error: ErrorCode::UnknownTopicOrPartition, .. } => missing(),
-            error @ (AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_)) => {
-                failure(error)
-            }
+            error @ (AdminError::Refused { .. }
+            | AdminError::TimedOut { .. }
+            | AdminError::Unsendable(_)
+            | AdminError::Closed) => failure(error),
         })
     }
 }

@@ -1,12 +1,12 @@
 //! `kauri consume`: prints records as lines.
 
-use std::{collections::BTreeMap, io::Write, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
 use kauri_client::{
-    consumer::{ConsumeError, ConsumedBatch, ConsumedRecord, ConsumerConfig, PartitionError, Start},
+    Error, Record, Start, Subscribe, Subscription,
+    consumer::{ConsumeError, PartitionError},
     offsets::OffsetAt,
-    tokio::consumer::Handle,
 };
 use tokio::time::{Instant, sleep_until};
 
@@ -21,6 +21,9 @@ use super::{
 const END_CHECK: Duration = Duration::from_millis(20);
 /// How often one that follows a topic looks whether there is still hope.
 const HOPE_CHECK: Duration = Duration::from_millis(250);
+
+/// Records that are taken and printed at a time.
+const BATCH_RECORDS_MAX: usize = 1000;
 
 /// Prints the records of a topic
 #[derive(Debug, Args)]
@@ -64,21 +67,18 @@ impl Consume {
 
     async fn consume(self) -> Result<(), Failure> {
         let assigned = partitions(&self.cluster, &self.topic, &self.partition).await?;
-        let config = ConsumerConfig {
-            read_committed: self.read_committed,
-            rack: self.rack.clone(),
-            ..ConsumerConfig::default()
-        };
-        let consumer = Handle::start(self.cluster.config()?, config);
+        let subscribe = subscribe(&self.cluster, &self.topic, &assigned)?.start(self.offset);
+        let subscribe = subscribe.consumer_config(|config| {
+            (config.read_committed, config.rack) = (self.read_committed, self.rack.clone());
+        });
+        let records = subscribe.await.map_err(not_read)?;
         let ends = match (self.exit, self.read_committed) {
             (true, false) => Some(Ends::find(&self.cluster, &self.topic, &assigned).await?),
-            (true, true) => Some(Ends::stable(&self.cluster, &consumer, &self.topic, &assigned).await?),
+            (true, true) => Some(Ends::stable(&records, &self.topic, &assigned).await?),
             (false, _) => None,
         };
-        assigned.iter().for_each(|partition| consumer.assign(&self.topic, *partition, self.offset));
-
         let timeout = self.cluster.timeout();
-        let reading = Reading { consumer: &consumer, topic: &self.topic, partitions: &assigned, ends, timeout };
+        let mut reading = Reading { records, topic: &self.topic, partitions: &assigned, ends, timeout };
         let mut left = self.count.unwrap_or(u64::MAX);
         let mut text = Vec::new();
         while left > 0 {
@@ -87,11 +87,10 @@ impl Consume {
                 batch => batch?,
             };
             let Some(batch) = batch else { break };
-            let end = reading.ends.as_ref().and_then(|ends| ends.of(batch.partition));
             for record in batch {
-                let record = record.map_err(Failure::DamagedBatch)?;
+                let end = reading.ends.as_ref().and_then(|ends| ends.of(record.partition));
                 if left == 0 || end.is_some_and(|end| record.offset >= end) {
-                    break;
+                    continue;
                 }
                 left -= 1;
                 self.print(record, &mut text);
@@ -117,7 +116,7 @@ impl Consume {
         }
     }
 
-    fn print(&self, record: ConsumedRecord, text: &mut Vec<u8>) {
+    fn print(&self, record: Record, text: &mut Vec<u8>) {
         let place = Place { partition: record.partition, offset: record.offset, timestamp: record.timestamp };
         let headers = record.headers.iter();
         let line = Line {
@@ -144,15 +143,17 @@ pub(super) async fn partitions(cluster: &Cluster, topic: &str, named: &[i32]) ->
     }
 }
 
-/// The next batch. What may pass is said and waited for.
-async fn next_batch(consumer: &Handle) -> Result<ConsumedBatch, Failure> {
-    loop {
-        match consumer.next_batch().await {
-            Ok(batch) => return Ok(batch),
-            Err(error) if error.error.is_final() => return Err(Failure::NotRead(error)),
-            // Standard error may be gone; the records are what matters.
-            Err(error) => drop(writeln!(std::io::stderr(), "kauri: {error}")),
-        }
+/// Reads these partitions of a topic that exists.
+pub(super) fn subscribe(cluster: &Cluster, topic: &str, partitions: &[i32]) -> Result<Subscribe, Failure> {
+    let client = cluster.builder()?.create_topics(false).connect_lazy()?;
+    Ok(client.subscribe(topic).partitions(partitions.iter().copied()))
+}
+
+fn not_read(error: Error) -> Failure {
+    match error {
+        Error::Partition(error) => Failure::NotRead(error),
+        Error::Admin(error) => Failure::Cluster(error),
+        error => error.into(),
     }
 }
 
@@ -173,12 +174,14 @@ impl Ends {
     }
 
     /// Their last stable offsets, which a read_committed consumer finds as the latest ones.
-    async fn stable(cluster: &Cluster, consumer: &Handle, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
+    async fn stable(records: &Subscription, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
         let mut ends = BTreeMap::new();
         for &partition in partitions {
-            let end = consumer.find_offset(topic, partition, OffsetAt::Latest, cluster.timeout()).await;
-            let end = end.map_err(|error| Failure::NoEnd { topic: topic.to_owned(), partition, error })?;
-            ends.insert(partition, end.map_or(0, |found| found.offset));
+            let end = records.end_offset(topic, partition).await.map_err(|error| match error {
+                Error::Offset(error) => Failure::NoEnd { topic: topic.to_owned(), partition, error },
+                error => error.into(),
+            });
+            ends.insert(partition, end?);
         }
         Ok(Self(ends))
     }
@@ -190,7 +193,7 @@ impl Ends {
 
 /// Partitions of a topic as they are read, perhaps up to where they end.
 pub(super) struct Reading<'a> {
-    pub(super) consumer: &'a Handle,
+    pub(super) records: Subscription,
     pub(super) topic: &'a str,
     pub(super) partitions: &'a [i32],
     pub(super) ends: Option<Ends>,
@@ -201,9 +204,8 @@ pub(super) struct Reading<'a> {
 impl Reading<'_> {
     /// The next batch, or nothing once all partitions are read to their ends. Waiting for records has no limit, but
     /// there must be one partition at least that answers.
-    pub(super) async fn next_batch(&self) -> Result<Option<ConsumedBatch>, Failure> {
+    pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<Record>>, Failure> {
         let check = if self.ends.is_some() { END_CHECK } else { HOPE_CHECK };
-        let mut next = std::pin::pin!(next_batch(self.consumer));
         loop {
             let unfinished: Vec<i32> = self.unfinished().collect();
             if unfinished.is_empty() {
@@ -211,10 +213,10 @@ impl Reading<'_> {
             }
             tokio::select! {
                 biased;
-                batch = &mut next => return batch.map(Some),
+                batch = self.records.next_batch(BATCH_RECORDS_MAX) => return batch.transpose().map_err(not_read),
                 () = sleep_until(Instant::now() + check) => {}
             }
-            let state = unfinished.into_iter().map(|at| (at, self.consumer.failing(self.topic, at)));
+            let state = unfinished.into_iter().map(|at| (at, self.records.stalled(self.topic, at)));
             if let Some((partition, last)) = without_hope(state, self.timeout) {
                 let (topic, seconds) = (self.topic.to_owned(), self.timeout.as_secs());
                 return Err(Failure::NotReadInTime { topic, partition, seconds, last });
@@ -228,7 +230,7 @@ impl Reading<'_> {
             let Some(ends) = &self.ends else { return true };
             let end = ends.of(*partition).unwrap_or(0);
             // A partition without records has nothing that could be waited for.
-            end > 0 && self.consumer.position(self.topic, *partition).is_none_or(|position| position < end)
+            end > 0 && self.records.position(self.topic, *partition).is_none_or(|position| position < end)
         })
     }
 }

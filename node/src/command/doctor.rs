@@ -10,10 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use kauri_client::{
-    admin::{AdminError, Balance, NodeIntent, PartitionDescription},
-    tokio::admin,
-};
+use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations, PartitionDescription};
 use kauri_protocol::error::ErrorCode;
 use serde_json::{Value, json};
 
@@ -110,7 +107,7 @@ impl Doctor {
         findings.filter(|finding| !finding.partitions.is_empty()).collect()
     }
 
-    async fn look(&self, admin: &admin::Handle, nodes: &admin::Handle) -> Result<Seen, Failure> {
+    async fn look(&self, admin: &Operations, nodes: &Operations) -> Result<Seen, Failure> {
         let cluster = admin.describe_cluster().await.map_err(Failure::Cluster)?;
         let topics = match &self.topic {
             Some(topic) => vec![self.cluster.topic(topic).await?],

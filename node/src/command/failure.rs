@@ -9,7 +9,6 @@ use kauri_client::{
     producer::{ProduceFailure, SendError},
 };
 use kauri_core::{config::Endpoint, io::Exit, recover::NoWayBack};
-use kauri_protocol::records::BatchError;
 
 use super::{access::AccessFlagError, acl::RulesError, lines::LineError};
 use crate::{
@@ -136,8 +135,8 @@ pub(crate) enum Failure {
          or give them longer with --timeout"
     )]
     NotReadInTime { topic: String, partition: i32, seconds: u64, last: String },
-    #[error("a batch of records is damaged: {0}")]
-    DamagedBatch(BatchError),
+    #[error(transparent)]
+    Client(#[from] kauri_client::Error),
     #[error("{0} records were not written")]
     BenchFailures(u64),
     #[error("{} cannot be read: {error}", path.display())]
@@ -242,7 +241,7 @@ impl Failure {
             | Self::NotRead(_)
             | Self::NoOffset { .. }
             | Self::NotReadInTime { .. }
-            | Self::DamagedBatch(_)
+            | Self::Client(_)
             | Self::BenchFailures(_)
             | Self::File { .. }
             | Self::DamageFound(_)
@@ -252,6 +251,17 @@ impl Failure {
             | Self::NotRecovered(_)
             | Self::NotWritable(_) => 1,
         })
+    }
+}
+
+impl Failure {
+    /// Of the record with this number, counted from 1.
+    pub(super) fn of_record(number: u64, error: kauri_client::Error) -> Self {
+        match error {
+            kauri_client::Error::Send(error) => Self::NotSent { number, error },
+            kauri_client::Error::Produce(error) => Self::NotWritten { number, error },
+            error => error.into(),
+        }
     }
 }
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::{
-    admin::{AdminError, GroupDescription, GroupListing, GroupOffsets},
+    admin::{AdminError, GroupDescription, GroupListing, GroupOffsets, Operations},
     offsets::OffsetAt,
-    tokio::admin,
 };
 use kauri_core::coordinator::group::GROUPS_TOPIC;
 use kauri_protocol::{error::ErrorCode, wire::Str};
@@ -138,7 +137,7 @@ impl Group {
 
 impl List {
     async fn run(self) -> Result<(), Failure> {
-        let list = |admin: admin::Handle, node| async move { admin.list_groups(node).await };
+        let list = |admin: Operations, node| async move { admin.list_groups(node).await };
         let (mut groups, silent) = self.cluster.list_from_coordinators(GROUPS_TOPIC, list).await?;
         groups.dedup_by(|a, b| a.group == b.group);
         if self.json {
@@ -187,10 +186,7 @@ impl Describe {
     }
 }
 
-async fn progress(
-    admin: &admin::Handle,
-    group: &GroupDescription,
-) -> Result<BTreeMap<(Str, i32), Progress>, AdminError> {
+async fn progress(admin: &Operations, group: &GroupDescription) -> Result<BTreeMap<(Str, i32), Progress>, AdminError> {
     let mut partitions: BTreeMap<(Str, i32), Progress> = BTreeMap::new();
     for (place, offset) in admin.group_offsets(&group.group).await? {
         partitions.entry(place).or_default().committed = Some(offset);
@@ -297,7 +293,7 @@ impl ResetOffsets {
         }
     }
 
-    async fn offset(&self, admin: &admin::Handle, topic: &str, partition: i32) -> Result<i64, Failure> {
+    async fn offset(&self, admin: &Operations, topic: &str, partition: i32) -> Result<i64, Failure> {
         let find = async |at| {
             let mut found = admin.list_offsets([(topic, partition, at)]).await.map_err(Failure::Cluster)?;
             let found = found.remove(&(Str::from(topic), partition)).expect("it was asked for");

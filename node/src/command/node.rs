@@ -4,10 +4,7 @@
 //! when the command ends.
 
 use clap::{Args, Subcommand};
-use kauri_client::{
-    admin::{AdminError, Balance, NodeChange, NodeIntent},
-    tokio::admin,
-};
+use kauri_client::admin::{AdminError, Balance, NodeChange, NodeIntent, Operations};
 use kauri_protocol::error::ErrorCode;
 use tokio::time::{Instant, sleep};
 
@@ -141,7 +138,7 @@ impl Nodes {
         if self.json { say(&format!("{:#}\n", moves::nodes_json(&describe(&admin, &[]).await?))) } else { Ok(()) }
     }
 
-    async fn drain(&self, admin: &admin::Handle) -> Result<(), Failure> {
+    async fn drain(&self, admin: &Operations) -> Result<(), Failure> {
         let started = Instant::now();
         loop {
             let leaders = leaders_left(&describe(admin, &[]).await?, &self.nodes);
@@ -246,11 +243,11 @@ impl Remove {
     }
 }
 
-pub(super) async fn describe(admin: &admin::Handle, leaving: &[i32]) -> Result<Balance, Failure> {
+pub(super) async fn describe(admin: &Operations, leaving: &[i32]) -> Result<Balance, Failure> {
     admin.describe_balance(leaving).await.map_err(failed("the controller could not be asked"))
 }
 
-async fn alter(admin: &admin::Handle, change: NodeChange) -> Result<(), Failure> {
+async fn alter(admin: &Operations, change: NodeChange) -> Result<(), Failure> {
     let nodes = named(&change.nodes);
     admin.alter_nodes(change).await.map_err(|error| match error {
         AdminError::Refused { error: ErrorCode::PolicyViolation, message: Some(why) } => {
@@ -259,7 +256,7 @@ async fn alter(admin: &admin::Handle, change: NodeChange) -> Result<(), Failure>
         AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) } => {
             Failure::NoNode(why.to_string())
         }
-        AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_) => {
+        AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_) | AdminError::Closed => {
             Failure::Administration { what: format!("{nodes} could not be changed"), error }
         }
     })

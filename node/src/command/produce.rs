@@ -10,8 +10,8 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use kauri_client::{
-    producer::{Acks, ProducerConfig, ProducerRecord},
-    tokio::producer::{Delivery, Handle},
+    Client, Delivery, NewRecord,
+    producer::{Acks, ProducerConfig},
 };
 use kauri_protocol::records::Compression;
 use tokio::sync::mpsc;
@@ -85,17 +85,13 @@ fn linger_ms() -> u64 {
 }
 
 impl Sending {
-    pub(super) fn config(&self, timeout: Duration) -> ProducerConfig {
-        let default = ProducerConfig::default();
-        ProducerConfig {
-            acks: self.acks,
-            compression: self.compression,
-            linger: Duration::from_millis(self.linger_ms),
-            batch_bytes: self.batch_bytes,
-            request_bytes: default.request_bytes.max(self.batch_bytes),
-            delivery_timeout: timeout,
-            ..default
-        }
+    pub(super) fn connect(&self, cluster: &Cluster) -> Result<Client, Failure> {
+        let builder = cluster.builder()?.compression(self.compression).linger(Duration::from_millis(self.linger_ms));
+        let builder = builder.delivery_timeout(cluster.timeout()).producer_config(|config| {
+            (config.acks, config.batch_bytes) = (self.acks, self.batch_bytes);
+            config.request_bytes = config.request_bytes.max(self.batch_bytes);
+        });
+        Ok(builder.connect_lazy()?)
     }
 
     pub(super) fn batch_bytes(&self) -> usize {
@@ -109,7 +105,7 @@ impl Produce {
     }
 
     async fn produce(self) -> Result<(), Failure> {
-        let producer = Handle::start(self.cluster.config()?, self.sending.config(self.cluster.timeout()));
+        let producer = self.sending.connect(&self.cluster)?;
         let mut groups = standard_input()?;
         let mut number = 0;
         let mut partitions = 0;
@@ -124,7 +120,8 @@ impl Produce {
                 }
             }
         }
-        producer.flush().await;
+        // The deliveries tell which record has failed.
+        drop(producer.flush().await);
         while !waiting.is_empty() {
             confirm(&mut waiting).await?;
         }
@@ -134,7 +131,7 @@ impl Produce {
     /// `partitions` is how many the topic is known to have.
     async fn send(
         &self,
-        producer: &Handle,
+        producer: &Client,
         partitions: &mut usize,
         number: u64,
         line: &[u8],
@@ -142,22 +139,21 @@ impl Produce {
         let parsed =
             if self.json { Line::from_json(line) } else { Line::from_text(line, self.key_separator.as_deref()) };
         let record = parsed.map_err(|error| Failure::Line { number, error })?;
-        let own = record.headers.iter().map(|(name, value)| (name.as_bytes(), value.as_deref()));
-        let common = self.header.iter().map(|(name, value)| (name.as_bytes(), Some(&value[..])));
-        let headers: Vec<(&[u8], Option<&[u8]>)> = own.chain(common).collect();
-        let partition = self.partition.or(record.partition);
-        if let Some(partition) = partition {
-            self.check(partition, partitions).await?;
+        let mut new = NewRecord::new(record.value.as_deref()).key(record.key.as_deref());
+        for (name, value) in &record.headers {
+            new = new.header(name, value.as_deref());
         }
-        let record = ProducerRecord {
-            topic: &self.topic,
-            partition,
-            key: record.key.as_deref(),
-            value: record.value.as_deref(),
-            headers: &headers,
-            timestamp: record.timestamp,
-        };
-        producer.send(record).await.map_err(|error| Failure::NotSent { number, error })
+        for (name, value) in &self.header {
+            new = new.header(name, value);
+        }
+        if let Some(timestamp) = record.timestamp {
+            new = new.timestamp(timestamp);
+        }
+        if let Some(partition) = self.partition.or(record.partition) {
+            self.check(partition, partitions).await?;
+            new = new.partition(partition);
+        }
+        producer.send(&self.topic, new).enqueue().await.map_err(|error| Failure::of_record(number, error))
     }
 
     /// Refuses a partition that the topic does not have: the producer would wait for somebody to add it.
@@ -182,7 +178,7 @@ impl Produce {
 /// Waits for the oldest record.
 async fn confirm(waiting: &mut VecDeque<(u64, Delivery)>) -> Result<(), Failure> {
     let Some((number, delivery)) = waiting.pop_front() else { return Ok(()) };
-    delivery.await.map(drop).map_err(|error| Failure::NotWritten { number, error })
+    delivery.await.map(drop).map_err(|error| Failure::of_record(number, error))
 }
 
 /// The lines of standard input, without their ends, read ahead by a thread of their own.

@@ -12,10 +12,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use kauri_client::{
-    admin::{AdminError, ClusterDescription, PartitionDescription, TopicDescription},
-    tokio::admin,
-};
+use kauri_client::admin::{AdminError, ClusterDescription, Operations, PartitionDescription, TopicDescription};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -92,7 +89,7 @@ impl Show {
     }
 }
 
-async fn look(admin: &admin::Handle, nodes: &admin::Handle) -> Result<Status, AdminError> {
+async fn look(admin: &Operations, nodes: &Operations) -> Result<Status, AdminError> {
     let (cluster, topics) = (admin.describe_cluster().await?, admin.list_topics().await?);
     let topics: Vec<TopicDescription> = topics.into_values().filter_map(Result::ok).collect();
     let mut answers = JoinSet::new();

@@ -140,7 +140,7 @@ impl Abort {
 /// The transactional ids in these states, and the nodes that may know more and do not answer.
 async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<TransactionListing>, BTreeSet<i32>), Failure> {
     let list =
-        |admin: kauri_client::tokio::admin::Handle, node| async move { admin.list_transactions(node, states).await };
+        |admin: kauri_client::admin::Operations, node| async move { admin.list_transactions(node, states).await };
     let (mut all, silent) = cluster.list_from_coordinators(TRANSACTIONS_TOPIC, list).await?;
     all.dedup_by(|a, b| a.id == b.id);
     Ok((all, silent))

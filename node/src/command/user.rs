@@ -8,10 +8,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
-use kauri_client::{
-    admin::{Acl, AclFilter, AdminError, Changed, ScramCredential, Users},
-    tokio::admin,
-};
+use kauri_client::admin::{Acl, AclFilter, AdminError, Changed, Operations, ScramCredential, Users};
 use kauri_core::security::ADMIN;
 use kauri_protocol::{
     acl::Permission,
@@ -219,11 +216,11 @@ fn changeable(name: &str) -> Result<&str, Failure> {
     }
 }
 
-async fn users(admin: &admin::Handle) -> Result<Users, Failure> {
+async fn users(admin: &Operations) -> Result<Users, Failure> {
     admin.describe_users().await.map_err(failed("users could not be listed"))
 }
 
-async fn set_password(admin: &admin::Handle, name: &str, file: Option<&Path>) -> Result<Changed, Failure> {
+async fn set_password(admin: &Operations, name: &str, file: Option<&Path>) -> Result<Changed, Failure> {
     let random = || scram::printable(&random_bytes());
     let password = file.map_or_else(|| Ok(Secret::new(random())), read_secret)?;
     if let Some(path) = file.filter(|_| password.expose().is_empty()) {

@@ -11,6 +11,8 @@ use super::{
 };
 
 const PREFIX: &str = "KAURI_";
+/// These configure applications, which may share a shell or a ConfigMap with a node.
+const SDK_PREFIX: &str = "KAURI_SDK_";
 
 impl Layer {
     /// From the variables of the process, or of a test. Those of other programs are passed over.
@@ -23,7 +25,7 @@ impl Layer {
             let origin = Origin::Variable(name.clone());
             match Key::ALL.into_iter().find(|key| key.variable() == name) {
                 Some(key) => layer.set_text(key, &value, &origin),
-                None if is_of_a_service(&name) => {}
+                None if is_of_a_service(&name) || name.starts_with(SDK_PREFIX) => {}
                 None => {
                     let known: Vec<String> = Key::ALL.into_iter().map(Key::variable).collect();
                     let nearest = nearest(&name, known.iter().map(String::as_str)).map(str::to_owned);
@@ -50,6 +52,11 @@ mod tests {
 
     fn layer(name: &str) -> Result<Layer, SettingsError> {
         Layer::from_environment([(name.to_owned(), "tcp://10.0.0.1:9092".to_owned())])
+    }
+
+    #[test]
+    fn variables_of_the_sdk_do_not_keep_a_node_from_starting() {
+        assert!(layer("KAURI_SDK_BOOTSTRAP").is_ok());
     }
 
     #[test]

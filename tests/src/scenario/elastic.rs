@@ -9,14 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kauri_client::{
-    admin::{Balance, NodeIntent},
-    tokio::admin,
-};
+use kauri_client::admin::{Balance, NodeIntent};
 
 use super::{
     Extent,
-    feed::{runtime, sdk_config},
+    feed::{runtime, sdk_client},
     metrics,
     wipe::verify_log,
     writer::Writer,
@@ -225,8 +222,9 @@ fn verify(cluster: &mut Cluster, mut writer: Writer) {
 }
 
 fn balance(cluster: &Cluster) -> Balance {
-    let described = async { admin::Handle::start(sdk_config(cluster), PATIENCE).describe_balance(&[]).await };
-    runtime().block_on(described).expect("the cluster has a controller")
+    let runtime = runtime();
+    let admin = sdk_client(&runtime, cluster).admin().timeout(PATIENCE).operations();
+    runtime.block_on(admin.describe_balance(&[])).expect("the cluster has a controller")
 }
 
 /// Runs a command, which must end with this code. Returns standard output, followed by standard error.

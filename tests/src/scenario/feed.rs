@@ -8,11 +8,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::{
-    cluster::ClusterConfig,
-    producer::{ProducerConfig, ProducerRecord},
-    tokio::producer,
-};
+use kauri_client::Client;
 use tokio::{
     runtime::{Builder, Runtime},
     task::JoinHandle,
@@ -32,18 +28,17 @@ pub(super) struct Feed {
 
 impl Feed {
     pub(super) fn start(cluster: &Cluster, topic: &'static str, partitions: i32) -> Self {
-        let (runtime, stops, config) = (runtime(), Arc::new(AtomicBool::new(false)), sdk_config(cluster));
+        let (runtime, stops) = (runtime(), Arc::new(AtomicBool::new(false)));
+        let kauri = sdk_client(&runtime, cluster);
         let told = Arc::clone(&stops);
         let task = runtime.spawn(async move {
-            let producer = producer::Handle::start(config, ProducerConfig::default());
             let mut deliveries = Vec::new();
             for partition in (0..partitions).cycle() {
                 if told.load(Ordering::Acquire) {
                     break;
                 }
-                let record =
-                    ProducerRecord { topic, partition: Some(partition), value: Some(b"work"), ..Default::default() };
-                deliveries.push(producer.send(record).await.expect("there is room"));
+                let record = kauri.send(topic, "work").partition(partition);
+                deliveries.push(record.enqueue().await.expect("there is room"));
                 tokio::time::sleep(PAUSE).await;
             }
             for delivery in &mut deliveries {
@@ -61,13 +56,11 @@ impl Feed {
     }
 }
 
-/// For clients that are the SDK.
-pub(super) fn sdk_config(cluster: &Cluster) -> ClusterConfig {
-    let addresses = cluster.nodes.iter().map(|node| {
-        let (host, port) = node.address.rsplit_once(':').expect("an address has a port");
-        (host.to_owned(), port.parse().expect("a port is a number"))
-    });
-    ClusterConfig::new(addresses.collect(), "kauri-tests")
+/// A client with its own connections, which waits for nodes that are down.
+pub(super) fn sdk_client(runtime: &Runtime, cluster: &Cluster) -> Client {
+    let addresses: Vec<&str> = cluster.nodes.iter().map(|node| node.address.as_str()).collect();
+    let _within = runtime.enter();
+    Client::builder(addresses.join(",")).client_id("kauri-tests").connect_lazy().expect("the addresses are well-formed")
 }
 
 pub(super) fn runtime() -> Runtime {

@@ -12,17 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kauri_client::{
-    cluster::ClusterConfig,
-    consumer::{ConsumedRecord, ConsumerConfig},
-    group::{CommitMode, GroupConfig},
-    tokio::group,
-};
+use kauri_client::Record;
 use tokio::{runtime::Runtime, task::JoinHandle};
 
 use super::{
     Extent,
-    feed::{Feed, runtime, sdk_config},
+    feed::{Feed, runtime, sdk_client},
     kill::summary,
 };
 use crate::{cluster::Cluster, kafka::Client, patience::until};
@@ -102,7 +97,7 @@ impl Work {
         self.0.lock().expect("nobody panics with it")
     }
 
-    fn process(&self, record: &ConsumedRecord) {
+    fn process(&self, record: &Record) {
         *self.records().entry((record.partition, record.offset)).or_default() += 1;
     }
 }
@@ -127,8 +122,8 @@ impl Member {
     fn start(cluster: &Cluster, work: &Arc<Work>) -> Self {
         let runtime = runtime();
         let (state, stops) = (Arc::new(Mutex::new(State::default())), Arc::new(AtomicBool::new(false)));
-        let config = sdk_config(cluster);
-        let task = runtime.spawn(work_on(config, Arc::clone(work), Arc::clone(&state), Arc::clone(&stops)));
+        let kauri = sdk_client(&runtime, cluster);
+        let task = runtime.spawn(work_on(kauri, Arc::clone(work), Arc::clone(&state), Arc::clone(&stops)));
         Self { runtime, task, state, stops }
     }
 
@@ -147,34 +142,27 @@ impl Member {
     }
 }
 
-async fn work_on(cluster: ClusterConfig, work: Arc<Work>, state: Arc<Mutex<State>>, stops: Arc<AtomicBool>) {
-    let config = GroupConfig {
-        commits: CommitMode::Manual,
-        session_timeout: Duration::from_secs(10),
-        ..GroupConfig::new(GROUP, [TOPIC])
-    };
-    let mut consumer = group::Handle::start(cluster, ConsumerConfig::default(), config);
+async fn work_on(kauri: kauri_client::Client, work: Arc<Work>, state: Arc<Mutex<State>>, stops: Arc<AtomicBool>) {
+    let subscribe = kauri.subscribe(TOPIC).group(GROUP).manual_commits().session_timeout(Duration::from_secs(10));
+    let mut consumer = subscribe.await.expect("the topic exists");
     while !stops.load(Ordering::Acquire) {
         let next = tokio::time::timeout(Duration::from_millis(100), consumer.next()).await;
-        let (generation, partitions) = consumer.with(|consumer| {
-            let generation = consumer.membership().map(|(_, generation)| generation);
-            (generation, consumer.assignment().count())
-        });
+        let (generation, partitions) =
+            (consumer.membership().map(|(_, generation)| generation), consumer.assignment().len());
         {
             let mut state = state.lock().expect("nobody panics with it");
             state.partitions = partitions;
             state.generation = generation.unwrap_or(state.generation);
         }
         let Ok(record) = next else { continue };
-        let record = record.expect("nothing is wrong with the partitions");
+        let record = record.expect("the client is open").expect("nothing is wrong with the partitions");
         work.process(&record);
         if record.offset % COMMIT_EVERY == 0 {
             let begun = Instant::now();
-            let offsets = [(record.topic.as_str(), record.partition, record.offset + 1)];
-            if consumer.commit_offsets(offsets, PATIENCE).await.is_ok() {
+            if consumer.commit_record(&record).await.is_ok() {
                 state.lock().expect("nobody panics with it").committed = Some((begun, Instant::now()));
             }
         }
     }
-    consumer.close().await;
+    consumer.close().await.expect("it has nothing to commit");
 }

@@ -13,16 +13,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kauri_client::{
-    admin::{GroupDescription, GroupOffsets},
-    tokio::admin,
-};
+use kauri_client::admin::{GroupDescription, GroupOffsets};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 
 use super::{
     Extent,
-    feed::{Feed, runtime, sdk_config},
+    feed::{Feed, runtime, sdk_client},
 };
 use crate::{cluster::Cluster, kafka::Client, patience::until};
 
@@ -81,14 +78,13 @@ pub(super) fn run(extent: Extent, command: &[&str]) -> ExitCode {
 /// Looks at the group from outside.
 struct Observer {
     runtime: Runtime,
-    admin: admin::Handle,
+    admin: kauri_client::Admin,
 }
 
 impl Observer {
     fn new(cluster: &Cluster) -> Self {
         let runtime = runtime();
-        let config = sdk_config(cluster);
-        let admin = runtime.block_on(async { admin::Handle::start(config, PATIENCE) });
+        let admin = sdk_client(&runtime, cluster).admin().timeout(PATIENCE);
         Self { runtime, admin }
     }
 

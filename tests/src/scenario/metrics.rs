@@ -8,12 +8,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_client::tokio::admin;
 use kauri_protocol::records::{BatchBuilder, Compression, Producer};
 
 use super::{
     Extent,
-    feed::{runtime, sdk_config},
+    feed::{runtime, sdk_client},
 };
 use crate::{
     cluster::{Cluster, Node},
@@ -37,12 +36,9 @@ pub(super) fn run(_: Extent) {
         batch.append(now, None, Some(&Bytes::from_static(b"value")), &[]).expect("it is small");
     }
     client.produce(TOPIC, 1, &batch.build(Producer::default()).expect("it has records"));
-    let config = sdk_config(&cluster);
-    runtime().block_on(async {
-        let admin = admin::Handle::start(config, PATIENCE);
-        let offsets = [((TOPIC.into(), 1), 3)].into();
-        admin.set_group_offsets(GROUP, offsets).await.expect("a group without members takes offsets");
-    });
+    let runtime = runtime();
+    let admin = sdk_client(&runtime, &cluster).admin().timeout(PATIENCE);
+    runtime.block_on(admin.set_group_offsets(GROUP, [(TOPIC, 1, 3)])).expect("a group without members takes offsets");
 
     for node in &cluster.nodes {
         check(&get(node, "/metrics").1);

@@ -4,6 +4,7 @@
 pub mod broker;
 pub mod coordinator;
 pub mod gate;
+pub mod host;
 pub mod world;
 
 use kauri_client::{

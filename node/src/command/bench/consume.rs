@@ -3,16 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use kauri_client::{
-    consumer::{ConsumerConfig, Start},
-    tokio::consumer::Handle,
-};
 use tokio::time::Instant;
 
 use super::Run;
 use crate::command::{
     cluster::Cluster,
-    consume::{Ends, Reading, partitions},
+    consume::{Ends, Reading, partitions, subscribe},
     failure::Failure,
 };
 
@@ -44,11 +40,10 @@ impl Consume {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let assigned = partitions(&self.cluster, &self.topic, &[]).await?;
         let ends = Ends::find(&self.cluster, &self.topic, &assigned).await?;
-        let consumer = Handle::start(self.cluster.config()?, ConsumerConfig::default());
+        let records = subscribe(&self.cluster, &self.topic, &assigned)?.read_uncommitted().await?;
         let (ends, timeout) = (Some(ends), self.cluster.timeout());
-        let reading = Reading { consumer: &consumer, topic: &self.topic, partitions: &assigned, ends, timeout };
+        let mut reading = Reading { records, topic: &self.topic, partitions: &assigned, ends, timeout };
         let run = Run::start();
-        assigned.iter().for_each(|partition| consumer.assign(&self.topic, *partition, Start::Earliest));
         let deadline = self.seconds.map(|seconds| run.start + Duration::from_secs(seconds));
         loop {
             let asked = Instant::now();
@@ -57,11 +52,10 @@ impl Consume {
             {
                 break;
             }
-            let Some(mut batch) = reading.next_batch().await? else { break };
+            let Some(batch) = reading.next_batch().await? else { break };
             let waited = asked.elapsed();
             let (mut records, mut bytes) = (0, 0);
-            while let Some(record) = batch.next_plain() {
-                let record = record.map_err(Failure::DamagedBatch)?;
+            for record in batch {
                 records += 1;
                 bytes += record.key.map_or(0, |key| key.len()) + record.value.map_or(0, |value| value.len());
             }

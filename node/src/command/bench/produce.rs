@@ -4,9 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use clap::Args;
 use kauri_client::{
+    Delivery,
     admin::{AdminError, NewTopic},
-    producer::ProducerRecord,
-    tokio::producer::{Delivery, Handle},
 };
 use kauri_protocol::error::ErrorCode;
 use tokio::{
@@ -64,7 +63,7 @@ pub(super) struct Produce {
 impl Produce {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let partitions = self.create_topic().await?;
-        let producer = Handle::start(self.cluster.config()?, self.sending.config(self.cluster.timeout()));
+        let producer = self.sending.connect(&self.cluster)?;
         let random = random_bytes();
         let size = self.size as usize;
         // Whole batches go to one partition after the other.
@@ -87,19 +86,15 @@ impl Produce {
             }
             let partition = (number / turn % partitions as u64) as usize;
             let at = number as usize * 7919 % (random.len() - size);
-            let record = ProducerRecord {
-                topic: &self.topic,
-                partition: Some(i32::try_from(partition).expect("there are at most 2^31 partitions")),
-                value: Some(&random[at..at + size]),
-                ..ProducerRecord::default()
-            };
+            let record = producer.send(&self.topic, &random[at..at + size]);
+            let record = record.partition(i32::try_from(partition).expect("there are at most 2^31 partitions"));
             let sent = due.unwrap_or_else(Instant::now);
-            let delivery =
-                producer.send(record).await.map_err(|error| Failure::NotSent { number: number + 1, error })?;
+            let delivery = record.enqueue().await.map_err(|error| Failure::of_record(number + 1, error))?;
             collectors[partition].collect(sent, delivery);
             number += 1;
         }
-        producer.flush().await;
+        // The collectors count the failures.
+        drop(producer.flush().await);
         for collector in collectors {
             collector.end().await;
         }

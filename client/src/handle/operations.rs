@@ -1,11 +1,12 @@
-//! Administration for tokio.
+//! Every administrative operation as a future, with a result for each topic or partition.
+//!
+//! Owns who waits for which operation. Invariant: each waiter gets the result of its own operation, or `Closed`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use ::tokio::sync::oneshot;
+use futures_channel::oneshot;
 use kauri_protocol::wire::Str;
 
-use super::driver::{Machine, Owner, Shared};
 use crate::{
     admin::{
         Acl, AclFilter, Admin, AdminAnswer, AdminError, Balance, Changed, ClusterDescription, ConfigEntry,
@@ -14,15 +15,22 @@ use crate::{
         TransactionDescription, TransactionListing, Users,
     },
     cluster::ClusterConfig,
+    driver::{Machine, Owner},
     io::{Effects, Input, Monotonic, Now},
     offsets::{OffsetAt, SearchResult},
     security::Hash,
 };
 
 #[derive(Debug)]
-struct AdminTask {
+pub(super) struct AdminTask {
     admin: Admin,
     waiting: BTreeMap<OperationId, oneshot::Sender<Result<AdminAnswer, AdminError>>>,
+}
+
+impl AdminTask {
+    pub(super) fn new(cluster: ClusterConfig) -> Self {
+        Self { admin: Admin::new(cluster), waiting: BTreeMap::new() }
+    }
 }
 
 impl Machine for AdminTask {
@@ -32,13 +40,6 @@ impl Machine for AdminTask {
 
     fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.admin.poll(now, effects);
-    }
-
-    fn next_deadline(&self) -> Option<Monotonic> {
-        self.admin.next_deadline()
-    }
-
-    fn wake_waiters(&mut self) {
         while let Some((id, result)) = self.admin.next_result() {
             if let Some(waiter) = self.waiting.remove(&id) {
                 // Whoever dropped the future does not want to know.
@@ -47,36 +48,36 @@ impl Machine for AdminTask {
         }
     }
 
-    fn end(&mut self) {
-        self.waiting.clear();
+    fn next_deadline(&self) -> Option<Monotonic> {
+        self.admin.next_deadline()
     }
 
-    fn close(&mut self, _: Now) {}
-
     fn is_done(&self) -> bool {
-        true
+        self.waiting.values().all(oneshot::Sender::is_canceled)
+    }
+
+    fn end(&mut self, _is_intact: bool) {
+        self.waiting.clear();
     }
 }
 
-/// Administers a cluster; see [`Admin`] for what the methods mean. Each call ends after `timeout` at the latest.
+/// Every administrative operation, for tools: many topics at once, access rules, users, quotas, moves and nodes.
+///
+/// [`crate::Admin::operations`] returns it. Its errors name the topic or partition that they belong to, and `?` turns them
+/// into [`Error`](crate::Error). Each call ends after the timeout of that handle at the latest.
+///
+/// # Cancel safety
+/// An operation begins when its future is first polled. If the future is dropped later, the operation may still take effect.
 #[derive(Clone, Debug)]
-pub struct Handle {
-    task: Arc<Owner<AdminTask>>,
-    timeout: Duration,
+pub struct Operations {
+    pub(super) task: Arc<Owner<AdminTask>>,
+    pub(super) timeout: Duration,
 }
 
 /// What each topic's result is.
 pub type TopicResults<T> = BTreeMap<Str, Result<T, AdminError>>;
 
-impl Handle {
-    /// Starts on the current runtime; panics outside of one.
-    #[must_use]
-    pub fn start(cluster: ClusterConfig, timeout: Duration) -> Self {
-        let tls = cluster.tls.clone();
-        let task = AdminTask { admin: Admin::new(cluster), waiting: BTreeMap::new() };
-        Self { task: Arc::new(Shared::start(task, tls)), timeout }
-    }
-
+impl Operations {
     /// See [`Admin::create_topics`].
     pub async fn create_topics(
         &self,
@@ -360,18 +361,29 @@ impl Handle {
         }
     }
 
+    pub(super) async fn describe_or_create_topics<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<TopicResults<TopicDescription>, AdminError> {
+        match self.run(|admin, now, timeout| admin.describe_or_create_topics(now, names, timeout)).await? {
+            AdminAnswer::Topics(topics) => Ok(topics),
+            other => unexpected(&other),
+        }
+    }
+
     async fn run(
         &self,
         start: impl FnOnce(&mut Admin, Now, Duration) -> OperationId,
     ) -> Result<AdminAnswer, AdminError> {
         let (sender, receiver) = oneshot::channel();
-        self.task.with(|task, now| {
-            let id = start(&mut task.admin, now, self.timeout);
-            task.waiting.insert(id, sender);
+        self.task.with(|state| {
+            if state.is_open() {
+                let id = start(&mut state.machine.admin, self.task.now(), self.timeout);
+                state.machine.waiting.insert(id, sender);
+                state.wake_driver();
+            }
         });
-        self.task.wake();
-        let gone = || AdminError::TimedOut { last: "the client's task is gone".to_owned() };
-        receiver.await.unwrap_or_else(|_| Err(gone()))
+        receiver.await.unwrap_or(Err(AdminError::Closed))
     }
 }
 

@@ -1,0 +1,82 @@
+//! Finds out whether a cluster can be used: a bootstrap address responds, and so does a broker that it advertises.
+//!
+//! Invariant: it has a result as soon as every address has failed once and its patience is over, or a broker has rejected
+//! the client. It waits for no timeout that a refused connection makes needless.
+
+use std::time::Duration;
+
+use super::{Cluster, ClusterConfig, Place};
+use crate::{
+    io::{Effects, Input, Monotonic, Now},
+    security::AccessError,
+};
+
+#[derive(Clone, Debug)]
+pub(crate) enum ProbeError {
+    Rejected(AccessError),
+    /// No bootstrap address responds; with what happened last.
+    Bootstrap(String),
+    /// No advertised address responds.
+    Advertised(String),
+}
+
+#[derive(Debug)]
+pub(crate) struct Probe {
+    cluster: Cluster,
+    /// Failures do not count before.
+    patient_until: Monotonic,
+    /// For brokers that respond and never name another.
+    deadline: Monotonic,
+    result: Option<Result<(), ProbeError>>,
+}
+
+impl Probe {
+    pub(crate) fn new(now: Now, config: ClusterConfig, patience: Duration) -> Self {
+        let attempts = u32::try_from(config.bootstrap.len() + 2).unwrap_or(u32::MAX);
+        let patient_until = now.monotonic + patience;
+        let deadline = patient_until + config.connect_timeout.saturating_mul(attempts);
+        Self { cluster: Cluster::new(config), patient_until, deadline, result: None }
+    }
+
+    pub(crate) fn result(&self) -> Option<&Result<(), ProbeError>> {
+        self.result.as_ref()
+    }
+
+    pub(crate) fn handle(&mut self, now: Now, input: Input) {
+        self.cluster.handle(now, input);
+    }
+
+    pub(crate) fn poll(&mut self, now: Now, effects: &mut Effects) {
+        if self.result.is_some() {
+            return;
+        }
+        let cluster = &mut self.cluster;
+        let nodes: Vec<Place> = cluster.metadata.nodes.keys().map(|id| Place::Node(*id)).collect();
+        cluster.wanted.extend(&nodes);
+        cluster.refresh.wanted |= nodes.is_empty();
+        cluster.poll(now, effects);
+        let is_ready = |place| cluster.by_place.get(place).is_some_and(|id| cluster.links[id].give_up.is_none());
+        let has_failed = |place: Place| cluster.retries.contains_key(&place);
+        let all_failed = match nodes.is_empty() {
+            true => (0..cluster.config.bootstrap.len()).map(Place::Bootstrap).all(has_failed),
+            false => nodes.iter().copied().all(has_failed),
+        };
+        if nodes.iter().any(is_ready) {
+            self.result = Some(Ok(()));
+        } else if let Some(error) = cluster.rejection() {
+            self.result = Some(Err(ProbeError::Rejected(error.clone())));
+        } else if all_failed && self.patient_until <= now.monotonic || self.deadline <= now.monotonic {
+            let last = match cluster.retries.is_empty() {
+                true => "the cluster names no brokers".to_owned(),
+                false => cluster.last_failure.clone(),
+            };
+            self.result =
+                Some(Err(if nodes.is_empty() { ProbeError::Bootstrap(last) } else { ProbeError::Advertised(last) }));
+        }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
+        let own = [self.patient_until, self.deadline].into_iter().filter(|at| *at > self.cluster.polled);
+        own.chain(self.cluster.next_deadline()).min().filter(|_| self.result.is_none())
+    }
+}

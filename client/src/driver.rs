@@ -1,0 +1,379 @@
+//! What a [`Client`](crate::Client) needs from its surroundings: a clock, and somebody who runs its drivers.
+//!
+//! Applications do not need this module: the crate has a [`Host`] for tokio. Kauri's simulator is another one, and polls the
+//! same futures in virtual time. A handle shares a state machine with a [`Driver`], and both only use wakers.
+//! Invariant: the state machine is locked for short, synchronous steps, never across an await.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    future::poll_fn,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    task::{Context, Poll, Waker},
+};
+
+use crate::{
+    handle::metrics::Counters,
+    io::{ConnectionId, Effects, Input, Monotonic, Now, earliest},
+    security::Tls,
+};
+
+/// Runs the drivers of a client; see [`Builder::connect_on`](crate::Builder::connect_on).
+pub trait Host: Send + Sync + 'static {
+    /// The monotonic clock never goes back. Called while a state machine is locked.
+    fn now(&self) -> Now;
+
+    /// Runs the driver until it is done.
+    fn spawn(&self, driver: Driver);
+}
+
+/// One state machine of a client, with connections of its own. A host runs this loop:
+///
+/// 1. Give it what its connections brought, by [`Driver::handle`]. The first input is [`Input::Random`].
+/// 2. Call [`Driver::poll`] and carry out the effects.
+/// 3. If [`Driver::is_done`], write what is left, close the connections and drop the driver.
+/// 4. Wait for an input, for [`Driver::next_deadline`] or for [`Driver::poll_changed`].
+///
+/// When it is dropped, everything that waits for it fails with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+pub struct Driver {
+    shared: Arc<dyn Turns>,
+    tls: Option<Tls>,
+    counters: Arc<Counters>,
+    /// Of open connections, for events.
+    addresses: BTreeMap<ConnectionId, (String, u16)>,
+    deadline: Option<Monotonic>,
+    is_done: bool,
+}
+
+impl Driver {
+    /// The host must protect all connections with this: passwords and tokens are sent in the belief that it does.
+    pub fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
+    pub fn handle(&mut self, input: Input) {
+        match &input {
+            Input::Connected(id) => {
+                if let Some((host, port)) = self.addresses.get(id) {
+                    self.counters.connections_opened.add(1);
+                    tracing::debug!(host, port, "connected to a broker");
+                }
+            }
+            Input::Closed(id) => self.lose(*id, &"the connection was closed"),
+            Input::Unreachable(id, reason) => self.lose(*id, reason),
+            Input::Rejected(id, error) => self.lose(*id, error),
+            Input::Frame(..) | Input::Random(_) => {}
+        }
+        self.shared.handle(input);
+    }
+
+    /// Appends to `effects`, and wakes the futures that can go on.
+    pub fn poll(&mut self, effects: &mut Effects) {
+        let (dials, closes) = (effects.dials.len(), effects.closes.len());
+        (self.deadline, self.is_done) = self.shared.poll(effects);
+        self.addresses.extend(effects.dials[dials..].iter().map(|it| (it.connection, (it.host.clone(), it.port))));
+        for connection in &effects.closes[closes..] {
+            if let Some((host, port)) = self.addresses.remove(connection) {
+                tracing::debug!(host, port, "closed a connection to a broker");
+            }
+        }
+    }
+
+    /// When to poll again, as of the last poll.
+    pub fn next_deadline(&self) -> Option<Monotonic> {
+        self.deadline
+    }
+
+    /// Whether its handles were closed or dropped and nothing is left to do, as of the last poll.
+    pub fn is_done(&self) -> bool {
+        self.is_done
+    }
+
+    /// Ready once after a handle has done something that needs a poll.
+    pub fn poll_changed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.shared.poll_changed(context)
+    }
+
+    fn lose(&mut self, id: ConnectionId, reason: &dyn fmt::Display) {
+        if let Some((host, port)) = self.addresses.remove(&id) {
+            self.counters.connections_failed.add(1);
+            tracing::info!(host, port, %reason, "a connection to a broker failed");
+        }
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.shared.end();
+    }
+}
+
+impl fmt::Debug for Driver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Driver").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
+}
+
+/// A state machine together with those who wait for its results.
+pub(crate) trait Machine: Send + 'static {
+    fn handle(&mut self, now: Now, input: Input);
+    fn poll(&mut self, now: Now, effects: &mut Effects);
+    fn next_deadline(&self) -> Option<Monotonic>;
+    /// No more work will come. Called before every poll from then on.
+    fn close(&mut self, _now: Now) {}
+    /// Whether nothing is left to do after `close`.
+    fn is_done(&self) -> bool;
+    /// The driver is gone. The state machine is not intact if one of its steps has panicked.
+    fn end(&mut self, _is_intact: bool) {}
+}
+
+/// A [`Shared`] of any machine.
+trait Turns: Send + Sync {
+    fn handle(&self, input: Input);
+    /// The next deadline, and whether it is done.
+    fn poll(&self, effects: &mut Effects) -> (Option<Monotonic>, bool);
+    fn poll_changed(&self, context: &mut Context<'_>) -> Poll<()>;
+    fn close(&self);
+    fn end(&self);
+    fn poll_ended(&self, context: &mut Context<'_>) -> Poll<()>;
+}
+
+/// Starts the drivers of one client, and closes them.
+pub(crate) struct Drivers {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) counters: Arc<Counters>,
+    tls: Option<Tls>,
+    started: Mutex<Started>,
+}
+
+#[derive(Default)]
+struct Started {
+    all: Vec<Weak<dyn Turns>>,
+    is_closed: bool,
+}
+
+impl Drivers {
+    pub(crate) fn new(host: Arc<dyn Host>, tls: Option<Tls>) -> Self {
+        Self { host, counters: Arc::default(), tls, started: Mutex::default() }
+    }
+
+    pub(crate) fn start<M: Machine>(&self, machine: M) -> Owner<M> {
+        let mut started = lock(&self.started);
+        let state = State {
+            machine,
+            is_closing: started.is_closed,
+            has_ended: false,
+            has_changed: false,
+            driver: None,
+            waiters: Vec::new(),
+            alarm: None,
+        };
+        let shared = Arc::new(Shared { state: Mutex::new(state), host: Arc::clone(&self.host) });
+        let turns: Arc<dyn Turns> = shared.clone();
+        started.all.retain(|it| it.strong_count() > 0);
+        started.all.push(Arc::downgrade(&turns));
+        drop(started);
+        self.host.spawn(Driver {
+            shared: turns,
+            tls: self.tls.clone(),
+            counters: Arc::clone(&self.counters),
+            addresses: BTreeMap::new(),
+            deadline: None,
+            is_done: false,
+        });
+        Owner(shared)
+    }
+
+    /// Closes all, also those that start later, and waits until they have ended.
+    pub(crate) async fn close(&self) {
+        let all: Vec<_> = {
+            let mut started = lock(&self.started);
+            started.is_closed = true;
+            started.all.iter().filter_map(Weak::upgrade).collect()
+        };
+        all.iter().for_each(|it| it.close());
+        for it in all {
+            poll_fn(|context| it.poll_ended(context)).await;
+        }
+    }
+}
+
+/// After a panic the driver ends, and handles must still learn that.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) struct Shared<M> {
+    state: Mutex<State<M>>,
+    host: Arc<dyn Host>,
+}
+
+pub(crate) struct State<M> {
+    pub(crate) machine: M,
+    pub(crate) is_closing: bool,
+    pub(crate) has_ended: bool,
+    has_changed: bool,
+    driver: Option<Waker>,
+    /// Woken after the next poll.
+    waiters: Vec<Waker>,
+    /// A waiter needs a poll at this time.
+    alarm: Option<Monotonic>,
+}
+
+impl<M> State<M> {
+    /// Whether it takes more work.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.is_closing && !self.has_ended
+    }
+
+    /// Has the machine polled soon.
+    pub(crate) fn wake_driver(&mut self) {
+        self.has_changed = true;
+    }
+
+    /// Whether `deadline` has passed. If not, waiters are woken then at the latest.
+    pub(crate) fn has_passed(&mut self, now: Now, deadline: Monotonic) -> bool {
+        if now.monotonic < deadline && self.alarm.is_none_or(|alarm| deadline < alarm) {
+            self.alarm = Some(deadline);
+            self.wake_driver();
+        }
+        deadline <= now.monotonic
+    }
+}
+
+impl<M> Shared<M> {
+    /// For the state machine it is read within [`Shared::with`], so that its time never goes back.
+    pub(crate) fn now(&self) -> Now {
+        self.host.now()
+    }
+
+    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut State<M>) -> R) -> R {
+        let mut state = lock(&self.state);
+        let result = act(&mut state);
+        let driver = if state.has_changed { state.driver.take() } else { None };
+        drop(state);
+        driver.into_iter().for_each(Waker::wake);
+        result
+    }
+
+    /// Pending until the next poll of the driver, if `look` finds nothing. It must find something once the driver has ended.
+    pub(crate) fn poll_for<T>(
+        &self,
+        context: &mut Context<'_>,
+        look: impl FnOnce(&mut State<M>) -> Option<T>,
+    ) -> Poll<T> {
+        self.with(|state| {
+            let found = look(state);
+            if found.is_none() && !state.waiters.iter().any(|waiter| waiter.will_wake(context.waker())) {
+                state.waiters.push(context.waker().clone());
+            }
+            found.map_or(Poll::Pending, Poll::Ready)
+        })
+    }
+
+    pub(crate) async fn wait_for<T>(&self, mut look: impl FnMut(&mut State<M>) -> Option<T>) -> T {
+        poll_fn(|context| self.poll_for(context, &mut look)).await
+    }
+
+    fn begin_to_close(&self) {
+        self.with(|state| {
+            state.is_closing = true;
+            state.wake_driver();
+        });
+    }
+
+    fn with_then_wake<R>(&self, act: impl FnOnce(&mut State<M>) -> R) -> R {
+        let (result, waiters) = self.with(|state| (act(state), std::mem::take(&mut state.waiters)));
+        waiters.into_iter().for_each(Waker::wake);
+        result
+    }
+}
+
+impl<M: Machine> Turns for Shared<M> {
+    fn handle(&self, input: Input) {
+        self.with(|state| state.machine.handle(self.now(), input));
+    }
+
+    fn poll(&self, effects: &mut Effects) -> (Option<Monotonic>, bool) {
+        self.with_then_wake(|state| {
+            let now = self.now();
+            state.has_changed = false;
+            state.alarm.take_if(|alarm| *alarm <= now.monotonic);
+            if state.is_closing {
+                state.machine.close(now);
+            }
+            state.machine.poll(now, effects);
+            (earliest(state.machine.next_deadline(), state.alarm), state.is_closing && state.machine.is_done())
+        })
+    }
+
+    fn poll_changed(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut state = lock(&self.state);
+        if std::mem::take(&mut state.has_changed) {
+            return Poll::Ready(());
+        }
+        state.driver = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    fn close(&self) {
+        self.begin_to_close();
+    }
+
+    fn end(&self) {
+        self.with_then_wake(|state| {
+            state.has_ended = true;
+            state.machine.end(!self.state.is_poisoned());
+        });
+    }
+
+    fn poll_ended(&self, context: &mut Context<'_>) -> Poll<()> {
+        self.poll_for(context, |state| state.has_ended.then_some(()))
+    }
+}
+
+impl<M> fmt::Debug for Shared<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shared").finish_non_exhaustive()
+    }
+}
+
+/// What a handle holds. When it is dropped, the machine finishes its work and the driver ends.
+#[derive(Debug)]
+pub(crate) struct Owner<M>(Arc<Shared<M>>);
+
+impl<M> Drop for Owner<M> {
+    fn drop(&mut self) {
+        self.0.begin_to_close();
+    }
+}
+
+impl<M> std::ops::Deref for Owner<M> {
+    type Target = Arc<Shared<M>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+/// Makes a handle that is always ready yield now and then, so that its driver runs on a single thread, too.
+#[derive(Debug, Default)]
+pub(crate) struct Budget(usize);
+
+impl Budget {
+    /// As tokio's own budget for a task.
+    const RECORDS: usize = 128;
+
+    pub(crate) fn spend(&mut self, records: usize) {
+        self.0 += records;
+    }
+
+    /// If this is true, the caller wakes itself and returns `Pending`.
+    pub(crate) fn must_yield(&mut self) -> bool {
+        let is_spent = self.0 >= Self::RECORDS;
+        if is_spent {
+            self.0 = 0;
+        }
+        is_spent
+    }
+}

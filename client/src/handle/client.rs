@@ -1,0 +1,212 @@
+//! The handle that an application starts from.
+//!
+//! Owns the producer and the admin that all clones share; each starts when it is first used. Invariant: a record that fails
+//! without anybody awaiting it is reported by `flush` or `close`.
+
+use std::{
+    fmt,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use super::{
+    operations::{AdminTask, Operations},
+    producer::{ProducerTask, Sending},
+};
+use crate::{
+    Admin, Builder, Delivered, Error, Metrics, NewRecord, Result, StartTransactions, Subscribe,
+    cluster::ClusterConfig,
+    consumer::ConsumerConfig,
+    driver::{Drivers, Host, Owner},
+    producer::ProducerConfig,
+};
+
+#[derive(Clone, Debug)]
+pub(super) struct Settings {
+    pub(super) cluster: ClusterConfig,
+    pub(super) producer: ProducerConfig,
+    pub(super) consumer: ConsumerConfig,
+    pub(super) timeout: Duration,
+}
+
+pub(super) struct Inner {
+    pub(super) settings: Settings,
+    pub(super) drivers: Drivers,
+    producer: OnceLock<Owner<ProducerTask>>,
+    admin: OnceLock<Arc<Owner<AdminTask>>>,
+    /// How many failed records some clone has reported.
+    reported: AtomicU64,
+}
+
+/// A connection to a cluster, which sends, subscribes and administers. Clones are cheap and share one producer.
+///
+/// It reconnects and follows leaders by itself. When the last clone is dropped, the records in the send buffer are still sent
+/// as long as the runtime lives. Call [`Client::close`] before the process ends.
+pub struct Client {
+    pub(super) inner: Arc<Inner>,
+    /// How many failed records this clone has reported. One clone's flush must not hide a failure from another's.
+    reported: AtomicU64,
+}
+
+impl Client {
+    /// Starts the settings of a client. `bootstrap` is one or more `host:port`, separated by commas; the default port is 9092.
+    pub fn builder(bootstrap: impl AsRef<str>) -> Builder {
+        Builder::new(bootstrap.as_ref())
+    }
+
+    pub(super) fn new(settings: Settings, host: Arc<dyn Host>) -> Self {
+        let drivers = Drivers::new(host, settings.cluster.tls.clone());
+        let inner = Inner { settings, drivers, producer: OnceLock::new(), admin: OnceLock::new(), reported: 0.into() };
+        Self { inner: Arc::new(inner), reported: 0.into() }
+    }
+
+    /// Sends a record. Await the result for the acknowledgement, after adding a key or headers if needed.
+    ///
+    /// ```no_run
+    /// # async fn example(kauri: kauri_client::Client) -> kauri_client::Result<()> {
+    /// let delivered = kauri.send("orders", "2 apples").key("customer-7").header("source", "shop").await?;
+    /// println!("offset {:?} of partition {}", delivered.offset, delivered.partition);
+    ///
+    /// // Many in flight, in order:
+    /// for number in 0..100_000 {
+    ///     kauri.send("numbers", number.to_string()).enqueue().await?;
+    /// }
+    /// kauri.flush().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// See [`Sending`] for guarantees, errors and cancel safety.
+    pub fn send<'a>(&'a self, topic: &'a str, value: impl Into<NewRecord<'a>>) -> Sending<'a> {
+        Sending::new(self.producer(), topic, value.into())
+    }
+
+    /// Sends values or [`NewRecord`]s in their order, with many in flight, and returns where each one is.
+    ///
+    /// # Errors
+    /// Returns the first failure. Other records may be written nevertheless: a transaction writes all or none.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the records up to some point are still sent, and the others are not.
+    pub async fn send_all<'a>(
+        &self,
+        topic: &str,
+        records: impl IntoIterator<Item: Into<NewRecord<'a>>>,
+    ) -> Result<Vec<Delivered>> {
+        let mut deliveries = Vec::new();
+        for record in records {
+            deliveries.push(Sending::new(self.producer(), topic, record.into()).enter(false).await?);
+        }
+        self.producer().stop_lingering();
+        let mut delivered = Vec::with_capacity(deliveries.len());
+        for delivery in deliveries {
+            delivered.push(delivery.await?);
+        }
+        Ok(delivered)
+    }
+
+    /// Sends what is in the send buffer without waiting for more, and waits until all of it has a result.
+    ///
+    /// # Errors
+    /// [`Error::Flush`] if records have failed that were [enqueued](Sending::enqueue) or whose future was dropped, through any
+    /// clone. Each clone reports a failure once, so give each task that flushes a clone of its own.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the records are still sent, and the next call reports the failures.
+    pub async fn flush(&self) -> Result<()> {
+        let reported = self.reported.load(Ordering::Acquire);
+        let Some(producer) = self.inner.producer.get() else { return Ok(()) };
+        let Some((failed, last)) = producer.flush().await.filter(|(failed, _)| *failed > reported) else {
+            return Ok(());
+        };
+        self.reported.fetch_max(failed, Ordering::AcqRel);
+        self.inner.reported.fetch_max(failed, Ordering::AcqRel);
+        Err(Error::Flush { failed: failed - reported, last: Box::new(last) })
+    }
+
+    /// Reads a topic. Await the result for a [`Subscription`](crate::Subscription), after choosing a group if needed.
+    ///
+    /// ```no_run
+    /// # async fn example(kauri: kauri_client::Client) -> kauri_client::Result<()> {
+    /// use kauri_client::Start;
+    ///
+    /// // Shares the partitions with the other members, and goes on where the group has stopped.
+    /// let shared = kauri.subscribe("orders").group("billing").await?;
+    /// // Reads everything that is written from now on, and commits nothing.
+    /// let all = kauri.subscribe("orders").start(Start::Latest).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn subscribe(&self, topic: &str) -> Subscribe {
+        Subscribe::new(Arc::clone(&self.inner), topic)
+    }
+
+    /// Starts a transactional producer. Await the result for [`Transactions`](crate::Transactions).
+    ///
+    /// `id` is Kafka's `transactional.id`. It must stay the same when the process restarts, and differ between processes that
+    /// run side by side: the start aborts the open transaction of the id and fences its previous owner.
+    pub fn transactions(&self, id: &str) -> StartTransactions {
+        StartTransactions::new(Arc::clone(&self.inner), id)
+    }
+
+    /// Creates and describes topics, consumer groups and the rest of the cluster.
+    pub fn admin(&self) -> Admin {
+        super::admin::Admin(self.inner.operations())
+    }
+
+    /// The counters as of now.
+    pub fn metrics(&self) -> Metrics {
+        self.inner.drivers.counters.read()
+    }
+
+    /// Closes this client, its clones and all that they have started, and waits until nothing is left to do.
+    ///
+    /// - Every record that was sent gets its result, which may take until the delivery timeout. Later records are refused.
+    /// - Subscriptions end, commit what was processed and leave their groups. That includes those that were just dropped. The
+    ///   last record that each handed out is not committed; call [`Subscription::close`](crate::Subscription::close) first if
+    ///   it was processed.
+    /// - Open transactions abort, and those that are committing finish.
+    ///
+    /// # Errors
+    /// As [`Client::flush`].
+    ///
+    /// # Cancel safety
+    /// Once polled, closing goes on in the background. Call it again to wait for it.
+    pub async fn close(&self) -> Result<()> {
+        self.inner.drivers.close().await;
+        self.flush().await
+    }
+
+    fn producer(&self) -> &Owner<ProducerTask> {
+        let Inner { settings, drivers, producer, .. } = &*self.inner;
+        producer.get_or_init(|| drivers.start(ProducerTask::new(settings, Arc::clone(&drivers.counters))))
+    }
+}
+
+impl Inner {
+    pub(super) fn operations(&self) -> Operations {
+        let task =
+            self.admin.get_or_init(|| Arc::new(self.drivers.start(AdminTask::new(self.settings.cluster.clone()))));
+        Operations { task: Arc::clone(task), timeout: self.settings.timeout }
+    }
+}
+
+impl Clone for Client {
+    /// The clone's first flush reports the failures that no clone had reported when it was made, and later ones.
+    fn clone(&self) -> Self {
+        Self { inner: Arc::clone(&self.inner), reported: self.inner.reported.load(Ordering::Acquire).into() }
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+impl fmt::Debug for Inner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("bootstrap", &self.settings.cluster.bootstrap).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,370 @@
+//! The one error of all handles.
+//!
+//! Invariant: it keeps the state machine's typed error, and its message ends with what to do unless that error says so.
+
+use std::fmt;
+
+use kauri_protocol::{error::ErrorCode, records::BatchError, wire::Str};
+
+use crate::{
+    admin::AdminError,
+    connection::SendError as CallError,
+    consumer::{ConsumeError, PartitionError},
+    group::{CommitError, GroupError},
+    offsets::OffsetError,
+    producer::{FailureReason, Outcome, ProduceFailure, SendError, TransactionError},
+    security::AccessError,
+};
+
+/// The result of everything that a [`Client`](crate::Client) does.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// What failed, why, and what to do next.
+///
+/// Programs decide by [`Error::kind`], [`Error::is_retriable`] and [`Error::may_have_succeeded`]; the variants hold the
+/// details. `Debug` prints the message as well, because that is what `main` and `unwrap` show.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error {
+    /// A setting or an argument cannot be used.
+    Config(String),
+    /// No bootstrap address responds.
+    Connect {
+        bootstrap: String,
+        last: String,
+    },
+    /// A bootstrap address responds, but no broker does at the address that it advertises.
+    Advertised {
+        last: String,
+    },
+    /// A login or a certificate is refused or cannot be used.
+    Access(AccessError),
+    /// The topic does not exist.
+    NoTopic(Str),
+    NoPartition {
+        topic: Str,
+        partition: i32,
+        partitions: usize,
+    },
+    /// The subscription does not read this partition at present.
+    NotAssigned {
+        topic: Str,
+        partition: i32,
+    },
+    /// A key, value or header cannot be serialized.
+    Encode(String),
+    /// A record's value is not what it was read as.
+    Decode {
+        topic: Str,
+        partition: i32,
+        offset: i64,
+        reason: String,
+    },
+    /// A record did not enter the send buffer.
+    Send(SendError),
+    /// A record entered the send buffer and was not acknowledged.
+    Produce(ProduceFailure),
+    /// So many records have failed since the last flush.
+    Flush {
+        failed: u64,
+        last: Box<Error>,
+    },
+    /// One partition of a subscription has stopped. The others go on.
+    Partition(PartitionError),
+    /// A subscription is out of its consumer group for good.
+    Group(GroupError),
+    Commit(CommitError),
+    Offset(OffsetError),
+    Transaction(TransactionError),
+    Admin(AdminError),
+    /// A subscription or a transactional producer did not start in time.
+    Start {
+        last: String,
+    },
+    /// The client was closed, or its runtime has shut down.
+    Closed,
+}
+
+/// What a program can do about an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// Change the setting or the call.
+    Config,
+    /// The cluster was not reached, or did not respond in time. Try again later.
+    Unavailable,
+    /// A login, a certificate or an access rule. Change the credentials or the rules.
+    AccessDenied,
+    /// The topic, partition or group does not exist. Create it.
+    NotFound,
+    /// The topic exists already.
+    AlreadyExists,
+    /// This record cannot be written or read. Others can.
+    InvalidRecord,
+    /// The send buffer is full. Try again, or wait for room.
+    BufferFull,
+    /// The log does not have the offset. Seek to another one.
+    OutOfRange,
+    /// The partition is not this subscription's, or not any more. Go on reading.
+    NotAssigned,
+    /// The transaction aborted. Begin another one.
+    Aborted,
+    /// Another process has the same transactional id or instance id. Stop this one.
+    Fenced,
+    /// The broker, or this build of the client, lacks a feature.
+    Unsupported,
+    /// The broker refused for another reason: see [`Error::code`].
+    Refused,
+    /// The client was closed.
+    Closed,
+}
+
+impl Error {
+    pub fn kind(&self) -> ErrorKind {
+        use ErrorKind as Kind;
+        if let Some(code) = self.code() {
+            let is_abort = matches!(self, Self::Transaction(error) if !error.is_fatal());
+            return match kind_of_code(code) {
+                Kind::Refused | Kind::Unavailable if is_abort => Kind::Aborted,
+                kind => kind,
+            };
+        }
+        match self {
+            Self::Config(_) | Self::Send(SendError::InvalidPartition(_)) => Kind::Config,
+            Self::Connect { .. }
+            | Self::Advertised { .. }
+            | Self::Start { .. }
+            | Self::Admin(AdminError::TimedOut { .. })
+            | Self::Commit(CommitError::TimedOut { .. })
+            | Self::Offset(OffsetError::TimedOut { .. }) => Kind::Unavailable,
+            Self::Access(error) => kind_of_access(error),
+            Self::NoTopic(_) | Self::NoPartition { .. } => Kind::NotFound,
+            Self::NotAssigned { .. } | Self::Commit(CommitError::Lost) => Kind::NotAssigned,
+            Self::Encode(_) | Self::Decode { .. } | Self::Send(SendError::RecordTooLarge { .. }) => Kind::InvalidRecord,
+            Self::Send(SendError::Record(error)) => kind_of_batch(error),
+            Self::Send(SendError::QueueFull) => Kind::BufferFull,
+            Self::Send(SendError::NoTransaction)
+            | Self::Transaction(TransactionError::Aborted | TransactionError::TimedOut) => Kind::Aborted,
+            Self::Produce(failure) => kind_of_failure(failure),
+            Self::Transaction(TransactionError::Record(failure)) => match kind_of_failure(failure) {
+                Kind::Unavailable => Kind::Aborted,
+                kind => kind,
+            },
+            Self::Flush { last, .. } => last.kind(),
+            Self::Partition(PartitionError { error, .. }) => match error {
+                ConsumeError::Missing => Kind::NotFound,
+                ConsumeError::OutOfRange { .. } => Kind::OutOfRange,
+                ConsumeError::Unsendable(error) => kind_of_call(error),
+                ConsumeError::Start(error) => Self::Offset(error.clone()).kind(),
+                ConsumeError::Damaged { error, .. } => kind_of_batch(error),
+                ConsumeError::Refused(_) | ConsumeError::Incomplete { .. } => Kind::Refused,
+            },
+            Self::Group(GroupError::Fenced) | Self::Transaction(TransactionError::Fenced) => Kind::Fenced,
+            Self::Group(GroupError::Confused(_)) => Kind::Config,
+            Self::Group(GroupError::Unsendable(error))
+            | Self::Commit(CommitError::Unsendable(error))
+            | Self::Offset(OffsetError::Unsendable(error))
+            | Self::Transaction(TransactionError::Unsendable(error))
+            | Self::Admin(AdminError::Unsendable(error)) => kind_of_call(error),
+            Self::Group(GroupError::Refused(_))
+            | Self::Commit(CommitError::Refused { .. })
+            | Self::Offset(OffsetError::Refused(_))
+            | Self::Transaction(TransactionError::Refused(_) | TransactionError::Offsets(_))
+            | Self::Admin(AdminError::Refused { .. }) => Kind::Refused,
+            Self::Closed | Self::Transaction(TransactionError::Closed) | Self::Admin(AdminError::Closed) => {
+                Kind::Closed
+            }
+        }
+    }
+
+    /// Whether the same call, or a new transaction, may succeed later although nobody changes anything. Look at
+    /// [`Error::may_have_succeeded`] first if a duplicate matters.
+    pub fn is_retriable(&self) -> bool {
+        matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::BufferFull | ErrorKind::Aborted)
+    }
+
+    /// Whether the record, commit or change may have taken effect in spite of this error.
+    pub fn may_have_succeeded(&self) -> bool {
+        match self {
+            Self::Produce(failure) => failure.outcome == Outcome::Unknown,
+            Self::Transaction(error) => error.is_fatal(),
+            // These may be about several records or partitions.
+            Self::Flush { .. } | Self::Commit(_) => true,
+            Self::Admin(AdminError::TimedOut { .. } | AdminError::Closed) => true,
+            _ => false,
+        }
+    }
+
+    /// The error code of Kafka's protocol, if a broker refused.
+    pub fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Produce(ProduceFailure { reason: FailureReason::Refused { error, .. }, .. })
+            | Self::Partition(PartitionError {
+                error: ConsumeError::Refused(error) | ConsumeError::Start(OffsetError::Refused(error)),
+                ..
+            })
+            | Self::Group(GroupError::Refused(error))
+            | Self::Commit(CommitError::Refused { error, .. })
+            | Self::Offset(OffsetError::Refused(error))
+            | Self::Transaction(
+                TransactionError::Refused(error)
+                | TransactionError::Offsets(error)
+                | TransactionError::Record(ProduceFailure { reason: FailureReason::Refused { error, .. }, .. }),
+            )
+            | Self::Admin(AdminError::Refused { error, .. }) => Some(*error),
+            Self::Flush { last, .. } => last.code(),
+            _ => None,
+        }
+    }
+
+    /// What to do, where the message does not say so yet.
+    fn advice(&self) -> Option<&'static str> {
+        Some(match (self, self.kind()) {
+            (Self::Flush { .. }, _) => return None,
+            (Self::Connect { .. }, _) => "check the address and that a broker runs there",
+            (Self::Advertised { .. }, _) => "configure the brokers to advertise addresses that this client can reach",
+            (Self::Send(SendError::RecordTooLarge { .. }), _) => {
+                "raise Builder::record_bytes_max and the topic's max.message.bytes"
+            }
+            (Self::Commit(CommitError::Lost), _) => {
+                "go on reading; the new owners get the records since the last commit"
+            }
+            (_, ErrorKind::Unavailable) => "check that the cluster is healthy and reachable, then try again",
+            (_, ErrorKind::AccessDenied) if self.code().is_some() => {
+                "grant this client access, for example with `kauri acl`"
+            }
+            (_, ErrorKind::BufferFull) => "try again later, or use enqueue, which waits for room",
+            (Self::Partition(_), ErrorKind::OutOfRange) => {
+                "retention may have deleted it; seek to another offset, or subscribe with a reset policy"
+            }
+            (Self::Partition(_), ErrorKind::InvalidRecord) => "seek behind the batch to go on with this partition",
+            (Self::Group(GroupError::Fenced), _) => "give each process its own instance id",
+            (_, ErrorKind::Aborted) => "begin another transaction",
+            _ => return None,
+        })
+    }
+}
+
+fn kind_of_code(code: ErrorCode) -> ErrorKind {
+    match code {
+        ErrorCode::TopicAuthorizationFailed
+        | ErrorCode::GroupAuthorizationFailed
+        | ErrorCode::ClusterAuthorizationFailed
+        | ErrorCode::TransactionalIdAuthorizationFailed => ErrorKind::AccessDenied,
+        ErrorCode::UnknownTopicOrPartition | ErrorCode::GroupIdNotFound => ErrorKind::NotFound,
+        ErrorCode::TopicAlreadyExists => ErrorKind::AlreadyExists,
+        ErrorCode::MessageTooLarge | ErrorCode::InvalidRecord | ErrorCode::InvalidTimestamp => ErrorKind::InvalidRecord,
+        ErrorCode::OffsetOutOfRange => ErrorKind::OutOfRange,
+        ErrorCode::UnsupportedVersion | ErrorCode::UnsupportedCompressionType => ErrorKind::Unsupported,
+        code if code.is_retriable() => ErrorKind::Unavailable,
+        _ => ErrorKind::Refused,
+    }
+}
+
+fn kind_of_failure(failure: &ProduceFailure) -> ErrorKind {
+    match &failure.reason {
+        FailureReason::Refused { error, .. } => kind_of_code(*error),
+        FailureReason::NoTopic(_) | FailureReason::NoPartition { .. } => ErrorKind::NotFound,
+        FailureReason::TimedOut { .. } | FailureReason::SequenceLost(_) => ErrorKind::Unavailable,
+        FailureReason::Unsendable(error) => kind_of_call(error),
+        FailureReason::Batch(error) => kind_of_batch(error),
+        FailureReason::Closed => ErrorKind::Closed,
+    }
+}
+
+fn kind_of_call(error: &CallError) -> ErrorKind {
+    match error {
+        CallError::Unsupported(_) | CallError::Inexpressible(_) => ErrorKind::Unsupported,
+        CallError::Access(error) => kind_of_access(error),
+    }
+}
+
+fn kind_of_access(error: &AccessError) -> ErrorKind {
+    match error {
+        AccessError::TlsConfig(_) | AccessError::NeedsTls(_) => ErrorKind::Config,
+        _ => ErrorKind::AccessDenied,
+    }
+}
+
+fn kind_of_batch(error: &BatchError) -> ErrorKind {
+    if matches!(error, BatchError::CompressionNotBuilt { .. }) {
+        ErrorKind::Unsupported
+    } else {
+        ErrorKind::InvalidRecord
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Config(message) => f.write_str(message),
+            Self::Connect { bootstrap, last } => write!(f, "cannot connect to {bootstrap} ({last})"),
+            Self::Advertised { last } => write!(f, "no broker responds at the address that it advertises ({last})"),
+            Self::Access(error) => write!(f, "{error}"),
+            Self::NoTopic(topic) => {
+                write!(
+                    f,
+                    "topic {topic} does not exist; create it with Admin::create_topic or `kauri topic create {topic}`"
+                )
+            }
+            Self::NoPartition { topic, partition, partitions } => {
+                write!(f, "topic {topic} has no partition {partition}: it has {partitions}, counted from 0")
+            }
+            Self::NotAssigned { topic, partition } => write!(
+                f,
+                "partition {partition} of topic {topic} is not assigned to this subscription; in a group, wait until next_event reports it"
+            ),
+            Self::Encode(reason) => write!(f, "the record cannot be serialized: {reason}"),
+            Self::Decode { topic, partition, offset, reason } => {
+                write!(
+                    f,
+                    "the value at offset {offset} in partition {partition} of topic {topic} is malformed: {reason}"
+                )
+            }
+            Self::Send(error) => write!(f, "{error}"),
+            Self::Produce(error) => write!(f, "{error}"),
+            Self::Flush { failed, last } => {
+                write!(f, "{failed} record(s) failed since the last flush; the last one: {last}")
+            }
+            Self::Partition(error) => write!(f, "{error}"),
+            Self::Group(error) => write!(f, "{error}"),
+            Self::Commit(error) => write!(f, "the commit failed: {error}"),
+            Self::Offset(error) => write!(f, "{error}"),
+            Self::Transaction(error) => write!(f, "{error}"),
+            Self::Admin(error) => write!(f, "{error}"),
+            Self::Start { last } => write!(f, "not started in time: {last}"),
+            Self::Closed => f.write_str("the client is closed, or its runtime has shut down; connect again"),
+        }?;
+        self.advice().map_or(Ok(()), |advice| write!(f, "; {advice}"))
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {self}", self.kind())
+    }
+}
+
+impl std::error::Error for Error {}
+
+macro_rules! from {
+    ($($variant:ident($error:ty),)*) => {$(
+        impl From<$error> for Error {
+            fn from(error: $error) -> Self {
+                Self::$variant(error)
+            }
+        }
+    )*};
+}
+
+from! {
+    Access(AccessError),
+    Send(SendError),
+    Produce(ProduceFailure),
+    Partition(PartitionError),
+    Group(GroupError),
+    Commit(CommitError),
+    Offset(OffsetError),
+    Transaction(TransactionError),
+    Admin(AdminError),
+}

@@ -1,0 +1,232 @@
+//! The state behind a subscription: a consumer with or without a group, and who waits for its commits and searches.
+//!
+//! Invariant: the consumer is asked for records only while the application polls for them, because asking marks the records
+//! before as processed. While a transaction with its offsets ends, it is not asked at all.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use futures_channel::oneshot;
+use kauri_protocol::wire::Str;
+
+use super::metrics::Counters;
+use crate::{
+    Rebalance, Record, Start,
+    consumer::{Consumer, PartitionError},
+    driver::{Machine, Shared},
+    group::{CommitError, CommitId, GroupConsumer, GroupMetadata},
+    io::{Effects, Input, Monotonic, Now},
+    offsets::{SearchId, SearchResult},
+};
+
+#[derive(Debug)]
+pub(super) enum Source {
+    Group(Box<GroupConsumer>),
+    Alone {
+        consumer: Box<Consumer>,
+        /// Topics of which all partitions are read, also those that are added later.
+        whole: BTreeSet<Str>,
+        metadata_generation: u64,
+    },
+}
+
+/// What was handed out since the last transaction ended.
+#[derive(Debug)]
+pub(super) struct Consumed {
+    /// As of the first record, so that the group refuses the offsets if it has rebalanced since.
+    pub(super) member: GroupMetadata,
+    pub(super) offsets: BTreeMap<(Str, i32), i64>,
+}
+
+#[derive(Debug)]
+pub(super) struct ReaderTask {
+    pub(super) source: Source,
+    pub(super) commits: BTreeMap<CommitId, oneshot::Sender<Result<(), CommitError>>>,
+    pub(super) searches: BTreeMap<SearchId, oneshot::Sender<SearchResult>>,
+    pub(super) is_transactional: bool,
+    consumed: Option<Consumed>,
+    /// How many transactions with its offsets are ending.
+    pub(super) holds: usize,
+    /// Why there is no progress with the group, as it was logged.
+    last_failure: Option<String>,
+    counters: Arc<Counters>,
+}
+
+impl ReaderTask {
+    pub(super) fn new(source: Source, is_transactional: bool, counters: Arc<Counters>) -> Self {
+        let (commits, searches) = (BTreeMap::new(), BTreeMap::new());
+        Self { source, commits, searches, is_transactional, consumed: None, holds: 0, last_failure: None, counters }
+    }
+
+    pub(super) fn consumer(&mut self) -> &mut Consumer {
+        match &mut self.source {
+            Source::Group(member) => member.consumer_mut(),
+            Source::Alone { consumer, .. } => consumer,
+        }
+    }
+
+    pub(super) fn member(&mut self) -> Option<&mut GroupConsumer> {
+        match &mut self.source {
+            Source::Group(member) => Some(member),
+            Source::Alone { .. } => None,
+        }
+    }
+
+    pub(super) fn wants_poll(&self) -> bool {
+        match &self.source {
+            Source::Group(member) => member.wants_poll(),
+            Source::Alone { consumer, .. } => consumer.wants_poll(),
+        }
+    }
+
+    /// An error that has stopped a partition. A missing topic is waited for: a broker may lag behind its creation.
+    pub(super) fn next_error(&mut self) -> Option<PartitionError> {
+        loop {
+            let error = self.consumer().next_error()?;
+            tracing::warn!(%error, "a partition is not read");
+            if error.error.is_final() {
+                return Some(error);
+            }
+        }
+    }
+
+    pub(super) fn next_rebalance(&mut self) -> Option<Rebalance> {
+        let Source::Group(member) = &mut self.source else { return None };
+        let rebalance = member.next_rebalance()?;
+        let group = member.config().group.as_str();
+        match &rebalance {
+            Rebalance::Assigned(partitions) => tracing::info!(group, ?partitions, "partitions were assigned"),
+            Rebalance::Revoking(partitions) => tracing::info!(group, ?partitions, "partitions are revoked"),
+            Rebalance::Lost(partitions) => tracing::warn!(group, ?partitions, "the group went on without this member"),
+        }
+        match rebalance {
+            Rebalance::Assigned(_) | Rebalance::Revoking(_) => self.counters.rebalances.add(1),
+            Rebalance::Lost(_) => self.counters.memberships_lost.add(1),
+        }
+        Some(rebalance)
+    }
+
+    pub(super) fn next_record(&mut self) -> Option<Record> {
+        while self.next_rebalance().is_some() {}
+        let record = match &mut self.source {
+            Source::Group(member) => member.next_record(),
+            Source::Alone { consumer, .. } => consumer.next_record(),
+        }?;
+        self.hand_out(std::slice::from_ref(&record));
+        Some(record)
+    }
+
+    pub(super) fn next_records(&mut self, count_max: usize) -> Option<Vec<Record>> {
+        while self.next_rebalance().is_some() {}
+        let records = match &mut self.source {
+            Source::Group(member) => member.next_records(count_max),
+            Source::Alone { consumer, .. } => consumer.next_records(count_max),
+        };
+        self.hand_out(&records);
+        (!records.is_empty()).then_some(records)
+    }
+
+    fn hand_out(&mut self, records: &[Record]) {
+        self.counters.records_received.add(records.len());
+        self.counters.bytes_received.add(records.iter().map(Record::payload_bytes).sum());
+        if let (Source::Group(member), true) = (&self.source, self.is_transactional) {
+            for record in records {
+                let new = || Consumed { member: member.group_metadata().clone(), offsets: BTreeMap::new() };
+                let offsets = &mut self.consumed.get_or_insert_with(new).offsets;
+                offsets.insert((record.topic.clone(), record.partition), record.offset.saturating_add(1));
+            }
+        }
+    }
+}
+
+impl Shared<ReaderTask> {
+    /// A transaction begins to end. No record is handed out until [`Shared::release`].
+    pub(super) fn hold(&self) -> Option<Consumed> {
+        self.with(|state| {
+            state.machine.holds += 1;
+            state.machine.consumed.take()
+        })
+    }
+
+    /// With `rewinds`, the records since the last committed transaction are handed out again.
+    pub(super) fn release(&self, rewinds: bool) {
+        self.with(|state| {
+            state.machine.holds -= 1;
+            if rewinds && state.is_open() {
+                state.machine.member().into_iter().for_each(GroupConsumer::rewind);
+            }
+            state.wake_driver();
+        });
+    }
+}
+
+impl Machine for ReaderTask {
+    fn handle(&mut self, now: Now, input: Input) {
+        self.consumer().handle(now, input);
+    }
+
+    fn poll(&mut self, now: Now, effects: &mut Effects) {
+        match &mut self.source {
+            Source::Group(member) => {
+                member.poll(now, effects);
+                while let Some((id, result)) = member.next_committed() {
+                    // Whoever dropped the future does not want to know.
+                    let _ = self.commits.remove(&id).map(|waiter| waiter.send(result));
+                }
+                if member.last_failure() != self.last_failure.as_deref() {
+                    self.last_failure = member.last_failure().map(str::to_owned);
+                    if let Some(reason) = &self.last_failure {
+                        tracing::info!(group = %member.config().group, reason, "a request to the group is retried");
+                    }
+                }
+            }
+            Source::Alone { consumer, whole, metadata_generation } => {
+                let generation = consumer.cluster().metadata_generation();
+                if std::mem::replace(metadata_generation, generation) != generation {
+                    assign_new_partitions(consumer, whole);
+                }
+                consumer.poll(now, effects);
+            }
+        }
+        while let Some((id, result)) = self.consumer().next_found() {
+            let _ = self.searches.remove(&id).map(|waiter| waiter.send(result));
+        }
+    }
+
+    fn next_deadline(&self) -> Option<Monotonic> {
+        match &self.source {
+            Source::Group(member) => member.next_deadline(),
+            Source::Alone { consumer, .. } => consumer.next_deadline(),
+        }
+    }
+
+    fn close(&mut self, _: Now) {
+        self.member().into_iter().for_each(|member| member.close(false));
+    }
+
+    fn is_done(&self) -> bool {
+        match &self.source {
+            Source::Group(member) => member.is_closed(),
+            Source::Alone { .. } => true,
+        }
+    }
+
+    fn end(&mut self, _is_intact: bool) {
+        self.commits.clear();
+        self.searches.clear();
+    }
+}
+
+/// All records of a new partition are younger than the subscription.
+fn assign_new_partitions(consumer: &mut Consumer, topics: &BTreeSet<Str>) {
+    let assigned: BTreeSet<(&Str, i32)> = consumer.assignment().collect();
+    let known = topics.iter().filter_map(|name| Some((name, consumer.cluster().metadata().topics.get(name)?)));
+    let all = known.flat_map(|(name, topic)| topic.partitions.keys().map(move |partition| (name, *partition)));
+    let new: Vec<(Str, i32)> =
+        all.filter(|place| !assigned.contains(place)).map(|(name, at)| (name.clone(), at)).collect();
+    for (topic, partition) in new {
+        consumer.assign(&topic, partition, Start::Earliest);
+    }
+}

@@ -1,0 +1,315 @@
+//! The stream of records that an application reads.
+//!
+//! Invariant: a record counts as processed only if the application asked for more after it, committed it, or closed the
+//! subscription by `close`. No drop, of a future or of the subscription, makes a record count or loses one.
+
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_channel::oneshot;
+use futures_core::{FusedStream, Stream};
+use kauri_protocol::wire::Str;
+
+use super::reader::ReaderTask;
+use crate::{
+    Error, Rebalance, Record, Result, Start,
+    consumer::Consumer,
+    driver::{Budget, Owner},
+    group::{CommitId, CommitMode, GroupConsumer},
+    io::Now,
+    offsets::OffsetAt,
+};
+
+/// A stream of the records of some partitions; made by [`Client::subscribe`](crate::Client::subscribe).
+///
+/// The records of a partition come in the order of their offsets. Fetching, heartbeats and commits run in the background.
+///
+/// # What is committed
+///
+/// In a group every record is processed at least once. Unless commits are manual or transactional:
+///
+/// | The application | The last record or batch |
+/// |---|---|
+/// | asks for the next one | counts as processed, and is committed at the next interval |
+/// | calls [`Subscription::close`] or [`Subscription::commit`] | is committed at once |
+/// | drops the subscription, as `?` and panics do | comes again; those before it are committed while the runtime lives |
+/// | is killed | comes again, with all others since the last commit |
+///
+/// So finish a record, including the acknowledgements of what it made you send, before you ask for the next one. **Adapters that
+/// read ahead**, such as `buffered`, `for_each_concurrent` and `chunks`, ask too early, and so does a loop that passes records to
+/// other tasks. For concurrent work use [`Subscription::next_batch`] and finish the batch, or commit manually.
+///
+/// # Errors
+///
+/// [`Error::Partition`] stops one partition until [`Subscription::seek`]; the others go on. After any other error the stream
+/// ends. Failed brokers and rebalances are no errors: the subscription retries, and [`Subscription::stalled`] tells why it waits.
+/// The stream ends without an error when the client is closed.
+#[derive(Debug)]
+pub struct Subscription {
+    pub(super) task: Owner<ReaderTask>,
+    timeout: Duration,
+    budget: Budget,
+    is_terminated: bool,
+}
+
+/// A record, or a change of the partitions that records come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    Record(Record),
+    Rebalance(Rebalance),
+}
+
+impl Subscription {
+    pub(super) fn new(task: Owner<ReaderTask>, timeout: Duration) -> Self {
+        Self { task, timeout, budget: Budget::default(), is_terminated: false }
+    }
+
+    /// Waits for the next record. The records before it count as processed once this is polled.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a future that is dropped has taken no record.
+    pub async fn next(&mut self) -> Option<Result<Record>> {
+        poll_fn(|context| self.poll_take(context, ReaderTask::next_record)).await
+    }
+
+    /// Waits for a record, and returns it with those that are fetched already, `count_max` at most. The records before them
+    /// count as processed once this is polled.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a future that is dropped has taken no record.
+    pub async fn next_batch(&mut self, count_max: usize) -> Option<Result<Vec<Record>>> {
+        let batch = poll_fn(|context| self.poll_take(context, |task| task.next_records(count_max.max(1)))).await;
+        self.budget.spend(batch.iter().flatten().map(Vec::len).sum());
+        batch
+    }
+
+    /// As [`Subscription::next`], and also tells when the group assigns or revokes partitions. After
+    /// [`Rebalance::Revoking`] the group waits until the application asks again, so that it can commit first.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a future that is dropped has taken no event.
+    pub async fn next_event(&mut self) -> Option<Result<Event>> {
+        let next = |task: &mut ReaderTask| {
+            task.next_rebalance().map(Event::Rebalance).or_else(|| task.next_record().map(Event::Record))
+        };
+        poll_fn(|context| self.poll_take(context, next)).await
+    }
+
+    /// Commits all records that were handed out, including the last one.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotAssigned`](crate::ErrorKind::NotAssigned) if the group has gone on without this member. Reading can go on.
+    ///
+    /// # Cancel safety
+    /// Once polled, the commit goes on in the background. Committing again is harmless.
+    pub async fn commit(&self) -> Result<()> {
+        self.wait_for_commit(|member, now| member.commit(now, self.timeout)).await
+    }
+
+    /// Commits a record and all before it in its partition. Errors and cancel safety are those of [`Subscription::commit`].
+    pub async fn commit_record(&self, record: &Record) -> Result<()> {
+        self.commit_offsets([(record.topic.as_str(), record.partition, record.offset.saturating_add(1))]).await
+    }
+
+    /// Commits positions: topic, partition, and the offset of the next record to be processed. Errors and cancel safety are
+    /// those of [`Subscription::commit`].
+    pub async fn commit_offsets<'a>(&self, offsets: impl IntoIterator<Item = (&'a str, i32, i64)>) -> Result<()> {
+        // The caller's iterator may use this subscription, so it does not run under the lock.
+        let offsets: Vec<_> = offsets.into_iter().collect();
+        self.wait_for_commit(|member, now| member.commit_offsets(now, offsets, self.timeout)).await
+    }
+
+    /// Reads a partition from another position on. Automatic commits follow it. Fails if the partition is not assigned.
+    pub fn seek(&self, topic: &str, partition: i32, start: Start) -> Result<()> {
+        self.change(topic, partition, |consumer| consumer.seek(topic, partition, start))
+    }
+
+    /// Hands out no records of a partition until it is resumed or assigned anew. Fails if the partition is not assigned.
+    pub fn pause(&self, topic: &str, partition: i32) -> Result<()> {
+        self.change(topic, partition, |consumer| consumer.pause(topic, partition))
+    }
+
+    /// Undoes [`Subscription::pause`]. Fails if the partition is not assigned.
+    pub fn resume(&self, topic: &str, partition: i32) -> Result<()> {
+        self.change(topic, partition, |consumer| consumer.resume(topic, partition))
+    }
+
+    /// The topics and partitions that are read at present.
+    pub fn assignment(&self) -> Vec<(Str, i32)> {
+        self.look(|consumer| consumer.assignment().map(|(topic, partition)| (topic.clone(), partition)).collect())
+    }
+
+    /// The member id and the group's generation, while this is a member of a group.
+    pub fn membership(&self) -> Option<(Str, i32)> {
+        self.task.with(|state| state.machine.member()?.membership().map(|(id, generation)| (id.clone(), generation)))
+    }
+
+    /// The offset behind what was handed out of a partition. `None` if it is not assigned or its start is not known yet.
+    pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
+        self.look(|consumer| consumer.position(topic, partition))
+    }
+
+    /// The offset that the group is known to have committed for an assigned partition.
+    pub fn committed(&self, topic: &str, partition: i32) -> Option<i64> {
+        self.task.with(|state| state.machine.member()?.committed(topic, partition))
+    }
+
+    /// How many offsets the assigned partitions have behind their positions, as of the last fetches. `None` until each was
+    /// fetched from, and while none is assigned.
+    pub fn lag(&self) -> Option<u64> {
+        self.look(|consumer| {
+            let lag = |(topic, partition): (&Str, i32)| {
+                let stable = consumer.last_stable_offset(topic, partition).filter(|_| consumer.config().read_committed);
+                let end = stable.or(consumer.high_watermark(topic, partition))?;
+                Some(u64::try_from(end.saturating_sub(consumer.position(topic, partition)?)).unwrap_or(0))
+            };
+            consumer.assignment().map(lag).reduce(|sum, lag| Some(sum?.saturating_add(lag?)))?
+        })
+    }
+
+    /// For how long the requests for an assigned partition have been failing, and why the last one did.
+    pub fn stalled(&self, topic: &str, partition: i32) -> Option<(Duration, String)> {
+        let failing = self.look(|consumer| consumer.failing(topic, partition))?;
+        Some((self.task.now().monotonic.since(failing.since), failing.last))
+    }
+
+    /// Asks a partition's leader up to which offset this subscription could read now. It has caught up when
+    /// [`Subscription::position`] is there, which may happen without a record: transaction markers take offsets, too.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it changes nothing.
+    pub async fn end_offset(&self, topic: &str, partition: i32) -> Result<i64> {
+        let (sender, receiver) = oneshot::channel();
+        self.task.with(|state| {
+            if state.is_open() {
+                let task = &mut state.machine;
+                let id = task.consumer().find_offset(self.task.now(), topic, partition, OffsetAt::Latest, self.timeout);
+                task.searches.insert(id, sender);
+                state.wake_driver();
+            }
+        });
+        Ok(receiver.await.map_err(|_| Error::Closed)??.map_or(0, |found| found.offset))
+    }
+
+    /// Declares all records processed that were handed out, commits them if commits are automatic, and leaves the group. If the
+    /// last record has failed, use [`Subscription::abandon`] instead.
+    ///
+    /// # Errors
+    /// The last commit failed, so some records will come again. The subscription is closed in any case.
+    ///
+    /// # Cancel safety
+    /// Once polled, closing goes on in the background. Before that, dropping the future drops the subscription.
+    pub async fn close(self) -> Result<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.task.with(|state| {
+            if state.is_open()
+                && let Some(member) = state.machine.member().filter(|member| !member.is_closed())
+            {
+                let is_automatic = member.config().commits != CommitMode::Manual;
+                let id = is_automatic.then(|| member.commit(self.task.now(), self.timeout));
+                member.close(true);
+                if let Some(id) = id {
+                    state.machine.commits.insert(id, sender);
+                    return;
+                }
+            }
+            // There is nothing to commit.
+            drop(sender.send(Ok(())));
+        });
+        self.abandon().await;
+        Ok(receiver.await.map_err(|_| Error::Closed)??)
+    }
+
+    /// Does what dropping does, and waits for it: commits the records before the last one or the last batch if commits are
+    /// automatic, and leaves the group. It takes 15 seconds at most.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it goes on in the background.
+    pub async fn abandon(self) {
+        let shared = std::sync::Arc::clone(&self.task);
+        drop(self);
+        shared.wait_for(|state| state.has_ended.then_some(())).await;
+    }
+
+    fn poll_take<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        take: impl FnOnce(&mut ReaderTask) -> Option<T>,
+    ) -> Poll<Option<Result<T>>> {
+        if self.is_terminated {
+            return Poll::Ready(None);
+        }
+        if self.budget.must_yield() {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let next = std::task::ready!(self.task.poll_for(context, |state| {
+            if !state.is_open() {
+                return Some((!state.is_closing).then_some(Err(Error::Closed)));
+            }
+            let task = &mut state.machine;
+            if task.holds > 0 {
+                return None;
+            }
+            let next = task.next_error().map(|error| Err(error.into())).or_else(|| take(task).map(Ok));
+            // A damaged batch is found when it is opened.
+            let next = next.or_else(|| task.next_error().map(|error| Err(error.into())));
+            let next = next.or_else(|| Some(Err(task.member()?.failure()?.clone().into())));
+            if task.wants_poll() {
+                state.wake_driver();
+            }
+            next.map(Some)
+        }));
+        self.budget.spend(1);
+        self.is_terminated = !matches!(next, Some(Ok(_) | Err(Error::Partition(_))));
+        Poll::Ready(next)
+    }
+
+    async fn wait_for_commit(&self, begin: impl FnOnce(&mut GroupConsumer, Now) -> CommitId) -> Result<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.task.with(|state| {
+            if !state.is_open() {
+                return Err(Error::Closed);
+            }
+            if state.machine.is_transactional {
+                return Err(Error::Config("a transactional subscription commits by Transaction::commit".to_owned()));
+            }
+            let no_group = || Error::Config("only a consumer group stores offsets; subscribe with `group`".to_owned());
+            let id = begin(state.machine.member().ok_or_else(no_group)?, self.task.now());
+            state.machine.commits.insert(id, sender);
+            state.wake_driver();
+            Ok(())
+        })?;
+        Ok(receiver.await.map_err(|_| Error::Closed)??)
+    }
+
+    fn look<R>(&self, look: impl FnOnce(&Consumer) -> R) -> R {
+        self.task.with(|state| look(state.machine.consumer()))
+    }
+
+    fn change(&self, topic: &str, partition: i32, act: impl FnOnce(&mut Consumer) -> bool) -> Result<()> {
+        let is_assigned = self.task.with(|state| {
+            state.wake_driver();
+            act(state.machine.consumer())
+        });
+        if is_assigned { Ok(()) } else { Err(Error::NotAssigned { topic: topic.into(), partition }) }
+    }
+}
+
+impl Stream for Subscription {
+    type Item = Result<Record>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_take(context, ReaderTask::next_record)
+    }
+}
+
+impl FusedStream for Subscription {
+    fn is_terminated(&self) -> bool {
+        self.is_terminated
+    }
+}

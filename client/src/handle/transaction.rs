@@ -1,0 +1,366 @@
+//! Transactions as applications run them, with the offsets of a subscription.
+//!
+//! Invariant: a subscription hands out no record while a transaction with its offsets ends, and goes back to the committed
+//! offsets unless that one commits. The driver sees to both, so no dropped future skips or repeats a record. A subscription's
+//! lock is taken within the producer's, never the other way round.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use super::{BoxFuture, client::Inner, metrics::Counters, reader::ReaderTask, record::record_methods};
+use crate::{
+    Error, NewRecord, Result, Subscription,
+    driver::{Machine, Owner, Shared, State},
+    io::{Effects, Input, Monotonic, Now, earliest},
+    producer::{SendError, TransactionConfig, TransactionError, TransactionalProducer},
+};
+
+/// How long a producer that is closed tries to end its transaction. The coordinator's timeout does it otherwise.
+const CLOSE_MAX: Duration = Duration::from_secs(15);
+
+/// The settings of [`Transactions`]; made by [`Client::transactions`](crate::Client::transactions). Await it to start.
+///
+/// # Cancel safety
+/// If the future is dropped, the previous owner of the id may be fenced nevertheless.
+#[derive(Clone, Debug)]
+#[must_use = "the producer starts only when this is awaited"]
+pub struct StartTransactions {
+    client: Arc<Inner>,
+    config: TransactionConfig,
+}
+
+impl StartTransactions {
+    pub(super) fn new(client: Arc<Inner>, id: &str) -> Self {
+        Self {
+            config: TransactionConfig { producer: client.settings.producer.clone(), ..TransactionConfig::new(id) },
+            client,
+        }
+    }
+
+    /// A transaction that takes longer is aborted. Until then it holds readers back. The default is one minute.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.config.timeout = timeout;
+        self
+    }
+
+    async fn run(self) -> Result<Transactions> {
+        let Self { client, config } = self;
+        let task = client.drivers.start(TransactionTask {
+            producer: TransactionalProducer::new(client.settings.cluster.clone(), config),
+            ending: None,
+            closes_until: None,
+            is_given_up: false,
+            counters: Arc::clone(&client.drivers.counters),
+        });
+        let deadline = task.now().monotonic + client.settings.timeout;
+        task.wait_for(|state| match state.machine.producer.has_started() {
+            _ if !state.is_open() => Some(Err(Error::Closed)),
+            Ok(true) => Some(Ok(())),
+            Ok(false) => state.has_passed(task.now(), deadline).then(|| {
+                let last =
+                    state.machine.producer.last_failure().unwrap_or("the transaction coordinator does not respond");
+                Err(Error::Start { last: last.to_owned() })
+            }),
+            Err(error) => Some(Err(error.into())),
+        })
+        .await?;
+        Ok(Transactions { task })
+    }
+}
+
+impl IntoFuture for StartTransactions {
+    type Output = Result<Transactions>;
+    type IntoFuture = BoxFuture<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+/// A transactional producer, which runs one transaction after the other. Needs Kauri, or Apache Kafka 4.0 or newer.
+///
+/// ```no_run
+/// # async fn example(kauri: kauri_client::Client) -> kauri_client::Result<()> {
+/// let mut transactions = kauri.transactions("transfers-1").await?;
+/// let mut transaction = transactions.begin().await?;
+/// transaction.send("debits", "5").key("alice").await?;
+/// transaction.send("credits", "5").key("bob").await?;
+/// transaction.commit().await?;
+/// # Ok(()) }
+/// ```
+///
+/// After an error that [is retriable](Error::is_retriable), begin another transaction. Ending a transaction waits for as long
+/// as the coordinator is unreachable, because only the coordinator knows the result.
+#[derive(Debug)]
+pub struct Transactions {
+    task: Owner<TransactionTask>,
+}
+
+/// An open transaction. It aborts if it is dropped.
+#[derive(Debug)]
+#[must_use = "a transaction that is dropped aborts"]
+pub struct Transaction<'a> {
+    task: &'a Shared<TransactionTask>,
+    reader: Option<Arc<Shared<ReaderTask>>>,
+    commits: bool,
+}
+
+/// A record to be added to a transaction; made by [`Transaction::send`].
+///
+/// As a future it ends when the record is in the send buffer. The commit waits for the acknowledgements of all records.
+///
+/// # Errors
+/// If the transaction has failed, the error says why.
+///
+/// # Cancel safety
+/// Cancel safe: a future that is dropped has not added its record.
+#[derive(Debug)]
+#[must_use = "a record is added only when this is awaited"]
+pub struct TransactionSending<'a> {
+    task: &'a Shared<TransactionTask>,
+    topic: &'a str,
+    record: Option<NewRecord<'a>>,
+}
+
+impl Transactions {
+    /// Begins a transaction, once the last one has ended. After an error this producer is of no further use.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a future that is dropped has begun nothing.
+    pub async fn begin(&mut self) -> Result<Transaction<'_>> {
+        self.task
+            .wait_for(|state| match state.is_open() {
+                false => Some(Err(Error::Closed)),
+                true if state.machine.ending.is_some() => None,
+                true => state
+                    .machine
+                    .producer
+                    .begin()
+                    .map(|has_begun| has_begun.then_some(()))
+                    .map_err(Error::from)
+                    .transpose(),
+            })
+            .await?;
+        Ok(Transaction { task: &self.task, reader: None, commits: false })
+    }
+
+    /// Begins a transaction that also commits the offsets of a [transactional](crate::Subscribe::transactional) subscription:
+    /// those of all records that it has handed out since its last transaction ended. If the transaction does not commit, the
+    /// subscription hands them out again. So each record takes effect exactly once.
+    ///
+    /// ```no_run
+    /// # async fn example(kauri: kauri_client::Client) -> kauri_client::Result<()> {
+    /// let mut transactions = kauri.transactions("shouter-1").await?;
+    /// let mut records = kauri.subscribe("words").group("shouters").transactional().await?;
+    /// while let Some(batch) = records.next_batch(1000).await {
+    ///     let batch = batch?;
+    ///     let mut transaction = transactions.begin_with(&records).await?;
+    ///     let copied = async {
+    ///         for record in batch {
+    ///             transaction.send("shouts", record.bytes().to_ascii_uppercase()).await?;
+    ///         }
+    ///         transaction.commit().await
+    ///     };
+    ///     match copied.await {
+    ///         Err(error) if !error.is_retriable() => return Err(error),
+    ///         Ok(()) | Err(_) => {}
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a future that is dropped has begun nothing. The records that were handed out belong to the next transaction.
+    pub async fn begin_with(&mut self, records: &Subscription) -> Result<Transaction<'_>> {
+        let reader = Arc::clone(&records.task);
+        if !reader.with(|state| state.machine.is_transactional) {
+            return Err(Error::Config(
+                "a transaction commits offsets only of a `transactional` subscription".to_owned(),
+            ));
+        }
+        let mut transaction = self.begin().await.inspect_err(|_| {
+            let consumed = reader.hold();
+            reader.release(consumed.is_some());
+        })?;
+        transaction.reader = Some(reader);
+        Ok(transaction)
+    }
+
+    /// How the last transaction ended, for a caller that dropped the future of its commit. `Ok` if there was none.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it changes nothing.
+    pub async fn last_result(&mut self) -> Result<()> {
+        self.task.wait_for(result).await
+    }
+}
+
+impl<'t> Transaction<'t> {
+    /// Adds a record. Await the result, after adding a key or headers if needed.
+    pub fn send<'a>(&'a mut self, topic: &'a str, value: impl Into<NewRecord<'a>>) -> TransactionSending<'a> {
+        TransactionSending { task: self.task, topic, record: Some(value.into()) }
+    }
+
+    /// Commits, after all records are acknowledged.
+    ///
+    /// # Errors
+    /// The transaction has aborted, unless [`Error::may_have_succeeded`]. Then this producer is of no further use, and the next
+    /// one with the same id settles the transaction.
+    ///
+    /// # Cancel safety
+    /// The commit begins with this call, and goes on if the future is dropped. [`Transactions::last_result`] has its result.
+    pub fn commit(mut self) -> impl Future<Output = Result<()>> + use<'t> {
+        self.commits = true;
+        self.task.wait_for(result)
+    }
+
+    /// Aborts, and waits for the coordinator. After an error this producer is of no further use.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the transaction aborts in any case.
+    pub async fn abort(self) -> Result<()> {
+        let task = self.task;
+        drop(self);
+        task.wait_for(result).await.or_else(|error| if error.may_have_succeeded() { Err(error) } else { Ok(()) })
+    }
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        self.task.with(|state| {
+            let (task, now) = (&mut state.machine, self.task.now());
+            let consumed = self.reader.as_ref().and_then(|reader| reader.hold());
+            task.ending = Some(Ending { reader: self.reader.take(), has_offsets: consumed.is_some() });
+            if state.has_ended {
+                return task.settle();
+            }
+            if self.commits {
+                for consumed in consumed.iter() {
+                    for ((topic, partition), offset) in &consumed.offsets {
+                        task.producer.add_offset(now, &consumed.member, topic, *partition, *offset);
+                    }
+                }
+                task.producer.commit(now);
+            } else {
+                task.producer.abort();
+            }
+            state.wake_driver();
+        });
+    }
+}
+
+impl<'a> TransactionSending<'a> {
+    record_methods!();
+}
+
+impl Future for TransactionSending<'_> {
+    type Output = Result<()>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let record = self.record.as_ref().expect("a record is sent once");
+        let sent = std::task::ready!(self.task.poll_for(context, |state| {
+            if !state.is_open() {
+                return Some(Err(Error::Closed));
+            }
+            let task = &mut state.machine;
+            match record.offer(self.topic, |record| task.producer.send(self.task.now(), record)) {
+                Ok((Ok(_), bytes)) => {
+                    task.counters.records_sent.add(1);
+                    task.counters.bytes_sent.add(bytes);
+                    // The first record also starts the transaction's timeout.
+                    if task.producer.wants_poll() {
+                        state.wake_driver();
+                    }
+                    Some(Ok(()))
+                }
+                Ok((Err(SendError::QueueFull), _)) => None,
+                Ok((Err(SendError::NoTransaction), _)) => result(state),
+                Ok((Err(error), _)) => Some(Err(error.into())),
+                Err(error) => Some(Err(error)),
+            }
+        }));
+        self.get_mut().record = None;
+        Poll::Ready(sent)
+    }
+}
+
+/// How the last transaction ended, once it has.
+fn result(state: &mut State<TransactionTask>) -> Option<Result<()>> {
+    let task = &state.machine;
+    if task.producer.is_in_transaction() {
+        return state.has_ended.then(|| Err(TransactionError::Closed.into()));
+    }
+    task.ending.is_none().then(|| Ok(task.producer.ended().cloned().unwrap_or(Ok(()))?))
+}
+
+/// A transaction that the application has committed or dropped.
+#[derive(Debug)]
+struct Ending {
+    reader: Option<Arc<Shared<ReaderTask>>>,
+    has_offsets: bool,
+}
+
+#[derive(Debug)]
+struct TransactionTask {
+    producer: TransactionalProducer,
+    ending: Option<Ending>,
+    closes_until: Option<Monotonic>,
+    is_given_up: bool,
+    counters: Arc<Counters>,
+}
+
+impl TransactionTask {
+    /// The transaction has its result, or will never get one.
+    fn settle(&mut self) {
+        let Some(Ending { reader, has_offsets }) = self.ending.take() else { return };
+        let result = self.producer.ended().unwrap_or(&Err(TransactionError::Closed));
+        match result {
+            Ok(()) => self.counters.transactions_committed.add(1),
+            Err(error) => {
+                self.counters.transactions_failed.add(1);
+                tracing::info!(%error, "a transaction did not commit");
+            }
+        }
+        if let Some(reader) = reader {
+            reader.release(has_offsets && result.is_err());
+        }
+    }
+}
+
+impl Machine for TransactionTask {
+    fn handle(&mut self, now: Now, input: Input) {
+        self.producer.handle(now, input);
+    }
+
+    fn poll(&mut self, now: Now, effects: &mut Effects) {
+        self.producer.poll(now, effects);
+        // The commit speaks for all records.
+        while let Some((_, result)) = self.producer.next_result() {
+            if result.is_ok() { &self.counters.records_acknowledged } else { &self.counters.records_failed }.add(1);
+        }
+        if !self.producer.is_in_transaction() {
+            self.settle();
+        }
+    }
+
+    fn next_deadline(&self) -> Option<Monotonic> {
+        earliest(self.producer.next_deadline(), self.closes_until)
+    }
+
+    fn close(&mut self, now: Now) {
+        self.producer.abort();
+        self.is_given_up = *self.closes_until.get_or_insert(now.monotonic + CLOSE_MAX) <= now.monotonic;
+    }
+
+    fn is_done(&self) -> bool {
+        self.is_given_up || !self.producer.is_in_transaction()
+    }
+
+    fn end(&mut self, _is_intact: bool) {
+        self.settle();
+    }
+}
