@@ -10,14 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kauri_client::{
-    admin::{Balance, NodeIntent},
-    tokio::admin,
-};
+use kauri_client::admin::{Balance, NodeIntent};
 
 use super::{
     Extent,
-    feed::{runtime, sdk_config},
+    feed::{runtime, sdk_client},
     metrics,
     wipe::verify_log,
     writer::Writer,
@@ -90,8 +87,8 @@ pub(super) fn rest(extent: Extent) {
     };
     println!("replicas and MiB of each node: {:?}", shares(&cluster));
     let placement = |cluster: &Cluster| -> Vec<Vec<i32>> {
-        let topics =
-            runtime().block_on(async { admin::Handle::start(sdk_config(cluster), PATIENCE).list_topics().await });
+        let runtime = runtime();
+        let topics = runtime.block_on(sdk_client(&runtime, cluster).admin().operations().list_topics());
         let topics = topics.expect("the cluster answers").into_values().filter_map(Result::ok);
         topics.flat_map(|topic| topic.partitions.into_values()).map(|partition| partition.replicas).collect()
     };
@@ -326,8 +323,9 @@ fn verify(cluster: &mut Cluster, mut writer: Writer) {
 }
 
 fn balance(cluster: &Cluster) -> Balance {
-    let described = async { admin::Handle::start(sdk_config(cluster), PATIENCE).describe_balance(&[]).await };
-    runtime().block_on(described).expect("the cluster has a controller")
+    let runtime = runtime();
+    let admin = sdk_client(&runtime, cluster).admin().timeout(PATIENCE).operations();
+    runtime.block_on(admin.describe_balance(&[])).expect("the cluster has a controller")
 }
 
 /// Runs a command, which must end with this code. Returns standard output, followed by standard error.
