@@ -10,12 +10,7 @@ use std::{
 };
 
 use kauri::testing::{Cluster, Error};
-use kauri_client::{
-    cluster::ClusterConfig,
-    consumer::{ConsumerConfig, Start},
-    producer::{ProducerConfig, ProducerRecord},
-    tokio::{admin, consumer, producer},
-};
+use kauri_client::{Client, connect};
 use tokio::{sync::RwLock, task::JoinSet, time::timeout};
 
 const TOPIC: &str = "orders";
@@ -25,36 +20,26 @@ const SILENCE: Duration = Duration::from_millis(1500);
 /// Tests that look at the whole process take it for writing.
 static PROCESS: RwLock<()> = RwLock::const_new(());
 
-fn config(bootstrap: &str) -> ClusterConfig {
-    let endpoint = |address: &str| {
-        let (host, port) = address.split_once(':').expect("an address has a port");
-        (host.to_owned(), port.parse().expect("a port is a number"))
-    };
-    ClusterConfig::new(bootstrap.split(',').map(endpoint).collect(), "test")
-}
-
 /// Returns the offset.
 async fn send(bootstrap: &str, value: &str) -> i64 {
-    let producer = producer::Handle::start(config(bootstrap), ProducerConfig::default());
-    let record = ProducerRecord { topic: TOPIC, value: Some(value.as_bytes()), ..ProducerRecord::default() };
-    let delivered = producer.send(record).await.expect("there is room").await.expect("it is delivered");
-    delivered.offset.expect("it is acknowledged")
+    let client = connect(bootstrap).await.expect("a node responds");
+    client.send(TOPIC, value).await.expect("it is delivered").offset.expect("it is acknowledged")
 }
 
 /// All values of partition 0.
 async fn values(bootstrap: &str) -> Vec<String> {
-    let consumer = consumer::Handle::start(config(bootstrap), ConsumerConfig::default());
-    consumer.assign(TOPIC, 0, Start::Earliest);
+    let mut records = connect(bootstrap).await.expect("a node responds").subscribe(TOPIC).await.expect("it exists");
     let mut values = Vec::new();
-    for _ in 0..consumer.end_offset(TOPIC, 0, Duration::from_secs(30)).await.expect("the partition has a leader") {
-        let value = consumer.next().await.expect("it is read").value.expect("it has a value");
-        values.push(String::from_utf8_lossy(&value).into_owned());
+    for _ in 0..records.end_offset(TOPIC, 0).await.expect("the partition has a leader") {
+        let record = records.next().await.expect("the subscription is open").expect("it is read");
+        values.push(String::from_utf8_lossy(record.bytes()).into_owned());
     }
     values
 }
 
 async fn responds(address: &str, within: Duration) -> bool {
-    admin::Handle::start(config(address), within).list_topics().await.is_ok()
+    let client = Client::builder(address).timeout(within).connect_lazy().expect("it is an address");
+    client.admin().list_topics().await.is_ok()
 }
 
 /// The address of another node.
@@ -86,8 +71,8 @@ async fn clusters_of_any_size_replicate_to_three_nodes_or_all() {
         let cluster = Cluster::start(nodes).await.unwrap();
         assert_eq!(cluster.bootstrap().split(',').count(), nodes);
         send(&cluster.bootstrap(), "one").await;
-        let topics = admin::Handle::start(config(&cluster.bootstrap()), SILENCE * 20).list_topics().await.unwrap();
-        assert_eq!(topics[TOPIC].as_ref().unwrap().partitions[&0].replicas.len(), nodes.min(3));
+        let topic = connect(cluster.bootstrap()).await.unwrap().admin().describe_topic(TOPIC).await.unwrap();
+        assert_eq!(topic.partitions[&0].replicas.len(), nodes.min(3));
     }
 }
 
@@ -223,7 +208,7 @@ async fn settings_reach_the_nodes() {
     assert_eq!(cluster.leader(TOPIC, 3).await.unwrap(), 1);
     let error = cluster.leader(TOPIC, 4).await.unwrap_err();
     assert_eq!(error.to_string(), "topic orders has no partition 4: it has 4, counted from 0");
-    assert!(matches!(cluster.leader("missing", 0).await, Err(Error::Topic { .. })));
+    assert!(matches!(cluster.leader("missing", 0).await, Err(Error::Client(kauri_client::Error::NoTopic(_)))));
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ mod port;
 
 use std::{collections::BTreeSet, fmt, io, path::Path, time::Duration};
 
-use kauri_client::{admin::AdminError, cluster::ClusterConfig, tokio::admin};
+use kauri_client::{Admin, Client};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
@@ -69,10 +69,8 @@ pub enum Error {
     NodeEnded { node: i32, end: NodeEnd },
     #[error("the nodes were not ready after {} s; their log says what they wait for", PATIENCE.as_secs())]
     NotReady,
-    #[error("topic {topic} cannot be described: {error}")]
-    Topic { topic: String, error: AdminError },
-    #[error("topic {topic} has no partition {partition}: it has {partitions}, counted from 0")]
-    NoPartition { topic: String, partition: i32, partitions: usize },
+    #[error(transparent)]
+    Client(#[from] kauri_client::Error),
     #[error(
         "partition {partition} of {topic} had no healthy leader for {} s: a majority of its replicas must be healthy",
         PATIENCE.as_secs()
@@ -188,7 +186,7 @@ impl Cluster {
             }
             // A node serves once it is registered itself, and may hear of the others a moment later.
             for member in &self.members {
-                let admin = admin(member);
+                let admin = admin(member)?;
                 while !admin.describe_cluster().await.is_ok_and(|known| known.nodes.len() == self.members.len()) {
                     sleep(POLL_PAUSE).await;
                 }
@@ -206,21 +204,18 @@ impl fmt::Debug for Cluster {
 }
 
 /// A new client for each use: one that knows other nodes might ask those.
-fn admin(member: &Member) -> admin::Handle {
-    let address = member.client_port.address;
-    let config = ClusterConfig::new(vec![(address.ip().to_string(), address.port())], "kauri-testing");
-    admin::Handle::start(config, REQUEST_PATIENCE)
+fn admin(member: &Member) -> Result<Admin, Error> {
+    let builder = Client::builder(member.client_port.address.to_string()).client_id("kauri-testing");
+    Ok(builder.timeout(REQUEST_PATIENCE).connect_lazy()?.admin())
 }
 
 /// `None` if the node names no leader, or does not respond in time.
 async fn leader_named_by(member: &Member, topic: &str, partition: i32) -> Result<Option<i32>, Error> {
-    let described = admin(member).describe_topics([topic]).await;
-    match described.and_then(|mut topics| topics.remove(topic).transpose()) {
-        Ok(Some(found)) => match found.partitions.get(&partition) {
-            Some(found) => Ok(found.leader),
-            None => Err(Error::NoPartition { topic: topic.to_owned(), partition, partitions: found.partitions.len() }),
-        },
-        Ok(None) | Err(AdminError::TimedOut { .. }) => Ok(None),
-        Err(error) => Err(Error::Topic { topic: topic.to_owned(), error }),
-    }
+    let partitions = match admin(member)?.describe_topic(topic).await {
+        Ok(found) => found.partitions,
+        Err(error) if error.is_retriable() => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    let missing = || kauri_client::Error::NoPartition { topic: topic.into(), partition, partitions: partitions.len() };
+    Ok(partitions.get(&partition).ok_or_else(missing)?.leader)
 }
