@@ -3,6 +3,7 @@
 //! Each node is a `kauri server` with a configuration file, a data directory and a log in one temporary directory, which
 //! is removed at the end, unless the thread panics.
 
+mod apache_kafka;
 mod node;
 mod power;
 
@@ -17,6 +18,7 @@ pub use kauri_sim::real::free_ports;
 use tempfile::TempDir;
 
 pub use self::{
+    apache_kafka::ApacheKafka,
     node::Node,
     power::{DiskKind, Keep, PowerDisk},
 };

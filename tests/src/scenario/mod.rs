@@ -27,6 +27,7 @@ mod power_cut;
 mod proxy;
 mod recover;
 mod replicas;
+mod sdk;
 mod wipe;
 mod with;
 mod writer;
@@ -62,6 +63,11 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "power-cut", about: "power cuts of one, two and all nodes under writers", run: power_cut::run },
     Scenario { name: "power-cut-planted", about: "what power cuts do to a planted bug", run: power_cut::planted },
     Scenario { name: "power-cut-nats", about: "the same power cuts for NATS JetStream", run: nats::run },
+    Scenario {
+        name: "sdk",
+        about: "what applications do with the SDK, also while a node restarts",
+        run: sdk::on_kauri,
+    },
     Scenario { name: "metrics", about: "what nodes tell Prometheus", run: metrics::run },
     Scenario { name: "memory", about: "much data in and out, with little memory", run: memory::run },
     Scenario {
@@ -97,6 +103,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         ["delivery", ref options @ ..] => return delivery::run(options),
         ["connect", jars] => return connect::run(Extent::Quick, jars),
         ["connect", "--full", jars] => return connect::run(Extent::Full, jars),
+        ["sdk", "--apache-kafka", jars] => return sdk::on_apache_kafka(jars.as_ref()),
         [name] => (name, Extent::Quick),
         [name, "--full"] => (name, Extent::Full),
         _ => return usage(),
@@ -126,6 +133,9 @@ fn usage() -> ExitCode {
     );
     eprintln!(
         "kauri-tests delivery [--minutes N] [--seed N] --sender NAME COMMAND... --member NAME COMMAND...\n  producers and groups under faults, while topics change; what was reported is compared with what is stored"
+    );
+    eprintln!(
+        "kauri-tests sdk --apache-kafka JARS\n  the scenario sdk on Apache Kafka, whose jars are in this directory"
     );
     eprintln!(
         "kauri-tests with N -- COMMAND...\n  runs a command beside a cluster of N processes; KAURI_BOOTSTRAP has its addresses"

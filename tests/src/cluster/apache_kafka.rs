@@ -1,0 +1,128 @@
+//! Clusters of Apache Kafka, whose brokers can be killed and started again.
+//!
+//! Each node is a combined broker and controller, with its files in one temporary directory. That is removed at the end, unless
+//! the thread panics.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use tempfile::TempDir;
+
+use super::{READY_PATIENCE, free_ports};
+use crate::{
+    kafka::{self, Connection},
+    patience::until,
+};
+
+/// Any 16 bytes, in base 64.
+const CLUSTER_ID: &str = "a2F1cmkta2Fma2EtdGVzdA";
+
+/// Nodes with the ids 1, 2, and so on.
+#[derive(Debug)]
+pub struct ApacheKafka {
+    jars: PathBuf,
+    addresses: Vec<String>,
+    processes: Vec<Option<Child>>,
+    directory: TempDir,
+}
+
+impl ApacheKafka {
+    /// Waits until every broker knows all. `jars` is the directory that `tests/apache-kafka/fetch` has filled, and `properties`
+    /// are further lines for each broker.
+    pub fn start(jars: &Path, nodes: usize, properties: &str) -> Self {
+        let addresses: Vec<String> = free_ports(2 * nodes).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let (clients, controllers) = addresses.split_at(nodes);
+        let voters: Vec<String> = (1..).zip(controllers).map(|(id, address)| format!("{id}@{address}")).collect();
+        let directory = TempDir::with_prefix("kauri-tests-kafka-").expect("a temporary directory can be made");
+        let mut cluster = Self { jars: jars.to_owned(), addresses: clients.to_vec(), processes: Vec::new(), directory };
+        let (voters, majority) = (voters.join(","), nodes / 2 + 1);
+        for (id, (client, controller)) in (1..).zip(clients.iter().zip(controllers)) {
+            let text = format!(
+                "process.roles=broker,controller\nnode.id={id}\ncontroller.quorum.voters={voters}\n\
+                 listeners=PLAINTEXT://{client},CONTROLLER://{controller}\ncontroller.listener.names=CONTROLLER\n\
+                 log.dirs={}\ndefault.replication.factor={nodes}\nmin.insync.replicas={majority}\n\
+                 offsets.topic.replication.factor={nodes}\ntransaction.state.log.replication.factor={nodes}\n\
+                 transaction.state.log.min.isr={majority}\n{properties}\n",
+                cluster.file(id, "data").display()
+            );
+            fs::write(cluster.file(id, "properties"), text).expect("a temporary directory takes files");
+            let mut format = cluster.java(id, "kafka.tools.StorageTool");
+            format.args(["format", "--cluster-id", CLUSTER_ID, "--config"]).arg(cluster.file(id, "properties"));
+            cluster.processes.push(Some(format.spawn().expect("java can be started")));
+        }
+        for id in 1..=cluster.processes.len() as i32 {
+            let status = cluster.process(id).take().expect("it was started").wait().expect("a child can be waited for");
+            assert!(status.success(), "the storage of broker {id} cannot be formatted");
+            cluster.restart(id);
+        }
+        cluster.wait_until_ready();
+        cluster
+    }
+
+    /// For clients: all addresses, with commas.
+    pub fn bootstrap(&self) -> String {
+        self.addresses.join(",")
+    }
+
+    /// kill -9.
+    pub fn kill(&mut self, id: i32) {
+        let mut process = self.process(id).take().expect("a broker that is killed runs");
+        process.kill().expect("a child can be killed");
+        process.wait().expect("a child can be waited for");
+    }
+
+    /// Starts a broker that does not run, and does not wait for it.
+    pub fn restart(&mut self, id: i32) {
+        let process = self.java(id, "kafka.Kafka").arg(self.file(id, "properties")).spawn();
+        assert!(self.process(id).replace(process.expect("java can be started")).is_none(), "broker {id} runs already");
+    }
+
+    fn wait_until_ready(&mut self) {
+        let knows_all = |address: &String| {
+            Connection::open(address)
+                .and_then(|mut connection| kafka::metadata(&mut connection, &[]))
+                .is_ok_and(|metadata| metadata.brokers.len() == self.addresses.len())
+        };
+        until("Apache Kafka serves", 3 * READY_PATIENCE, || {
+            for process in self.processes.iter_mut().flatten() {
+                assert_eq!(process.try_wait().expect("a child can be waited for"), None, "a broker has ended");
+            }
+            self.addresses.iter().all(knows_all).then_some(())
+        });
+    }
+
+    fn java(&self, id: i32, class: &str) -> Command {
+        let log = File::options().create(true).append(true).open(self.file(id, "log")).expect("a log can be opened");
+        let mut command = Command::new("java");
+        // These brokers live for a minute: the optimising compiler would only take processors from them.
+        command.args(["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
+        command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]).arg(self.jars.join("*")).arg(class);
+        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor can be cloned")).stderr(log);
+        command
+    }
+
+    fn process(&mut self, id: i32) -> &mut Option<Child> {
+        &mut self.processes[id as usize - 1]
+    }
+
+    fn file(&self, id: i32, extension: &str) -> PathBuf {
+        self.directory.path().join(format!("broker-{id}.{extension}"))
+    }
+}
+
+impl Drop for ApacheKafka {
+    fn drop(&mut self) {
+        for process in self.processes.iter_mut().flatten() {
+            // It may have ended by itself.
+            drop(process.kill());
+            drop(process.wait());
+        }
+        if std::thread::panicking() {
+            self.directory.disable_cleanup(true);
+            eprintln!("data and logs of Apache Kafka are kept in {}", self.directory.path().display());
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! What applications do with the SDK, on Kauri and on Apache Kafka.
+//!
+//! Invariant: the checks do not know which of the two they run on. They repeat a call only where the SDK's documentation says
+//! that a broker's description may lag behind a change, or that a transaction may abort.
+
+mod admin;
+mod groups;
+mod records;
+mod restart;
+mod transactions;
+
+use std::{
+    fmt::Debug,
+    path::Path,
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+use kauri_client::{Client, NewTopic, Record, Result, Subscription};
+use tokio::{
+    runtime::Builder,
+    time::{sleep, timeout},
+};
+
+use super::Extent;
+use crate::cluster::{ApacheKafka, Cluster};
+
+/// For one check, on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(180);
+/// For one record, or for a description to show a change.
+const STEP_PATIENCE: Duration = Duration::from_secs(60);
+/// With three partitions of each internal topic, every broker is a coordinator. The other lines shorten waits.
+const KAFKA_PROPERTIES: &str = "offsets.topic.num.partitions=3\ntransaction.state.log.num.partitions=3\n\
+                                group.initial.rebalance.delay.ms=0\nbroker.heartbeat.interval.ms=500\n\
+                                broker.session.timeout.ms=6000";
+
+/// A cluster of either kind.
+trait Brokers {
+    fn bootstrap(&self) -> String;
+    fn kill(&mut self, id: i32);
+    fn restart(&mut self, id: i32);
+}
+
+pub(super) fn on_kauri(_: Extent) {
+    run(|nodes, creates| {
+        Cluster::start_with(nodes, &format!("auto_create_topics = {creates}\ngroup_initial_rebalance_delay_ms = 0"))
+    });
+}
+
+pub(super) fn on_apache_kafka(jars: &Path) -> ExitCode {
+    run(|nodes, creates| {
+        ApacheKafka::start(jars, nodes, &format!("{KAFKA_PROPERTIES}\nauto.create.topics.enable={creates}"))
+    });
+    println!("sdk on Apache Kafka: passed");
+    ExitCode::SUCCESS
+}
+
+/// `start` takes the number of brokers, and whether they create missing topics.
+fn run<B: Brokers>(start: impl Fn(usize, bool) -> B) {
+    let mut brokers = start(3, true);
+    let bootstrap = &brokers.bootstrap();
+    check("keys, headers, timestamps and tombstones", records::fields(bootstrap));
+    check("all compressions, written and read", records::compressions(bootstrap));
+    check("starts, seeks and offsets out of range", records::positions(bootstrap));
+    check("acknowledgements and refused records", records::refusals(bootstrap));
+    check("missing topics, where brokers create them", records::created_topics(bootstrap));
+    check("topics and their configuration", admin::topics(bootstrap));
+    check("commits and their administration", groups::commits(bootstrap));
+    check("rebalances with all assignors", groups::rebalances(bootstrap));
+    check("static members", groups::static_members(bootstrap));
+    check("commit, abort and isolation", transactions::isolation(bootstrap));
+    check("fenced producers", transactions::fencing(bootstrap));
+    check("offsets in transactions", transactions::offsets(bootstrap));
+    check("exactly once while a broker is killed and restarted", restart::run(&mut brokers));
+    drop(brokers);
+    let brokers = start(1, false);
+    check("missing topics, where brokers refuse them", records::refused_topics(&brokers.bootstrap()));
+}
+
+fn check(name: &str, steps: impl Future<Output = Result<()>>) {
+    let began = Instant::now();
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime can be made");
+    match runtime.block_on(async { timeout(PATIENCE, steps).await }) {
+        Ok(Ok(())) => println!("{:5.1} s  {name}", began.elapsed().as_secs_f64()),
+        Ok(Err(error)) => panic!("{name}: {error:?}"),
+        Err(_) => panic!("{name}: no end within {PATIENCE:?}"),
+    }
+}
+
+/// A client that creates no topics by itself, and a new topic. Callers use it at once, before all brokers may know it.
+async fn with_topic(bootstrap: &str, topic: &str, partitions: i32) -> Result<Client> {
+    let client = Client::builder(bootstrap).create_topics(false).connect().await?;
+    client.admin().create_topic(NewTopic::new(topic).partitions(partitions)).await?;
+    Ok(client)
+}
+
+async fn next(records: &mut Subscription) -> Result<Record> {
+    let Ok(next) = timeout(STEP_PATIENCE, records.next()).await else {
+        let assignment = records.assignment();
+        let stalls: Vec<_> = assignment.iter().map(|(topic, partition)| records.stalled(topic, *partition)).collect();
+        panic!("no record came from {assignment:?}: {stalls:?}");
+    };
+    next.expect("the subscription is open")
+}
+
+/// The values of the next records.
+async fn texts(records: &mut Subscription, count: usize) -> Result<Vec<String>> {
+    let mut texts = Vec::new();
+    for _ in 0..count {
+        texts.push(next(records).await?.text()?.to_owned());
+    }
+    Ok(texts)
+}
+
+/// Waits until a description shows a change.
+async fn shows<T: Debug + PartialEq>(expected: T, describe: impl AsyncFn() -> Result<T>) {
+    let began = Instant::now();
+    loop {
+        let found = describe().await;
+        if found.as_ref() == Ok(&expected) {
+            return;
+        }
+        assert!(began.elapsed() < STEP_PATIENCE, "expected {expected:?}, and found {found:?}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+impl Brokers for Cluster {
+    fn bootstrap(&self) -> String {
+        Self::bootstrap(self)
+    }
+
+    fn kill(&mut self, id: i32) {
+        self.node(id).kill();
+    }
+
+    fn restart(&mut self, id: i32) {
+        self.node(id).start();
+    }
+}
+
+impl Brokers for ApacheKafka {
+    fn bootstrap(&self) -> String {
+        Self::bootstrap(self)
+    }
+
+    fn kill(&mut self, id: i32) {
+        Self::kill(self, id);
+    }
+
+    fn restart(&mut self, id: i32) {
+        Self::restart(self, id);
+    }
+}
