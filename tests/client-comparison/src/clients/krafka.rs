@@ -1,0 +1,60 @@
+//! krafka, with its default features.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krafka::{ConsumerRecord, Kafka, Record, consumer::AutoOffsetReset};
+
+use super::{BATCH_BYTES, Client, Consumer, FETCH_PARTITION_BYTES, PARTITIONS, Producer, Result, in_turn, number};
+
+pub struct Krafka(krafka::producer::Producer, String);
+
+/// `poll` hands out up to 500 records for the price of one call.
+pub struct Polling(krafka::consumer::Consumer, std::vec::IntoIter<ConsumerRecord>);
+
+impl Client for Krafka {
+    type Producer = Self;
+    type Consumer = Polling;
+
+    async fn producer(bootstrap: &str, topic: &str, linger: Duration) -> Result<Self> {
+        let kafka = Kafka::builder(bootstrap).connect().await?;
+        Ok(Self(kafka.producer().linger(linger).batch_size(BATCH_BYTES).build().await?, topic.to_owned()))
+    }
+
+    async fn consumer(bootstrap: &str, topic: &str) -> Result<Polling> {
+        let builder = Kafka::builder(bootstrap).connect().await?.consumer_without_group();
+        let builder = builder.max_partition_fetch_bytes(FETCH_PARTITION_BYTES as i32);
+        let consumer = builder.auto_offset_reset(AutoOffsetReset::Earliest).build().await?;
+        consumer.assign(topic, (0..PARTITIONS).collect()).await?;
+        Ok(Polling(consumer, Vec::new().into_iter()))
+    }
+}
+
+impl Producer for Krafka {
+    async fn send(&self, partition: i32, value: Bytes) -> Result<()> {
+        self.0.send(Record::new(&self.1, value).partition(partition)).await?;
+        Ok(())
+    }
+
+    async fn send_many(&self, value: &Bytes, each: usize) -> Result<()> {
+        let mut deliveries = Vec::new();
+        for partition in in_turn(each) {
+            deliveries.push(self.0.enqueue(Record::new(&self.1, value.clone()).partition(partition)).await?);
+        }
+        for delivery in deliveries {
+            delivery.await?;
+        }
+        Ok(())
+    }
+}
+
+impl Consumer for Polling {
+    async fn next(&mut self) -> Result<usize> {
+        loop {
+            if let Some(record) = self.1.next() {
+                return number(record.value.as_deref());
+            }
+            self.1 = self.0.poll(Duration::from_secs(1)).await?.into_iter();
+        }
+    }
+}
