@@ -78,6 +78,7 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
         (Key::Balance, "suggest", "\"suggest\""),
         (Key::ReplaceDownAfter, "60000", "60_000"),
         (Key::MoveBytesPerSecond, "1000000", "1_000_000"),
+        (Key::NewestFeatureLevel, "1", "1"),
         (Key::AutoCreateTopics, "false", "false"),
         (Key::DefaultPartitions, "4", "4"),
         (Key::DefaultReplicationFactor, "2", "2"),

@@ -67,7 +67,7 @@ pub enum Error {
     /// So many records have failed since the last flush.
     Flush {
         failed: u64,
-        last: Box<Error>,
+        last: Box<Self>,
     },
     /// One partition of a subscription has stopped. The others go on.
     Partition(PartitionError),

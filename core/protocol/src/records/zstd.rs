@@ -145,7 +145,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::*;
+    use super::{BatchError, Compression, reference, rust};
 
     fn all(reader: &mut dyn Read) -> Result<Vec<u8>, BatchError> {
         let mut bytes = Vec::new();
