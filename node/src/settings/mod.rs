@@ -12,10 +12,12 @@ mod nearest;
 mod security;
 mod server;
 
+pub(crate) use self::nearest::nearest;
+#[cfg(feature = "cli")]
+pub(crate) use self::server::meant;
 pub use self::{
     key::Key,
     layer::{Layer, Origin},
     security::SecuritySettings,
     server::{LogFormat, LogLevel, ServerSettings, SettingsError, UnknownName},
 };
-pub(crate) use self::{nearest::nearest, server::meant};
