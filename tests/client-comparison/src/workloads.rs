@@ -43,7 +43,9 @@ pub async fn produce<C: Client>(bootstrap: &str, topic: &str, records: usize) ->
     let figures = meter.stop(each * PARTITIONS as usize);
     let offsets = admin.offsets(topic).await?;
     if offsets.values().any(|range| range.end != each as i64 + 1) {
-        return Err(format!("each partition should hold {each} records and one, but the offsets are {offsets:?}").into());
+        return Err(
+            format!("each partition should hold {each} records and one, but the offsets are {offsets:?}").into()
+        );
     }
     Ok(figures)
 }

@@ -55,7 +55,8 @@ impl Producer for Rdkafka {
     }
 
     async fn send_many(&self, value: &Bytes, each: usize) -> Result<()> {
-        let deliveries: Vec<_> = in_turn(each).map(|partition| self.enqueue(partition, value)).collect::<Result<_>>()?;
+        let deliveries: Vec<_> =
+            in_turn(each).map(|partition| self.enqueue(partition, value)).collect::<Result<_>>()?;
         for delivery in deliveries {
             delivery.await?.map_err(|(error, _)| error)?;
         }
