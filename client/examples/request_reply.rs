@@ -1,0 +1,143 @@
+//! Request and reply over two topics. A header with a random id ties each reply to its request.
+//!
+//! A call returns the reply to its own request, or an error. A request may be served twice, and also after its call has timed out.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use kauri_client::{Builder, Bytes, Client, Record, Start};
+use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
+use uuid::Uuid;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const REQUESTS: &str = "shout.requests";
+const REPLIES: &str = "shout.replies";
+const ID: &str = "correlation-id";
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["serve"] => serve(Builder::from_env()?.connect().await?).await,
+        ["call", text] => {
+            let (caller, receiving) = Caller::start(Builder::from_env()?.connect().await?).await?;
+            tokio::select! {
+                reply = caller.call(text, Duration::from_secs(30)) => println!("{}", reply?.text()?),
+                ended = receiving => ended??,
+            }
+            Ok(())
+        }
+        _ => Err("usage: request-reply serve | request-reply call TEXT".into()),
+    }
+}
+
+/// Replies in upper case. Several servers share the partitions of the requests.
+async fn serve(kauri: Client) -> Result<()> {
+    let mut requests = kauri.subscribe(REQUESTS).group("shouters").await?;
+    while let Some(request) = requests.next().await {
+        let request = request?;
+        // The request counts as processed only after this acknowledgement.
+        kauri.send(REPLIES, request.bytes().to_ascii_uppercase()).header(ID, request.header(ID)).await?;
+    }
+    Ok(())
+}
+
+type Waiting = Mutex<BTreeMap<Bytes, oneshot::Sender<Record>>>;
+
+/// One is enough for a process: its clones make any number of calls at a time.
+#[derive(Clone)]
+struct Caller {
+    kauri: Client,
+    waiting: Arc<Waiting>,
+}
+
+impl Caller {
+    /// The task receives the replies until the client is closed. If it ends with an error, no call gets a reply any more.
+    async fn start(kauri: Client) -> Result<(Self, JoinHandle<Result<()>>)> {
+        // Without a group every caller sees every reply. Once this returns, no later reply is missed.
+        let mut replies = kauri.subscribe(REPLIES).start(Start::Latest).await?;
+        let caller = Self { kauri, waiting: Arc::default() };
+        let waiting = Arc::clone(&caller.waiting);
+        let receiving = tokio::spawn(async move {
+            while let Some(reply) = replies.next().await {
+                let reply = reply?;
+                // Nobody waits for a duplicate, a late reply, or that of another process.
+                if let Some(call) = reply.header(ID).and_then(|id| waiting.lock().unwrap().remove(&id)) {
+                    let _ = call.send(reply);
+                }
+            }
+            Ok(())
+        });
+        Ok((caller, receiving))
+    }
+
+    async fn call(&self, request: &str, patience: Duration) -> Result<Record> {
+        let id = Bytes::from(Uuid::new_v4().to_string());
+        let (sender, reply) = oneshot::channel();
+        // The reply may arrive before the request's acknowledgement.
+        self.waiting.lock().unwrap().insert(id.clone(), sender);
+        let _entry = RemoveOnDrop(&self.waiting, &id);
+        let exchange = async {
+            self.kauri.send(REQUESTS, request).header(ID, &id).await?;
+            Ok(reply.await?)
+        };
+        timeout(patience, exchange).await.map_err(|_| "no reply in time; the request may still be served")?
+    }
+}
+
+/// Forgets a call however it ends, also if its future is dropped.
+struct RemoveOnDrop<'a>(&'a Waiting, &'a Bytes);
+
+impl Drop for RemoveOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.lock().unwrap().remove(self.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kauri::testing::Cluster;
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn concurrent_calls_get_their_own_replies_while_a_node_dies() -> Result<()> {
+        let cluster = Cluster::builder().nodes(3).set("default_partitions", 3).start().await?;
+        let connect = || kauri_client::connect(cluster.bootstrap());
+        let callers = [Caller::start(connect().await?).await?.0, Caller::start(connect().await?).await?.0];
+        tokio::spawn(serve(connect().await?));
+        assert_eq!(callers[0].call("first", PATIENCE).await?.text()?, "FIRST");
+        let leader = cluster.leader(REPLIES, 0).await?;
+
+        let call = |number: usize| {
+            let caller = callers[number % 2].clone();
+            tokio::spawn(async move { caller.call(&format!("call {number}"), PATIENCE).await })
+        };
+        let calls: Vec<_> = (0..40).map(call).collect();
+        for (number, call) in calls.into_iter().enumerate() {
+            assert_eq!(call.await??.text()?, format!("CALL {number}"));
+            cluster.kill(leader);
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_late_reply_is_not_taken_for_that_of_the_next_call() -> Result<()> {
+        let cluster = Cluster::start(1).await?;
+        let kauri = kauri_client::connect(cluster.bootstrap()).await?;
+        let (caller, _) = Caller::start(kauri.clone()).await?;
+        assert!(caller.call("early", Duration::from_millis(50)).await.is_err());
+        assert!(caller.waiting.lock().unwrap().is_empty());
+
+        tokio::spawn(serve(kauri.clone()));
+        assert_eq!(caller.call("next", PATIENCE).await?.text()?, "NEXT");
+        assert_eq!(kauri.subscribe(REPLIES).await?.next().await.unwrap()?.text()?, "EARLY");
+        Ok(())
+    }
+}

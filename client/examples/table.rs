@@ -1,0 +1,131 @@
+//! A table in memory that follows a compacted topic. A record sets its key, and a tombstone deletes it.
+//!
+//! The table is handed out only once it holds every change that was acknowledged before loading began.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kauri_client::{Builder, Bytes, Client, Error, NewTopic, Payload, Result, Subscription};
+use tokio::time::timeout;
+
+const TOPIC: &str = "prices";
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let kauri = Builder::from_env()?.connect().await?;
+    // Sending or subscribing would create a topic that is not compacted.
+    kauri.admin().ensure_topic(topic()).await?;
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["set", key, value] => drop(kauri.send(TOPIC, value).key(key).await?),
+        ["delete", key] => drop(kauri.send(TOPIC, Payload::NULL).key(key).await?),
+        ["watch"] => {
+            let mut table = Table::load(&kauri).await?;
+            // A service reports itself ready here.
+            loop {
+                println!("{:?}", table.rows);
+                table.apply_next().await?;
+            }
+        }
+        _ => return Err("usage: table set KEY VALUE | table delete KEY | table watch".into()),
+    }
+    Ok(())
+}
+
+fn topic() -> NewTopic {
+    NewTopic::new(TOPIC).partitions(3).config("cleanup.policy", "compact")
+}
+
+struct Table {
+    rows: BTreeMap<Bytes, Bytes>,
+    changes: Subscription,
+}
+
+impl Table {
+    async fn load(kauri: &Client) -> Result<Self> {
+        // No group: every process needs all partitions, from their start.
+        let mut table = Self { rows: BTreeMap::new(), changes: kauri.subscribe(TOPIC).await? };
+        // These are the high watermarks. `Subscription::end_offset` would stop at the first open transaction.
+        for (partition, offsets) in kauri.admin().offsets(TOPIC).await? {
+            while table.changes.position(TOPIC, partition).is_none_or(|position| position < offsets.end) {
+                // The position also advances without a record, over transaction markers and aborted records.
+                timeout(Duration::from_millis(50), table.apply_next()).await.unwrap_or(Ok(()))?;
+            }
+        }
+        Ok(table)
+    }
+
+    /// Waits for one change. Cancel safe, so it can be a branch of `select!`.
+    async fn apply_next(&mut self) -> Result<()> {
+        let record = self.changes.next().await.ok_or(Error::Closed)??;
+        match (record.key, record.value) {
+            // Keys and values are slices of a whole fetch response, which a row would keep in memory.
+            (Some(key), Some(value)) => self.rows.insert(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)),
+            (Some(key), None) => self.rows.remove(&key),
+            // Written before the topic was compacted.
+            (None, _) => None,
+        };
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kauri::testing::Cluster;
+    use kauri_client::NewRecord;
+
+    use super::*;
+
+    type TestResult = Result<(), Box<dyn std::error::Error>>;
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn a_loaded_table_holds_every_acknowledged_change_after_compaction_and_the_loss_of_a_node() -> TestResult {
+        let cluster = Cluster::builder().nodes(3).set("compaction_check_interval_ms", 100).start().await?;
+        let kauri = kauri_client::connect(cluster.bootstrap()).await?;
+        kauri.admin().create_topic(topic().config("max.compaction.lag.ms", "1")).await?;
+        let item = |number: u32| format!("item {number}");
+        kauri.send_all(TOPIC, (0..3000).map(|at| NewRecord::new(at.to_string()).key(item(at % 100)))).await?;
+        kauri.send_all(TOPIC, (50..100).map(|at| NewRecord::new(Payload::NULL).key(item(at)))).await?;
+        let mut expected: BTreeMap<Bytes, Bytes> =
+            (0..50).map(|at| (item(at).into(), (2900 + at).to_string().into())).collect();
+        let compacted = async {
+            while kauri.subscribe(TOPIC).partitions([0]).await?.next().await.unwrap()?.offset == 0 {}
+            Ok::<_, Error>(())
+        };
+        timeout(PATIENCE, compacted).await??;
+
+        // This partition ends with a marker, which is no record.
+        let mut transactions = kauri.transactions("pricing").await?;
+        let mut transaction = transactions.begin().await?;
+        transaction.send(TOPIC, "7").key("apples").await?;
+        transaction.commit().await?;
+        expected.insert("apples".into(), "7".into());
+
+        cluster.kill(cluster.leader(TOPIC, 0).await?);
+        let mut table = timeout(PATIENCE, Table::load(&kauri)).await??;
+        assert_eq!(table.rows, expected);
+
+        kauri.send(TOPIC, Payload::NULL).key("apples").await?;
+        timeout(PATIENCE, table.apply_next()).await??;
+        assert_eq!(table.rows.get("apples".as_bytes()), None);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn loading_waits_for_a_change_behind_an_open_transaction() -> TestResult {
+        let cluster = Cluster::start(1).await?;
+        let kauri = kauri_client::connect(cluster.bootstrap()).await?;
+        kauri.admin().create_topic(topic()).await?;
+        let mut transactions = kauri.transactions("pricing").await?;
+        let mut transaction = transactions.begin().await?;
+        transaction.send(TOPIC, "0").key("pears").partition(0).await?;
+        timeout(PATIENCE, kauri.subscribe(TOPIC).read_uncommitted().await?.next()).await?;
+        kauri.send(TOPIC, "7").key("apples").partition(0).await?;
+
+        let mut loading = std::pin::pin!(Table::load(&kauri));
+        assert!(timeout(Duration::from_millis(500), &mut loading).await.is_err(), "it is ready without the apples");
+        transaction.abort().await?;
+        assert_eq!(timeout(PATIENCE, loading).await??.rows, [("apples".into(), "7".into())].into());
+        Ok(())
+    }
+}
