@@ -98,7 +98,7 @@ fn numbered_from(plan: &Plan, first: usize, suffix: &str) -> Vec<Box<dyn Client>
     }
     for (number, transactor) in (first..).zip(&plan.workload.transactors) {
         clients.push(match transactor.client {
-            ClientKind::Sdk => Box::new(sdk::copier::Copiers::new(plan, number, transactor.pause, suffix)),
+            ClientKind::Sdk => Box::new(sdk::services::Services::new(plan, number, transactor.pause, suffix)),
             ClientKind::Plain => {
                 Box::new(Errands::new(plain::transactor::Transactor::new(plan, number, suffix), transactor.pause))
             }

@@ -4,9 +4,11 @@
 //! SDK's own driver does not decide as well.
 
 pub(super) mod consumer;
-pub(super) mod copier;
+mod ledger;
 pub(super) mod member;
+mod process;
 pub(super) mod producer;
+pub(super) mod services;
 
 use std::time::Duration;
 
@@ -108,6 +110,12 @@ impl Sockets {
     /// For one of several processes on a machine, each with its own number.
     fn of_process(number: u32) -> Self {
         Self { process: number << 20, ..Self::default() }
+    }
+
+    /// For one of several drivers in a process.
+    fn another(&mut self) -> Self {
+        self.process += 1;
+        Self { process: self.process, ..Self::default() }
     }
 
     fn has(&self, input: &ClientInput) -> bool {

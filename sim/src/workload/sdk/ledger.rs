@@ -1,0 +1,130 @@
+//! What the SDK has told the [services](super::services), and what they have read.
+//!
+//! Invariants:
+//! - A record is in the input once at most. It is there if its send, a later flush or the close succeeded, and it is not if its
+//!   error says that it was not written.
+//! - The worker never gets a record before it has processed those in front of it.
+//! - The output has the records of each input partition once and in their order.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use kauri_client::{Delivered, Record, Result};
+
+use crate::history::History;
+
+/// Partitions of the input topic.
+pub(super) const INPUTS: usize = 3;
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// Most clocks may leap so far that a group's offsets expire, and records are rightly copied again.
+    pub(super) may_expire: bool,
+    pub(super) has_topics: bool,
+    pub(super) heals: bool,
+    /// The writer has ended.
+    pub(super) is_written: bool,
+    next_number: u64,
+    /// The partition and offset of a record by its number; `None` if it was not written.
+    places: BTreeMap<u64, Option<(i32, i64)>>,
+    processed_numbers: BTreeSet<u64>,
+    /// Records that must be in the input, and are not processed yet.
+    missing: BTreeSet<u64>,
+    /// For each input partition: the offset behind the last processed record, and behind the last one in the output.
+    processed: [i64; INPUTS],
+    copied: [i64; INPUTS],
+    /// For the history: whether faults explain it, and what happened.
+    reports: Vec<(bool, String)>,
+    last_report: String,
+}
+
+impl Ledger {
+    pub(super) fn new(may_expire: bool) -> Self {
+        Self { may_expire, ..Self::default() }
+    }
+
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.next_number += 1;
+        self.next_number
+    }
+
+    pub(super) fn sent(&mut self, number: u64, result: &Result<Delivered>) {
+        match result {
+            Ok(delivered) => {
+                self.flushed([number]);
+                delivered.offset.into_iter().for_each(|offset| self.place(number, Some((delivered.partition, offset))));
+            }
+            Err(error) if error.may_have_succeeded() => {}
+            Err(_) => self.place(number, None),
+        }
+    }
+
+    pub(super) fn flushed(&mut self, numbers: impl IntoIterator<Item = u64>) {
+        self.missing.extend(numbers.into_iter().filter(|number| !self.processed_numbers.contains(number)));
+    }
+
+    pub(super) fn process(&mut self, record: &Record) {
+        let Ok(number) = record.bytes().try_into().map(u64::from_be_bytes) else {
+            return self.report(false, format!("the input has {record:?}"));
+        };
+        self.place(number, Some((record.partition, record.offset)));
+        self.missing.remove(&number);
+        self.processed_numbers.insert(number);
+        let next = self.processed[record.partition as usize];
+        if record.offset > next {
+            let Record { offset, partition, .. } = record;
+            self.report(false, format!("the worker gets offset {offset} of input {partition}, and {next} is not processed"));
+        }
+        self.processed[record.partition as usize] = next.max(record.offset + 1);
+    }
+
+    pub(super) fn read_copy(&mut self, record: &Record) {
+        let (Some(&[input]), Ok(offset)) = (record.key.as_deref(), record.bytes().try_into().map(i64::from_be_bytes))
+        else {
+            return self.report(false, format!("the output has {record:?}"));
+        };
+        let next = self.copied[usize::from(input)];
+        if offset > next || offset < next && !self.may_expire {
+            let at = record.offset;
+            self.report(false, format!("the output has offset {offset} of input {input} at {at}, where {next} is next"));
+        }
+        self.copied[usize::from(input)] = next.max(offset + 1);
+    }
+
+    pub(super) fn report(&mut self, is_explained: bool, what: String) {
+        self.reports.push((is_explained, what));
+    }
+
+    pub(super) fn tell(&mut self, name: &str, history: &mut History) {
+        for (is_explained, what) in self.reports.drain(..) {
+            match is_explained {
+                true => history.note(|| format!("{name}: {what}")),
+                false => history.refuse(format!("{name}: {what}")),
+            }
+            self.last_report = what;
+        }
+    }
+
+    /// Whether everything that was written is processed and copied.
+    pub(super) fn is_complete(&self) -> bool {
+        let is_copied = self.processed.iter().zip(self.copied).all(|(processed, copied)| copied >= *processed);
+        self.is_written && self.missing.is_empty() && is_copied
+    }
+
+    fn place(&mut self, number: u64, place: Option<(i32, i64)>) {
+        if let Some(known) = self.places.insert(number, place).filter(|known| *known != place) {
+            self.report(false, format!("record {number} has the partition and offset {known:?}, and also {place:?}"));
+        }
+    }
+}
+
+impl fmt::Display for Ledger {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { is_written, missing, processed, copied, last_report, .. } = self;
+        let (writer, missing) = (if *is_written { "has ended" } else { "goes on" }, missing.len());
+        write!(f, "the writer {writer}; {missing} written records are not processed; ")?;
+        write!(f, "{processed:?} are processed and {copied:?} copied; the last error was {last_report:?}")
+    }
+}

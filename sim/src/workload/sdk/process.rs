@@ -1,0 +1,235 @@
+//! A process that runs an async program on the SDK's handles, in virtual time.
+//!
+//! Owns the program's future, its drivers and their sockets. Invariant: a future or a driver is polled only after its waker, an
+//! input or its deadline asked for that, as on tokio. So a lost wake-up in the SDK stops the program, and the run does not heal.
+
+use std::{
+    future::{pending, poll_fn},
+    pin::{Pin, pin},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, Wake, Waker},
+};
+
+use kauri_client::{
+    driver::{Driver, Host},
+    io::Now,
+};
+
+use super::{Sockets, instant, now};
+use crate::{
+    client::{ClientEffects, ClientInput},
+    time::{Instant, Span},
+};
+
+/// More turns at one instant are a busy loop.
+const TURNS_MAX: usize = 100_000;
+
+type Main = Pin<Box<dyn Future<Output = ()>>>;
+
+/// What a program has instead of tokio.
+#[derive(Clone, Default)]
+pub(super) struct Runtime(Arc<Mutex<Requests>>);
+
+#[derive(Default)]
+struct Requests {
+    now: Instant,
+    spawned: Vec<Driver>,
+    /// The end of the program's earliest sleep.
+    alarm: Option<Instant>,
+    paused_until: Option<Instant>,
+    has_crashed: bool,
+}
+
+impl Runtime {
+    pub(super) async fn sleep(&self, span: Span) {
+        let until = self.requests().now + span;
+        poll_fn(|_| {
+            let mut requests = self.requests();
+            if until <= requests.now {
+                return Poll::Ready(());
+            }
+            requests.alarm = Some(requests.alarm.map_or(until, |alarm| alarm.min(until)));
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Polls the future at least once, and drops it if it takes longer than `span`.
+    pub(super) async fn within<F: IntoFuture>(&self, span: Span, future: F) -> Option<F::Output> {
+        let (mut future, mut sleep) = (pin!(future.into_future()), pin!(self.sleep(span)));
+        poll_fn(|context| match future.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => sleep.as_mut().poll(context).map(|()| None),
+        })
+        .await
+    }
+
+    /// Stops the program and its drivers, as SIGSTOP does. Inputs wait for them.
+    pub(super) async fn pause(&self, span: Span) {
+        let until = self.requests().now + span;
+        self.requests().paused_until = Some(until);
+        self.sleep(span).await;
+    }
+
+    /// Ends the process, as SIGKILL does. The program starts again.
+    pub(super) async fn crash<T>(&self) -> T {
+        self.requests().has_crashed = true;
+        pending().await
+    }
+
+    fn requests(&self) -> MutexGuard<'_, Requests> {
+        self.0.lock().expect("a panic ends the run")
+    }
+}
+
+impl Host for Runtime {
+    fn now(&self) -> Now {
+        now(self.requests().now)
+    }
+
+    fn spawn(&self, driver: Driver) {
+        self.requests().spawned.push(driver);
+    }
+}
+
+/// The waker of one task. A new task is polled once.
+struct Woken(AtomicBool);
+
+impl Woken {
+    fn new() -> Arc<Self> {
+        Arc::new(Self(true.into()))
+    }
+
+    fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+struct Running {
+    driver: Driver,
+    sockets: Sockets,
+    woken: Arc<Woken>,
+}
+
+pub(super) struct Process {
+    runtime: Runtime,
+    program: Box<dyn Fn(Runtime) -> Main>,
+    main: Option<Main>,
+    woken: Arc<Woken>,
+    drivers: Vec<Running>,
+    /// The sockets of the next driver.
+    sockets: Sockets,
+    inputs: Vec<ClientInput>,
+}
+
+impl Process {
+    /// `number` differs among the processes of one client.
+    pub(super) fn new<F: Future<Output = ()> + 'static>(number: u32, program: impl Fn(Runtime) -> F + 'static) -> Self {
+        let runtime = Runtime::default();
+        Self {
+            main: Some(Box::pin(program(runtime.clone()))),
+            program: Box::new(move |runtime| Box::pin(program(runtime))),
+            runtime,
+            woken: Woken::new(),
+            drivers: Vec::new(),
+            sockets: Sockets::of_process(number),
+            inputs: Vec::new(),
+        }
+    }
+
+    pub(super) fn has(&self, input: &ClientInput) -> bool {
+        self.drivers.iter().any(|running| running.sockets.has(input))
+    }
+
+    pub(super) fn handle(&mut self, input: ClientInput) {
+        self.inputs.push(input);
+    }
+
+    /// Runs until nothing more can happen at this instant.
+    pub(super) fn poll(&mut self, at: Instant, effects: &mut ClientEffects) {
+        self.runtime.requests().now = at;
+        self.runtime.requests().paused_until.take_if(|until| *until <= at);
+        for _ in 0..TURNS_MAX {
+            if self.runtime.requests().paused_until.is_some() {
+                return;
+            }
+            let has_driven = self.poll_drivers(at, effects);
+            if !self.poll_program(at, effects) && !has_driven {
+                return;
+            }
+        }
+        panic!("the SDK is in a busy loop at {at}");
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let requests = self.runtime.requests();
+        let drivers = self.drivers.iter().filter_map(|running| running.driver.next_deadline().map(instant));
+        requests.paused_until.or_else(|| drivers.chain(requests.alarm).min())
+    }
+
+    /// Returns whether one of them was due.
+    fn poll_drivers(&mut self, at: Instant, effects: &mut ClientEffects) -> bool {
+        let spawned = std::mem::take(&mut self.runtime.requests().spawned);
+        for driver in spawned {
+            self.drivers.push(Running { driver, sockets: self.sockets.another(), woken: Woken::new() });
+        }
+        for input in std::mem::take(&mut self.inputs) {
+            if let Some(running) = self.drivers.iter_mut().find(|running| running.sockets.has(&input)) {
+                running.sockets.input(input).into_iter().for_each(|input| running.driver.handle(input));
+                Arc::clone(&running.woken).wake();
+            }
+        }
+        let mut was_due = false;
+        self.drivers.retain_mut(|Running { driver, sockets, woken }| {
+            if woken.take() || driver.next_deadline().is_some_and(|deadline| instant(deadline) <= at) {
+                was_due = true;
+                sockets.poll(effects, |effects| driver.poll(effects));
+                let waker = Waker::from(Arc::clone(woken));
+                if driver.poll_changed(&mut Context::from_waker(&waker)).is_ready() {
+                    waker.wake();
+                }
+            }
+            if driver.is_done() {
+                sockets.restart(effects);
+            }
+            !driver.is_done()
+        });
+        was_due
+    }
+
+    /// Returns whether it was due.
+    fn poll_program(&mut self, at: Instant, effects: &mut ClientEffects) -> bool {
+        if !self.woken.take() && self.runtime.requests().alarm.is_none_or(|alarm| at < alarm) {
+            return false;
+        }
+        self.runtime.requests().alarm = None;
+        let waker = Waker::from(Arc::clone(&self.woken));
+        self.main.take_if(|main| main.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
+        if std::mem::take(&mut self.runtime.requests().has_crashed) {
+            // The drivers go first, so that nothing is sent for what the program drops.
+            let spawned = std::mem::take(&mut self.runtime.requests().spawned);
+            drop(spawned);
+            self.drivers.drain(..).for_each(|mut running| running.sockets.restart(effects));
+            self.main = Some((self.program)(self.runtime.clone()));
+            waker.wake();
+        }
+        true
+    }
+}
+
+impl Drop for Process {
+    /// A driver holds its runtime.
+    fn drop(&mut self) {
+        let spawned = self.runtime.0.lock().map(|mut requests| std::mem::take(&mut requests.spawned));
+        drop(spawned.ok());
+    }
+}

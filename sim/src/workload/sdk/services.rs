@@ -1,0 +1,354 @@
+//! Five processes that use the SDK as applications do, by its async handles.
+//!
+//! A writer sends numbered records to an input topic. A worker processes them at least once, with automatic commits. Two copiers
+//! copy them to an output topic exactly once, and a reader checks that one. All drop futures at random times; they also close,
+//! fail, crash and pause beyond their sessions. The invariants are those of the [`Ledger`].
+
+use std::{cell::RefCell, convert::Infallible, rc::Rc, time::Duration};
+
+use kauri_client::{
+    Builder, Error, ErrorKind, NewTopic, Record, Result, Subscribe, Subscription, Transaction, Transactions,
+    cluster::ClusterConfig, group::Assignor,
+};
+use kauri_core::limits::OFFSETS_RETENTION;
+use kauri_protocol::ErrorCode;
+
+use super::{
+    super::racks::Racks,
+    cluster_config,
+    ledger::{INPUTS, Ledger},
+    process::{Process, Runtime},
+};
+use crate::{
+    client::{Client, ClientEffects, ClientInput},
+    dice::Dice,
+    history::{History, Partition},
+    plan::Plan,
+    time::{Instant, Span},
+};
+
+/// How long a transaction waits for more records.
+const GATHERING: Span = Span::milliseconds(150);
+/// After this a program connects again.
+const RESTART: Span = Span::milliseconds(200);
+
+pub(in crate::workload) struct Services {
+    common: Rc<Common>,
+    processes: Vec<Process>,
+}
+
+struct Common {
+    /// Of the input topic, too.
+    name: String,
+    output: String,
+    cluster: ClusterConfig,
+    rack: Option<String>,
+    pause: Span,
+    replicas: i16,
+    assignor: Assignor,
+    dice: RefCell<Dice>,
+    ledger: RefCell<Ledger>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Role {
+    Writer,
+    Worker,
+    Copier(u8),
+    Reader,
+}
+
+/// What runs in one process.
+struct Program {
+    common: Rc<Common>,
+    runtime: Runtime,
+    role: Role,
+}
+
+impl Services {
+    pub(in crate::workload) fn new(plan: &Plan, number: usize, pause: Span, suffix: &str) -> Self {
+        let (name, mut dice) = (format!("transactor-{number}{suffix}"), Dice::new(plan.seed, "copiers", number, 0));
+        let cluster = cluster_config(&mut dice, plan.nodes.len(), &name);
+        let common = Rc::new(Common {
+            output: format!("{name}-out"),
+            name,
+            // A coordinator that is cut off must not cost the time that healing has.
+            cluster: ClusterConfig { request_timeout: cluster.request_timeout.min(Duration::from_secs(5)), ..cluster },
+            rack: Racks::new(plan, "copiers", number).draw(),
+            pause,
+            replicas: plan.replication_factor(),
+            assignor: *dice.pick(&[Assignor::Range, Assignor::CooperativeSticky]),
+            dice: dice.into(),
+            ledger: Ledger::new(plan.agreed_time().may_leap(OFFSETS_RETENTION)).into(),
+        });
+        let process = |(number, role)| {
+            let common = Rc::clone(&common);
+            Process::new(number, move |runtime| Program { common: Rc::clone(&common), runtime, role }.main())
+        };
+        let roles = [Role::Writer, Role::Worker, Role::Copier(0), Role::Copier(1), Role::Reader];
+        Self { processes: (0..).zip(roles).map(process).collect(), common }
+    }
+}
+
+impl Program {
+    async fn main(self) {
+        loop {
+            self.runtime.sleep(RESTART).await;
+            let result = match self.role {
+                Role::Writer => self.write().await,
+                _ if !self.ledger().has_topics => continue,
+                Role::Worker => self.work().await,
+                Role::Copier(number) => self.copy(number).await,
+                Role::Reader => self.read().await.map(|never| match never {}),
+            };
+            match result {
+                Ok(()) if matches!(self.role, Role::Writer) && self.ledger().is_written => return,
+                Ok(()) => {}
+                Err(error) => self.judge(&error),
+            }
+        }
+    }
+
+    /// Faults explain only some errors.
+    fn judge(&self, error: &Error) {
+        let mut ledger = self.ledger();
+        let is_explained = match error.kind() {
+            ErrorKind::Unavailable | ErrorKind::Aborted => true,
+            // A late InitProducerId of an earlier process can fence a copier.
+            ErrorKind::Fenced => matches!(self.role, Role::Copier(_)),
+            // The group went on while a commit waited.
+            ErrorKind::NotAssigned => matches!(self.role, Role::Worker),
+            _ => ledger.may_expire && error.code() == Some(ErrorCode::InvalidProducerIdMapping),
+        };
+        ledger.report(is_explained, format!("{:?}: {error:?}", self.role));
+    }
+
+    async fn write(&self) -> Result<()> {
+        let kauri = self.connect()?;
+        if !self.ledger().has_topics {
+            self.runtime.sleep(Span::seconds(3)).await;
+            for (name, partitions) in [(&self.common.name, INPUTS as i32), (&self.common.output, 1)] {
+                let topic = NewTopic::new(name).partitions(partitions).replication_factor(self.common.replicas);
+                // The nodes may not be registered yet.
+                if kauri.admin().ensure_topic(topic.config("retention.ms", "-1")).await.is_err() {
+                    return Ok(());
+                }
+            }
+            self.ledger().has_topics = true;
+        }
+        let mut enqueued = Vec::new();
+        while !self.ledger().heals && !self.happens(100) {
+            self.runtime.sleep(self.about(self.common.pause)).await;
+            let (number, partition) = (self.ledger().next_number(), self.below(INPUTS as u64) as i32);
+            let sending = kauri.send(&self.common.name, number.to_be_bytes().to_vec()).partition(partition);
+            if self.happens(2) {
+                sending.enqueue().await?;
+                enqueued.push(number);
+            } else if let Some(result) = self.runtime.within(self.patience(), sending).await {
+                self.ledger().sent(number, &result);
+                result.err().inspect(|error| self.judge(error));
+            }
+            if self.happens(20)
+                && let Some(flushed) = self.runtime.within(self.patience(), kauri.flush()).await
+            {
+                flushed?;
+                self.ledger().flushed(enqueued.drain(..));
+            }
+        }
+        if self.happens(2) {
+            self.runtime.within(self.patience(), kauri.close()).await.transpose()?;
+        }
+        kauri.close().await?;
+        let mut ledger = self.ledger();
+        ledger.flushed(enqueued);
+        ledger.is_written = ledger.heals;
+        Ok(())
+    }
+
+    async fn work(&self) -> Result<()> {
+        let kauri = self.connect()?;
+        let interval = Duration::from_millis(if self.below(2) == 0 { 200 } else { 5_000 });
+        let mut records = self.subscribe(&kauri, "workers").commit_interval(interval).await?;
+        loop {
+            for record in self.next_batch(&mut records).await? {
+                if self.happens(10) {
+                    self.runtime.sleep(self.about(self.common.pause)).await;
+                }
+                // The work fails, and the rest of the batch is not processed.
+                if self.happens(100) {
+                    match self.below(4) {
+                        0 => self.runtime.crash().await,
+                        1 => records.abandon().await,
+                        2 => kauri.close().await?,
+                        _ => {}
+                    }
+                    return Ok(());
+                }
+                self.ledger().process(&record);
+            }
+            if self.happens(20) {
+                self.runtime.within(self.patience(), records.commit()).await.transpose()?;
+            } else if self.happens(200) {
+                return self.runtime.within(self.patience(), records.close()).await.unwrap_or(Ok(()));
+            }
+        }
+    }
+
+    async fn copy(&self, number: u8) -> Result<()> {
+        let kauri = self.connect()?;
+        let id = format!("{}-{number}", self.common.name);
+        let mut transactions = kauri.transactions(&id).timeout(Duration::from_secs(8)).await?;
+        let mut records = self.subscribe(&kauri, "copiers").transactional().await?;
+        while !self.happens(200) {
+            match self.copy_some(&mut transactions, &mut records).await {
+                Err(error) if error.is_retriable() => self.judge(&error),
+                result => result?,
+            }
+        }
+        // The last transaction may still be ending.
+        if self.happens(2) { kauri.close().await } else { Ok(()) }
+    }
+
+    /// One transaction, which commits, aborts or is dropped.
+    async fn copy_some(&self, transactions: &mut Transactions, records: &mut Subscription) -> Result<()> {
+        let batch = self.next_batch(records).await?;
+        let mut transaction = loop {
+            if let Some(begun) = self.runtime.within(self.patience(), transactions.begin_with(records)).await {
+                break begun?;
+            }
+        };
+        self.add(&mut transaction, batch).await?;
+        while !self.ledger().heals
+            && self.below(4) != 0
+            && let Some(batch) = self.runtime.within(GATHERING, records.next_batch(100)).await
+        {
+            self.add(&mut transaction, batch.ok_or(Error::Closed)??).await?;
+        }
+        if self.happens(10) {
+            return Ok(());
+        } else if self.happens(10) {
+            return self.runtime.within(self.patience(), transaction.abort()).await.unwrap_or(Ok(()));
+        }
+        let commit = transaction.commit();
+        if self.happens(40) {
+            self.runtime.pause(Span::seconds(if self.below(2) == 0 { 7 } else { 12 })).await;
+        }
+        let result = self.runtime.within(self.patience(), commit).await;
+        if self.happens(40) {
+            self.runtime.crash().await
+        }
+        match result {
+            Some(result) => result,
+            None if self.happens(2) => transactions.last_result().await,
+            None => Ok(()),
+        }
+    }
+
+    async fn add(&self, transaction: &mut Transaction<'_>, batch: Vec<Record>) -> Result<()> {
+        for record in batch {
+            let (key, value) = (vec![record.partition as u8], record.offset.to_be_bytes().to_vec());
+            transaction.send(&self.common.output, value).key(key).await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&self) -> Result<Infallible> {
+        let mut records = self.connect()?.subscribe(&self.common.output).await?;
+        loop {
+            // It starts once, so its subscription must not fail.
+            match self.next_batch(&mut records).await {
+                Ok(batch) => batch.iter().for_each(|record| self.ledger().read_copy(record)),
+                Err(error) => {
+                    self.ledger().report(false, format!("the reader: {error:?}"));
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    /// One record or several, after any number of futures that were dropped.
+    async fn next_batch(&self, records: &mut Subscription) -> Result<Vec<Record>> {
+        loop {
+            let patience = self.patience();
+            let next = match self.below(2) {
+                0 => self.runtime.within(patience, records.next_batch(100)).await,
+                _ => self.runtime.within(patience, async { Some(records.next().await?.map(|it| vec![it])) }).await,
+            };
+            if let Some(next) = next {
+                return next.ok_or(Error::Closed)?;
+            }
+        }
+    }
+
+    fn connect(&self) -> Result<kauri_client::Client> {
+        Builder::from(self.common.cluster.clone())
+            .timeout(Duration::from_secs(5))
+            .create_topics(false)
+            .consumer_config(|config| config.rack.clone_from(&self.common.rack))
+            .connect_lazy_on(self.runtime.clone())
+    }
+
+    fn subscribe(&self, kauri: &kauri_client::Client, group: &str) -> Subscribe {
+        let subscribe = kauri.subscribe(&self.common.name).group(&format!("{}-{group}", self.common.name));
+        subscribe.session_timeout(Duration::from_secs(6)).processing_time_max(Duration::from_secs(10)).group_config(
+            |config| (config.assignors, config.heartbeat_interval) = (vec![self.common.assignor], Duration::from_secs(1)),
+        )
+    }
+
+    /// How long a future is polled before it is dropped.
+    fn patience(&self) -> Span {
+        match self.below(8) {
+            0 => Span::ZERO,
+            1 | 2 => self.about(Span::milliseconds(10)),
+            3 => self.about(Span::milliseconds(300)),
+            _ => Span::seconds(600),
+        }
+    }
+
+    /// True once in so many times, until the chaos is over.
+    fn happens(&self, times: u64) -> bool {
+        !self.ledger().heals && self.below(times) == 0
+    }
+
+    fn below(&self, end: u64) -> u64 {
+        self.common.dice.borrow_mut().below(end)
+    }
+
+    fn about(&self, mean: Span) -> Span {
+        self.common.dice.borrow_mut().exponential(mean)
+    }
+
+    fn ledger(&self) -> std::cell::RefMut<'_, Ledger> {
+        self.common.ledger.borrow_mut()
+    }
+}
+
+impl Client for Services {
+    fn handle(&mut self, _: Instant, input: ClientInput, _: &mut History) {
+        self.common.ledger.borrow_mut().heals |= matches!(input, ClientInput::Heal);
+        if let Some(process) = self.processes.iter_mut().find(|process| process.has(&input)) {
+            process.handle(input);
+        }
+    }
+
+    fn poll(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
+        self.processes.iter_mut().for_each(|process| process.poll(at, effects));
+        self.common.ledger.borrow_mut().tell(&self.common.name, history);
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        self.processes.iter().filter_map(Process::next_deadline).min()
+    }
+
+    fn has_healed(&self, _: &History) -> bool {
+        self.common.ledger.borrow().is_complete()
+    }
+
+    fn stuck(&self, _: &History) -> Vec<Partition> {
+        Vec::new()
+    }
+
+    fn waits_for(&self, _: &History) -> String {
+        format!("{}: {}", self.common.name, self.common.ledger.borrow())
+    }
+}
