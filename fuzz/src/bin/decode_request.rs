@@ -2,7 +2,7 @@
 #![no_main]
 
 use bytes::Bytes;
-use kauri_fuzz::peak_of;
+use kauri_fuzz::{assert_same, peak_of};
 use kauri_protocol::messages::Request;
 use kauri_protocol::{DecodeError, EncodeError, Reader, RequestHeader, Writer};
 use libfuzzer_sys::fuzz_target;
@@ -20,7 +20,7 @@ fuzz_target!(|input: &[u8]| {
         Ok(()) => match decode(&writer.into_bytes()) {
             // Unknown tags and bytes behind the end pay for memory, and they are gone.
             Err(DecodeError::OverBudget { .. }) => {}
-            again => assert_eq!(again, Ok((header, request))),
+            again => assert_same(&again, &Ok((header, request))),
         },
         // Kafka refuses long strings where the wire has room for them.
         Err(EncodeError::TooLong { .. }) => {}

@@ -2,7 +2,7 @@
 #![no_main]
 
 use bytes::Bytes;
-use kauri_fuzz::peak_of;
+use kauri_fuzz::{assert_same, peak_of};
 use kauri_protocol::messages::Response;
 use kauri_protocol::{ApiKey, DecodeError, EncodeError, Reader, Writer};
 use libfuzzer_sys::fuzz_target;
@@ -27,7 +27,7 @@ fuzz_target!(|input: &[u8]| {
             match Response::decode(api_key, &mut Reader::new(writer.into_bytes()), version) {
                 // Unknown tags and bytes behind the end pay for memory, and they are gone.
                 Err(DecodeError::OverBudget { .. }) => {}
-                again => assert_eq!(again, Ok(response)),
+                again => assert_same(&again, &Ok(response)),
             }
         }
         // Kafka refuses long strings where the wire has room for them.
