@@ -43,6 +43,7 @@ pub struct Driver {
     addresses: BTreeMap<ConnectionId, (String, u16)>,
     deadline: Option<Monotonic>,
     is_done: bool,
+    needs_backpressure: bool,
 }
 
 impl Driver {
@@ -89,6 +90,12 @@ impl Driver {
         self.is_done
     }
 
+    /// Whether it sends requests that have no response. Nothing else limits those, so the host must not poll it while much is
+    /// unwritten. All other drivers must be polled in spite of that, or their timeouts never fire.
+    pub fn needs_backpressure(&self) -> bool {
+        self.needs_backpressure
+    }
+
     /// Ready once after a handle has done something that needs a poll.
     pub fn poll_changed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.shared.poll_changed(context)
@@ -119,6 +126,14 @@ pub(crate) trait Machine: Send + 'static {
     fn handle(&mut self, now: Now, input: Input);
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn next_deadline(&self) -> Option<Monotonic>;
+    /// Emits a `tracing` event of the last poll. It runs without the lock, because a subscriber may send it as a record.
+    fn take_event(&mut self) -> Option<Box<dyn FnOnce()>> {
+        None
+    }
+    /// See [`Driver::needs_backpressure`].
+    fn needs_backpressure(&self) -> bool {
+        false
+    }
     /// No more work will come. Called before every poll from then on.
     fn close(&mut self, _now: Now) {}
     /// Whether nothing is left to do after `close`.
@@ -158,6 +173,7 @@ impl Drivers {
     }
 
     pub(crate) fn start<M: Machine>(&self, machine: M) -> Owner<M> {
+        let needs_backpressure = machine.needs_backpressure();
         let mut started = lock(&self.started);
         let state = State {
             machine,
@@ -180,6 +196,7 @@ impl Drivers {
             addresses: BTreeMap::new(),
             deadline: None,
             is_done: false,
+            needs_backpressure,
         });
         Owner(shared)
     }
@@ -295,7 +312,7 @@ impl<M: Machine> Turns for Shared<M> {
     }
 
     fn poll(&self, effects: &mut Effects) -> (Option<Monotonic>, bool) {
-        self.with_then_wake(|state| {
+        let (polled, event) = self.with_then_wake(|state| {
             let now = self.now();
             state.has_changed = false;
             state.alarm.take_if(|alarm| *alarm <= now.monotonic);
@@ -303,8 +320,11 @@ impl<M: Machine> Turns for Shared<M> {
                 state.machine.close(now);
             }
             state.machine.poll(now, effects);
-            (earliest(state.machine.next_deadline(), state.alarm), state.is_closing && state.machine.is_done())
-        })
+            let deadline = earliest(state.machine.next_deadline(), state.alarm);
+            ((deadline, state.is_closing && state.machine.is_done()), state.machine.take_event())
+        });
+        event.into_iter().for_each(|emit| emit());
+        polled
     }
 
     fn poll_changed(&self, context: &mut Context<'_>) -> Poll<()> {

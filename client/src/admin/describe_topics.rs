@@ -33,8 +33,10 @@ pub struct PartitionDescription {
 pub(super) struct DescribeTopics {
     /// `None` for all.
     pub(super) names: Option<BTreeSet<Str>>,
-    /// How often the broker is still asked to create those that are missing.
-    pub(super) creations: u8,
+    /// Whether the broker may create those that are missing.
+    pub(super) creates: bool,
+    /// How often those that are missing are still asked for.
+    pub(super) attempts: u8,
     pub(super) done: BTreeMap<Str, Result<TopicDescription, AdminError>>,
 }
 
@@ -43,7 +45,7 @@ impl DescribeTopics {
         let topic = |name: &Str| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
         MetadataRequest {
             topics: self.names.as_ref().map(|names| names.iter().map(topic).collect()),
-            allow_auto_topic_creation: self.creations > 0,
+            allow_auto_topic_creation: self.creates,
             ..Default::default()
         }
     }
@@ -52,13 +54,13 @@ impl DescribeTopics {
     pub(super) fn take(&mut self, response: MetadataResponse) -> Option<ErrorCode> {
         let mut last = None;
         self.done.clear();
-        self.creations = self.creations.saturating_sub(1);
+        self.attempts = self.attempts.saturating_sub(1);
         for topic in response.topics {
             let Some(name) = topic.name.as_ref().map(Str::detached) else { continue };
             let error = topic.error_code;
             if error.is_error()
                 && error.is_retriable()
-                && (error != ErrorCode::UnknownTopicOrPartition || self.creations > 0)
+                && (error != ErrorCode::UnknownTopicOrPartition || self.attempts > 0)
             {
                 last = Some(error);
             }

@@ -215,7 +215,7 @@ impl Admin {
     pub fn list_topics(&mut self, now: Now, timeout: Duration) -> OperationId {
         self.start(
             now,
-            Task::DescribeTopics(DescribeTopics { names: None, creations: 0, done: BTreeMap::new() }),
+            Task::DescribeTopics(DescribeTopics { names: None, creates: false, attempts: 0, done: BTreeMap::new() }),
             timeout,
         )
     }
@@ -228,18 +228,24 @@ impl Admin {
         timeout: Duration,
     ) -> OperationId {
         let names = Some(names.into_iter().map(Str::from).collect());
-        self.start(now, Task::DescribeTopics(DescribeTopics { names, creations: 0, done: BTreeMap::new() }), timeout)
+        self.start(
+            now,
+            Task::DescribeTopics(DescribeTopics { names, creates: false, attempts: 0, done: BTreeMap::new() }),
+            timeout,
+        )
     }
 
-    /// As [`Admin::describe_topics`], but the broker creates missing topics if it is configured to.
-    pub(crate) fn describe_or_create_topics<'a>(
+    /// As [`Admin::describe_topics`], but asks for missing topics for about a second: a broker may lag behind their creation.
+    /// With `creates`, the broker creates them if it is configured to.
+    pub(crate) fn wait_for_topics<'a>(
         &mut self,
         now: Now,
         names: impl IntoIterator<Item = &'a str>,
+        creates: bool,
         timeout: Duration,
     ) -> OperationId {
         let names = Some(names.into_iter().map(Str::from).collect());
-        let task = DescribeTopics { names, creations: CREATION_ATTEMPTS, done: BTreeMap::new() };
+        let task = DescribeTopics { names, creates, attempts: CREATION_ATTEMPTS, done: BTreeMap::new() };
         self.start(now, Task::DescribeTopics(task), timeout)
     }
 

@@ -219,6 +219,10 @@ impl Consumer {
         true
     }
 
+    pub(crate) fn is_paused(&self, topic: &str, partition: i32) -> bool {
+        self.partitions.get(&(Str::from(topic), partition)).is_some_and(|known| known.paused)
+    }
+
     /// What is assigned.
     pub fn assignment(&self) -> impl Iterator<Item = (&Str, i32)> {
         self.partitions.keys().map(|(topic, partition)| (topic, *partition))
@@ -706,7 +710,8 @@ impl Consumer {
                     OffsetReset::Fail => return self.stop(place, ConsumeError::OutOfRange { offset }),
                 };
                 if partition.position == Some(offset) {
-                    partition.state = State::Searching { start, search: None };
+                    // That also drops the batch that was read last, which would set the old position again.
+                    self.assign(&place.0, place.1, start);
                 } else {
                     // Asked again when what was fetched before is handed out.
                     partition.back_off(now, &self.config);

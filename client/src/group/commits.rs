@@ -82,6 +82,7 @@ pub(super) struct Commits {
     /// What is known to be committed since it was last asked for.
     committed: Vec<(Place, i64)>,
     next_id: u64,
+    has_last_failed: bool,
 }
 
 impl Commits {
@@ -134,6 +135,10 @@ impl Commits {
     /// Whether nothing is on its way.
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    pub(super) fn has_last_failed(&self) -> bool {
+        self.has_last_failed
     }
 
     /// The last commit there was.
@@ -289,6 +294,7 @@ impl Commits {
     }
 
     fn end(&mut self, commit: Commit) {
+        self.has_last_failed = commit.refused.is_some();
         if commit.is_awaited {
             self.done.push_back((commit.id, commit.refused.map_or(Ok(()), Err)));
         }

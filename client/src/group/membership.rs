@@ -272,7 +272,7 @@ impl Membership {
                 let request = self.join(config, owned.expect("it may join")()).map_err(inexpressible)?;
                 self.topics.clone_from(&config.topics);
                 self.identity.joins = true;
-                (request, config.processing_time_max + JOIN_GRACE)
+                (request, config.processing_time_max.saturating_add(JOIN_GRACE))
             }
             Step::Sync => match self.sync(now, cluster)? {
                 Some(request) => (request, patience),

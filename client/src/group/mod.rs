@@ -110,6 +110,14 @@ impl Held {
     }
 }
 
+/// A partition that starts again after [`GroupConsumer::rewind`].
+#[derive(Clone, Copy, Debug)]
+struct Rewound {
+    /// Where it starts if nothing is committed.
+    first: i64,
+    is_paused: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// The application has not heard of it.
@@ -148,10 +156,13 @@ pub struct GroupConsumer {
     reading: BTreeMap<Place, Option<i64>>,
     /// Assigned, but where to begin is not known yet.
     starting: BTreeSet<Place>,
+    rewound: BTreeMap<Place, Rewound>,
     release: Option<Release>,
     rebalances: VecDeque<Rebalance>,
     /// What the application has and may still be working on, and where that begins in each partition.
     in_hand: Vec<(Place, i64)>,
+    /// It was closed while the application had records, so those are not committed.
+    has_abandoned: bool,
     /// Who this member was when it gave the last record out.
     handed_out_to: GroupMetadata,
     /// Since when the application has something.
@@ -178,9 +189,11 @@ impl GroupConsumer {
             handed_out_to: GroupMetadata::without_member(&config.group),
             reading: BTreeMap::new(),
             starting: BTreeSet::new(),
+            rewound: BTreeMap::new(),
             release: None,
             rebalances: VecDeque::new(),
             in_hand: Vec::new(),
+            has_abandoned: false,
             busy_since: None,
             commit_at: Monotonic::default(),
             presence: Presence::Here,
@@ -220,12 +233,16 @@ impl GroupConsumer {
         &self.handed_out_to
     }
 
-    /// Goes back to the committed offsets, as is needed after a transaction has aborted. The partitions are told as
-    /// [`Rebalance::Assigned`] again. One without a committed offset begins at [`GroupConfig::start`].
-    pub fn rewind(&mut self) {
-        for (place, _) in std::mem::take(&mut self.reading) {
-            self.consumer.unassign(&place.0, place.1);
-            self.starting.insert(place);
+    /// Goes back to the committed offsets of these partitions, as is needed after a transaction has aborted. They are told as
+    /// [`Rebalance::Assigned`] again. One without a committed offset begins at the offset that is given for it.
+    pub fn rewind(&mut self, firsts: impl IntoIterator<Item = ((Str, i32), i64)>) {
+        for (place, first) in firsts {
+            if self.reading.remove(&place).is_some() || self.starting.contains(&place) {
+                let is_paused = self.consumer.is_paused(&place.0, place.1);
+                self.consumer.unassign(&place.0, place.1);
+                self.starting.insert(place.clone());
+                self.rewound.insert(place, Rewound { first, is_paused });
+            }
         }
         self.starts.cancel();
         self.in_hand.clear();
@@ -250,19 +267,32 @@ impl GroupConsumer {
         self.changed = true;
     }
 
-    /// See [`Consumer::seek`].
+    /// See [`Consumer::seek`]. It also works for a partition that was revoked while the application had its records: the next
+    /// owner then begins at this offset, or at the last commit if `start` is no offset.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {
-        self.consumer.seek(topic, partition, start)
+        let place = (Str::from(topic), partition);
+        let release = self.release.as_mut().filter(|release| release.stage < Stage::Returned);
+        if let Some(held) = release.and_then(|release| release.partitions.get_mut(&place)) {
+            held.position = if let Start::Offset(offset) = start { Some(offset) } else { None };
+        } else if !self.consumer.seek(topic, partition, start) {
+            return false;
+        }
+        self.in_hand.retain(|(busy, _)| *busy != place);
+        true
     }
 
     /// See [`Consumer::pause`].
     pub fn pause(&mut self, topic: &str, partition: i32) -> bool {
-        self.consumer.pause(topic, partition)
+        self.consumer.pause(topic, partition) || self.pause_rewound(topic, partition, true)
     }
 
     /// See [`Consumer::resume`].
     pub fn resume(&mut self, topic: &str, partition: i32) -> bool {
-        self.consumer.resume(topic, partition)
+        self.consumer.resume(topic, partition) || self.pause_rewound(topic, partition, false)
+    }
+
+    fn pause_rewound(&mut self, topic: &str, partition: i32, is_paused: bool) -> bool {
+        self.rewound.get_mut(&(topic.into(), partition)).map(|rewound| rewound.is_paused = is_paused).is_some()
     }
 
     /// What happened to partitions, told before any record that came after it. Whoever wants to know asks for all of it
@@ -328,7 +358,8 @@ impl GroupConsumer {
         self.commits.push_for_application(now, offsets, timeout)
     }
 
-    /// Commits these offsets: topic, partition, and the offset of the next record to be processed.
+    /// Commits these offsets: topic, partition, and the offset of the next record to be processed. A commit that names another
+    /// member's partition fails as a whole: coordinators do not check that, and it would overwrite that member's progress.
     pub fn commit_offsets<'a>(
         &mut self,
         now: Now,
@@ -336,11 +367,20 @@ impl GroupConsumer {
         timeout: Duration,
     ) -> CommitId {
         self.changed = true;
-        if self.has_lost() {
+        let offsets: BTreeMap<Place, i64> =
+            offsets.into_iter().map(|(topic, partition, offset)| ((topic.into(), partition), offset)).collect();
+        let is_ours = |place| {
+            let is_held = self.release.as_ref().is_some_and(|release| release.partitions.contains_key(place));
+            is_held || self.reading.contains_key(place) || self.starting.contains(place)
+        };
+        if self.has_lost() || !offsets.keys().all(is_ours) {
             return self.commits.refuse();
         }
-        let offsets = offsets.into_iter().map(|(topic, partition, offset)| ((Str::from(topic), partition), offset));
-        self.commits.push_for_application(now, offsets.collect(), timeout)
+        // The next automatic commit must not go back to the start of the batch.
+        for (place, from) in &mut self.in_hand {
+            *from = offsets.get(place).map_or(*from, |offset| *offset.max(from));
+        }
+        self.commits.push_for_application(now, offsets, timeout)
     }
 
     /// The result of a commit.
@@ -357,6 +397,7 @@ impl GroupConsumer {
             if finished {
                 self.in_hand.clear();
             }
+            self.has_abandoned = !self.in_hand.is_empty();
             // The commits of now are for the generation of now.
             self.membership.stop_joining();
         }
@@ -365,6 +406,11 @@ impl GroupConsumer {
     /// Whether there is nothing left to do after `close`, or after an error.
     pub fn is_closed(&self) -> bool {
         matches!(self.presence, Presence::Closed | Presence::Failed)
+    }
+
+    /// With automatic commits: whether it has closed, and has committed every record that it gave out.
+    pub(crate) fn has_closed_cleanly(&self) -> bool {
+        self.presence == Presence::Closed && !self.has_abandoned && !self.commits.has_last_failed()
     }
 
     pub fn handle(&mut self, now: Now, input: Input) {
@@ -525,6 +571,7 @@ impl GroupConsumer {
                 || held.is_some_and(|held| held.contains_key(place))
         });
         self.starts.cancel();
+        self.rewound.retain(|place, _| assignment.contains(place));
         self.starting = assignment.into_iter().filter(|place| !self.reading.contains_key(place)).collect();
         if !given_back.is_empty() {
             self.release(given_back);
@@ -536,8 +583,12 @@ impl GroupConsumer {
         let mut started = BTreeSet::new();
         for (place, committed) in offsets {
             if self.starting.remove(&place) {
-                let start = committed.map_or(self.config.start, Start::Offset);
+                let rewound = self.rewound.remove(&place);
+                let start = committed.or(rewound.map(|it| it.first)).map_or(self.config.start, Start::Offset);
                 self.consumer.assign(&place.0, place.1, start);
+                if rewound.is_some_and(|it| it.is_paused) {
+                    self.consumer.pause(&place.0, place.1);
+                }
                 self.reading.insert(place.clone(), committed);
                 started.insert(place);
             }
@@ -570,6 +621,7 @@ impl GroupConsumer {
             lost.insert(place);
         }
         self.starting.clear();
+        self.rewound.clear();
         self.starts.cancel();
         self.commits.give_up();
         self.in_hand.clear();

@@ -14,7 +14,7 @@ use std::{
 
 use super::{
     operations::{AdminTask, Operations},
-    producer::{ProducerTask, Sending},
+    producer::{Deliveries, ProducerTask, Sending},
 };
 use crate::{
     Admin, Builder, Delivered, Error, Metrics, NewRecord, Result, StartTransactions, Subscribe,
@@ -86,7 +86,7 @@ impl Client {
     /// Sends values or [`NewRecord`]s in their order, with many in flight, and returns where each one is.
     ///
     /// # Errors
-    /// Returns the first failure. Other records may be written nevertheless: a transaction writes all or none.
+    /// Returns the first failure, after all records have a result. Other records may be written nevertheless: a transaction writes all or none.
     ///
     /// # Cancel safety
     /// If the future is dropped, the records up to some point are still sent, and the others are not.
@@ -95,16 +95,16 @@ impl Client {
         topic: &str,
         records: impl IntoIterator<Item: Into<NewRecord<'a>>>,
     ) -> Result<Vec<Delivered>> {
-        let mut deliveries = Vec::new();
+        let mut deliveries = Deliveries { task: self.producer(), all: Vec::new() };
         for record in records {
-            deliveries.push(Sending::new(self.producer(), topic, record.into()).enter(false).await?);
+            deliveries.all.push(Sending::new(self.producer(), topic, record.into()).enter(false).await?);
         }
         self.producer().stop_lingering();
-        let mut delivered = Vec::with_capacity(deliveries.len());
-        for delivery in deliveries {
-            delivered.push(delivery.await?);
+        let mut results = Vec::with_capacity(deliveries.all.len());
+        for delivery in &mut deliveries.all {
+            results.push(delivery.await);
         }
-        Ok(delivered)
+        results.into_iter().collect()
     }
 
     /// Sends what is in the send buffer without waiting for more, and waits until all of it has a result.

@@ -125,7 +125,8 @@ impl Error {
         if let Some(code) = self.code() {
             let is_abort = matches!(self, Self::Transaction(error) if !error.is_fatal());
             return match kind_of_code(code) {
-                Kind::Refused | Kind::Unavailable if is_abort => Kind::Aborted,
+                Kind::Unavailable if is_abort => Kind::Aborted,
+                Kind::Refused if is_abort && ends_with_its_transaction(code) => Kind::Aborted,
                 kind => kind,
             };
         }
@@ -255,10 +256,29 @@ fn kind_of_code(code: ErrorCode) -> ErrorKind {
         ErrorCode::TopicAlreadyExists => ErrorKind::AlreadyExists,
         ErrorCode::MessageTooLarge | ErrorCode::InvalidRecord | ErrorCode::InvalidTimestamp => ErrorKind::InvalidRecord,
         ErrorCode::OffsetOutOfRange => ErrorKind::OutOfRange,
+        ErrorCode::FencedInstanceId => ErrorKind::Fenced,
         ErrorCode::UnsupportedVersion | ErrorCode::UnsupportedCompressionType => ErrorKind::Unsupported,
         code if code.is_retriable() => ErrorKind::Unavailable,
         _ => ErrorKind::Refused,
     }
+}
+
+/// Whether the next transaction, with its new epoch and the group's new generation, may not get this error.
+fn ends_with_its_transaction(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::ProducerFenced
+            | ErrorCode::InvalidProducerEpoch
+            | ErrorCode::InvalidProducerIdMapping
+            | ErrorCode::UnknownProducerId
+            | ErrorCode::OutOfOrderSequenceNumber
+            | ErrorCode::InvalidTxnState
+            | ErrorCode::TransactionAbortable
+            | ErrorCode::IllegalGeneration
+            | ErrorCode::UnknownMemberId
+            | ErrorCode::RebalanceInProgress
+            | ErrorCode::UnknownServerError
+    )
 }
 
 fn kind_of_failure(failure: &ProduceFailure) -> ErrorKind {

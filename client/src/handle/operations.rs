@@ -369,11 +369,12 @@ impl Operations {
         }
     }
 
-    pub(super) async fn describe_or_create_topics<'a>(
+    pub(super) async fn wait_for_topics<'a>(
         &self,
         names: impl IntoIterator<Item = &'a str>,
+        creates: bool,
     ) -> Result<TopicResults<TopicDescription>, AdminError> {
-        match self.run(|admin, now, timeout| admin.describe_or_create_topics(now, names, timeout)).await? {
+        match self.run(|admin, now, timeout| admin.wait_for_topics(now, names, creates, timeout)).await? {
             AdminAnswer::Topics(topics) => Ok(topics),
             other => unexpected(&other),
         }

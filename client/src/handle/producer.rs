@@ -18,7 +18,7 @@ use crate::{
     Delivered, Error, NewRecord, Result,
     driver::{Budget, Machine, Shared},
     io::{Effects, Input, Monotonic, Now},
-    producer::{FailureReason, Outcome, ProduceFailure, Producer, SendError, SendId},
+    producer::{Acks, FailureReason, Outcome, ProduceFailure, Producer, SendError, SendId},
 };
 
 /// A record to be sent; made by [`Client::send`](crate::Client::send). Nothing happens until it is awaited or enqueued.
@@ -57,6 +57,12 @@ struct Taken<'a> {
     delivery: Delivery,
     ticket: Option<Ticket<'a>>,
     must_yield: bool,
+}
+
+/// The acknowledgements of records that are not enqueued. Dropping it leaves failures that were not read to `flush`.
+pub(super) struct Deliveries<'a> {
+    pub(super) task: &'a Shared<ProducerTask>,
+    pub(super) all: Vec<Delivery>,
 }
 
 /// A place in the line. Dropping it withdraws the record if that still waits.
@@ -168,6 +174,28 @@ impl Future for Delivery {
     }
 }
 
+impl Delivery {
+    /// Nobody will read the result. From now on the driver sees that by itself.
+    fn abandon(&mut self, task: &Shared<ProducerTask>) {
+        self.0.close();
+        if let Ok(Some(Err(error))) = self.0.try_recv() {
+            task.with(|state| state.machine.note_failure(error));
+        }
+    }
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        self.taken.iter_mut().for_each(|taken| taken.delivery.abandon(self.task));
+    }
+}
+
+impl Drop for Deliveries<'_> {
+    fn drop(&mut self) {
+        self.all.iter_mut().for_each(|delivery| delivery.abandon(self.task));
+    }
+}
+
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.task.with(|state| {
@@ -208,6 +236,8 @@ pub(super) struct ProducerTask {
     next_ticket: u64,
     /// How many records have failed for `flush` to report, and the last failure.
     failures: Option<(u64, Error)>,
+    /// The same for the next `tracing` event.
+    unlogged: Option<(usize, Error)>,
     is_closing: bool,
     budget: Budget,
     counters: Arc<Counters>,
@@ -243,6 +273,7 @@ impl ProducerTask {
             line: BTreeMap::new(),
             next_ticket: 0,
             failures: None,
+            unlogged: None,
             is_closing: false,
             budget: Budget::default(),
             counters,
@@ -299,7 +330,7 @@ impl ProducerTask {
         self.counters.records_acknowledged.add(acknowledged);
         if let Some(error) = last {
             self.counters.records_failed.add(failed);
-            tracing::warn!(records = failed, %error, "records failed");
+            self.unlogged = Some((self.unlogged.take().map_or(0, |(count, _)| count) + failed, error));
         }
     }
 
@@ -328,6 +359,15 @@ impl Machine for ProducerTask {
 
     fn next_deadline(&self) -> Option<Monotonic> {
         self.producer.next_deadline()
+    }
+
+    fn take_event(&mut self) -> Option<Box<dyn FnOnce()>> {
+        let (records, error) = self.unlogged.take()?;
+        Some(Box::new(move || tracing::warn!(records, %error, "records failed")))
+    }
+
+    fn needs_backpressure(&self) -> bool {
+        self.producer.config().acks == Acks::None
     }
 
     fn close(&mut self, now: Now) {

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
 };
 
@@ -37,7 +38,7 @@ pub(super) enum Source {
 pub(super) struct Consumed {
     /// As of the first record, so that the group refuses the offsets if it has rebalanced since.
     pub(super) member: GroupMetadata,
-    pub(super) offsets: BTreeMap<(Str, i32), i64>,
+    pub(super) offsets: BTreeMap<(Str, i32), Range<i64>>,
 }
 
 #[derive(Debug)]
@@ -47,6 +48,8 @@ pub(super) struct ReaderTask {
     pub(super) searches: BTreeMap<SearchId, oneshot::Sender<SearchResult>>,
     pub(super) is_transactional: bool,
     consumed: Option<Consumed>,
+    /// It has gone back after an abort, and has handed out nothing since.
+    pub(super) is_rewound: bool,
     /// How many transactions with its offsets are ending.
     pub(super) holds: usize,
     /// Why there is no progress with the group, as it was logged.
@@ -57,7 +60,17 @@ pub(super) struct ReaderTask {
 impl ReaderTask {
     pub(super) fn new(source: Source, is_transactional: bool, counters: Arc<Counters>) -> Self {
         let (commits, searches) = (BTreeMap::new(), BTreeMap::new());
-        Self { source, commits, searches, is_transactional, consumed: None, holds: 0, last_failure: None, counters }
+        Self {
+            source,
+            commits,
+            searches,
+            is_transactional,
+            consumed: None,
+            is_rewound: false,
+            holds: 0,
+            last_failure: None,
+            counters,
+        }
     }
 
     pub(super) fn consumer(&mut self) -> &mut Consumer {
@@ -135,7 +148,9 @@ impl ReaderTask {
             for record in records {
                 let new = || Consumed { member: member.group_metadata().clone(), offsets: BTreeMap::new() };
                 let offsets = &mut self.consumed.get_or_insert_with(new).offsets;
-                offsets.insert((record.topic.clone(), record.partition), record.offset.saturating_add(1));
+                let range = offsets.entry((record.topic.clone(), record.partition)).or_insert(record.offset..0);
+                range.end = record.offset.saturating_add(1);
+                self.is_rewound = false;
             }
         }
     }
@@ -150,12 +165,15 @@ impl Shared<ReaderTask> {
         })
     }
 
-    /// With `rewinds`, the records since the last committed transaction are handed out again.
-    pub(super) fn release(&self, rewinds: bool) {
+    /// The records of `aborted` are handed out again.
+    pub(super) fn release(&self, aborted: Option<Consumed>) {
         self.with(|state| {
             state.machine.holds -= 1;
-            if rewinds && state.is_open() {
-                state.machine.member().into_iter().for_each(GroupConsumer::rewind);
+            if let Some(aborted) = aborted.filter(|_| state.is_open())
+                && let Some(member) = state.machine.member()
+            {
+                member.rewind(aborted.offsets.into_iter().map(|(place, offsets)| (place, offsets.start)));
+                state.machine.is_rewound = true;
             }
             state.wake_driver();
         });

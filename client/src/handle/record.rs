@@ -181,25 +181,25 @@ macro_rules! record_methods {
     () => {
         /// Records with the same key go to the same partition as with Kafka's Java client, and so keep their order.
         pub fn key(mut self, key: impl Into<crate::Payload<'a>>) -> Self {
-            self.record = self.record.map(|record| record.key(key));
+            self.record = self.record.take().map(|record| record.key(key));
             self
         }
 
         /// Adds a header. A name may be repeated.
         pub fn header(mut self, name: &'a str, value: impl Into<crate::Payload<'a>>) -> Self {
-            self.record = self.record.map(|record| record.header(name, value));
+            self.record = self.record.take().map(|record| record.header(name, value));
             self
         }
 
         /// Milliseconds since 1970. The default is the time when the record enters the send buffer.
         pub fn timestamp(mut self, milliseconds: i64) -> Self {
-            self.record = self.record.map(|record| record.timestamp(milliseconds));
+            self.record = self.record.take().map(|record| record.timestamp(milliseconds));
             self
         }
 
         /// Writes to this partition instead of the one that the key chooses.
         pub fn partition(mut self, partition: i32) -> Self {
-            self.record = self.record.map(|record| record.partition(partition));
+            self.record = self.record.take().map(|record| record.partition(partition));
             self
         }
     };

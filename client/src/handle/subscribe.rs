@@ -169,10 +169,7 @@ impl Subscribe {
     async fn find_partitions(&self) -> Result<Vec<(Str, i32)>> {
         let admin = self.client.operations();
         let names: Vec<&str> = self.group.topics.iter().map(Str::as_str).collect();
-        let mut topics = match self.client.settings.producer.create_topics {
-            true => admin.describe_or_create_topics(names).await?,
-            false => admin.describe_topics(names).await?,
-        };
+        let mut topics = admin.wait_for_topics(names, self.client.settings.producer.create_topics).await?;
         let mut places = Vec::new();
         for name in &self.group.topics {
             let topic = topics.remove(name).ok_or_else(|| Error::NoTopic(name.clone()))?;

@@ -6,6 +6,7 @@
 use std::{
     future::poll_fn,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -14,7 +15,7 @@ use futures_channel::oneshot;
 use futures_core::{FusedStream, Stream};
 use kauri_protocol::wire::Str;
 
-use super::reader::ReaderTask;
+use super::reader::{ReaderTask, Source};
 use crate::{
     Error, Rebalance, Record, Result, Start,
     consumer::Consumer,
@@ -123,19 +124,29 @@ impl Subscription {
         self.wait_for_commit(|member, now| member.commit_offsets(now, offsets, self.timeout)).await
     }
 
-    /// Reads a partition from another position on. Automatic commits follow it. Fails if the partition is not assigned.
+    /// Reads a partition from another position on. Automatic commits follow it, so seeking to a record that has failed
+    /// keeps it from being committed, even if the partition was revoked meanwhile. Fails if the partition is not assigned.
     pub fn seek(&self, topic: &str, partition: i32, start: Start) -> Result<()> {
-        self.change(topic, partition, |consumer| consumer.seek(topic, partition, start))
+        self.change(topic, partition, |source| match source {
+            Source::Group(member) => member.seek(topic, partition, start),
+            Source::Alone { consumer, .. } => consumer.seek(topic, partition, start),
+        })
     }
 
     /// Hands out no records of a partition until it is resumed or assigned anew. Fails if the partition is not assigned.
     pub fn pause(&self, topic: &str, partition: i32) -> Result<()> {
-        self.change(topic, partition, |consumer| consumer.pause(topic, partition))
+        self.change(topic, partition, |source| match source {
+            Source::Group(member) => member.pause(topic, partition),
+            Source::Alone { consumer, .. } => consumer.pause(topic, partition),
+        })
     }
 
     /// Undoes [`Subscription::pause`]. Fails if the partition is not assigned.
     pub fn resume(&self, topic: &str, partition: i32) -> Result<()> {
-        self.change(topic, partition, |consumer| consumer.resume(topic, partition))
+        self.change(topic, partition, |source| match source {
+            Source::Group(member) => member.resume(topic, partition),
+            Source::Alone { consumer, .. } => consumer.resume(topic, partition),
+        })
     }
 
     /// The topics and partitions that are read at present.
@@ -199,29 +210,33 @@ impl Subscription {
     /// last record has failed, use [`Subscription::abandon`] instead.
     ///
     /// # Errors
-    /// The last commit failed, so some records will come again. The subscription is closed in any case.
+    /// The last commit failed, or the subscription had ended without it, so some records will come again. The subscription is closed in any case.
     ///
     /// # Cancel safety
     /// Once polled, closing goes on in the background. Before that, dropping the future drops the subscription.
     pub async fn close(self) -> Result<()> {
-        let (sender, receiver) = oneshot::channel();
-        self.task.with(|state| {
+        let (sender, mut receiver) = oneshot::channel();
+        let shared = Arc::clone(&self.task);
+        shared.with(|state| {
             if state.is_open()
                 && let Some(member) = state.machine.member().filter(|member| !member.is_closed())
             {
-                let is_automatic = member.config().commits != CommitMode::Manual;
-                let id = is_automatic.then(|| member.commit(self.task.now(), self.timeout));
+                let id = is_automatic(member).then(|| member.commit(shared.now(), self.timeout));
                 member.close(true);
-                if let Some(id) = id {
-                    state.machine.commits.insert(id, sender);
-                    return;
-                }
+                state.machine.commits.extend(id.map(|id| (id, sender)));
             }
-            // There is nothing to commit.
-            drop(sender.send(Ok(())));
         });
         self.abandon().await;
-        Ok(receiver.await.map_err(|_| Error::Closed)??)
+        if let Ok(Some(committed)) = receiver.try_recv() {
+            return Ok(committed?);
+        }
+        // It had ended before, or has nothing to commit.
+        shared.with(|state| match state.machine.member() {
+            Some(member) if is_automatic(member) && !member.has_closed_cleanly() => {
+                Err(member.failure().cloned().map_or(Error::Closed, Error::from))
+            }
+            Some(_) | None => Ok(()),
+        })
     }
 
     /// Does what dropping does, and waits for it: commits the records before the last one or the last batch if commits are
@@ -230,7 +245,7 @@ impl Subscription {
     /// # Cancel safety
     /// Cancel safe: it goes on in the background.
     pub async fn abandon(self) {
-        let shared = std::sync::Arc::clone(&self.task);
+        let shared = Arc::clone(&self.task);
         drop(self);
         shared.wait_for(|state| state.has_ended.then_some(())).await;
     }
@@ -291,13 +306,17 @@ impl Subscription {
         self.task.with(|state| look(state.machine.consumer()))
     }
 
-    fn change(&self, topic: &str, partition: i32, act: impl FnOnce(&mut Consumer) -> bool) -> Result<()> {
+    fn change(&self, topic: &str, partition: i32, act: impl FnOnce(&mut Source) -> bool) -> Result<()> {
         let is_assigned = self.task.with(|state| {
             state.wake_driver();
-            act(state.machine.consumer())
+            act(&mut state.machine.source)
         });
         if is_assigned { Ok(()) } else { Err(Error::NotAssigned { topic: topic.into(), partition }) }
     }
+}
+
+fn is_automatic(member: &GroupConsumer) -> bool {
+    member.config().commits != CommitMode::Manual
 }
 
 impl Stream for Subscription {

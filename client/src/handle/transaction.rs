@@ -11,7 +11,13 @@ use std::{
     time::Duration,
 };
 
-use super::{BoxFuture, client::Inner, metrics::Counters, reader::ReaderTask, record::record_methods};
+use super::{
+    BoxFuture,
+    client::Inner,
+    metrics::Counters,
+    reader::{Consumed, ReaderTask},
+    record::record_methods,
+};
 use crate::{
     Error, NewRecord, Result, Subscription,
     driver::{Machine, Owner, Shared, State},
@@ -52,6 +58,7 @@ impl StartTransactions {
         let task = client.drivers.start(TransactionTask {
             producer: TransactionalProducer::new(client.settings.cluster.clone(), config),
             ending: None,
+            is_repeated: false,
             closes_until: None,
             is_given_up: false,
             counters: Arc::clone(&client.drivers.counters),
@@ -93,7 +100,8 @@ impl IntoFuture for StartTransactions {
 /// # Ok(()) }
 /// ```
 ///
-/// After an error that [is retriable](Error::is_retriable), begin another transaction. Ending a transaction waits for as long
+/// After an error that [is retriable](Error::is_retriable), begin another transaction; with a subscription, read the records again
+/// for it. Ending a transaction waits for as long
 /// as the coordinator is unreachable, because only the coordinator knows the result.
 #[derive(Debug)]
 pub struct Transactions {
@@ -106,6 +114,7 @@ pub struct Transactions {
 pub struct Transaction<'a> {
     task: &'a Shared<TransactionTask>,
     reader: Option<Arc<Shared<ReaderTask>>>,
+    has_records: bool,
     commits: bool,
 }
 
@@ -145,12 +154,14 @@ impl Transactions {
                     .transpose(),
             })
             .await?;
-        Ok(Transaction { task: &self.task, reader: None, commits: false })
+        self.task.with(|state| state.machine.is_repeated = false);
+        Ok(Transaction { task: &self.task, reader: None, has_records: false, commits: false })
     }
 
     /// Begins a transaction that also commits the offsets of a [transactional](crate::Subscribe::transactional) subscription:
     /// those of all records that it has handed out since its last transaction ended. If the transaction does not commit, the
-    /// subscription hands them out again. So each record takes effect exactly once.
+    /// subscription goes back to the committed offsets of their partitions and hands them out again. So each record takes effect
+    /// exactly once. Do not send the old records again: such a commit fails with [`Error::Config`].
     ///
     /// ```no_run
     /// # async fn example(kauri: kauri_client::Client) -> kauri_client::Result<()> {
@@ -183,8 +194,7 @@ impl Transactions {
             ));
         }
         let mut transaction = self.begin().await.inspect_err(|_| {
-            let consumed = reader.hold();
-            reader.release(consumed.is_some());
+            reader.release(reader.hold());
         })?;
         transaction.reader = Some(reader);
         Ok(transaction)
@@ -202,6 +212,7 @@ impl Transactions {
 impl<'t> Transaction<'t> {
     /// Adds a record. Await the result, after adding a key or headers if needed.
     pub fn send<'a>(&'a mut self, topic: &'a str, value: impl Into<NewRecord<'a>>) -> TransactionSending<'a> {
+        self.has_records = true;
         TransactionSending { task: self.task, topic, record: Some(value.into()) }
     }
 
@@ -234,14 +245,16 @@ impl Drop for Transaction<'_> {
         self.task.with(|state| {
             let (task, now) = (&mut state.machine, self.task.now());
             let consumed = self.reader.as_ref().and_then(|reader| reader.hold());
-            task.ending = Some(Ending { reader: self.reader.take(), has_offsets: consumed.is_some() });
+            let is_rewound = self.reader.as_ref().is_some_and(|reader| reader.with(|state| state.machine.is_rewound));
+            task.is_repeated = self.commits && self.has_records && is_rewound;
+            let ending = task.ending.insert(Ending { reader: self.reader.take(), consumed });
             if state.has_ended {
                 return task.settle();
             }
-            if self.commits {
-                for consumed in consumed.iter() {
-                    for ((topic, partition), offset) in &consumed.offsets {
-                        task.producer.add_offset(now, &consumed.member, topic, *partition, *offset);
+            if self.commits && !task.is_repeated {
+                for consumed in ending.consumed.iter() {
+                    for ((topic, partition), offsets) in &consumed.offsets {
+                        task.producer.add_offset(now, &consumed.member, topic, *partition, offsets.end);
                     }
                 }
                 task.producer.commit(now);
@@ -294,20 +307,29 @@ fn result(state: &mut State<TransactionTask>) -> Option<Result<()>> {
     if task.producer.is_in_transaction() {
         return state.has_ended.then(|| Err(TransactionError::Closed.into()));
     }
-    task.ending.is_none().then(|| Ok(task.producer.ended().cloned().unwrap_or(Ok(()))?))
+    task.ending.is_none().then(|| match task.producer.ended() {
+        Some(Err(TransactionError::Aborted)) if task.is_repeated => Err(Error::Config(
+            "the transaction was aborted, because it would repeat the records of an aborted one; read them from the \
+             subscription again, or use Transactions::begin for records that do not come from it"
+                .to_owned(),
+        )),
+        ended => Ok(ended.cloned().unwrap_or(Ok(()))?),
+    })
 }
 
 /// A transaction that the application has committed or dropped.
 #[derive(Debug)]
 struct Ending {
     reader: Option<Arc<Shared<ReaderTask>>>,
-    has_offsets: bool,
+    consumed: Option<Consumed>,
 }
 
 #[derive(Debug)]
 struct TransactionTask {
     producer: TransactionalProducer,
     ending: Option<Ending>,
+    /// The last commit had records and no offsets, while its subscription was about to hand out aborted records again.
+    is_repeated: bool,
     closes_until: Option<Monotonic>,
     is_given_up: bool,
     counters: Arc<Counters>,
@@ -316,7 +338,7 @@ struct TransactionTask {
 impl TransactionTask {
     /// The transaction has its result, or will never get one.
     fn settle(&mut self) {
-        let Some(Ending { reader, has_offsets }) = self.ending.take() else { return };
+        let Some(Ending { reader, consumed }) = self.ending.take() else { return };
         let result = self.producer.ended().unwrap_or(&Err(TransactionError::Closed));
         match result {
             Ok(()) => self.counters.transactions_committed.add(1),
@@ -326,7 +348,7 @@ impl TransactionTask {
             }
         }
         if let Some(reader) = reader {
-            reader.release(has_offsets && result.is_err());
+            reader.release(consumed.filter(|_| result.is_err()));
         }
     }
 }

@@ -66,8 +66,10 @@ struct Topic {
     /// The most that were ever known. Those may come back: somebody creates the topic again.
     partition_count_max: i32,
     sticky: Sticky,
-    /// Records without a partition, which wait for the count.
+    /// Records without a partition, which wait for the count, and those that were sent after them.
     unplaced: VecDeque<(Monotonic, Unplaced)>,
+    /// Since when brokers call it unknown. The first such response may be the one that starts its creation.
+    missing_since: Option<Monotonic>,
     /// When to ask again for a topic that is not known.
     ask_at: Monotonic,
 }
@@ -172,8 +174,8 @@ impl Producer {
         let id = SendId(self.next_id);
         let timestamp = record.timestamp.unwrap_or(now.wall_ms);
         let partition = match (record.partition, record.key) {
-            (Some(partition), _) => partition,
-            (None, _) if topic.partition_count == 0 || !topic.unplaced.is_empty() => {
+            // A record with a partition waits too: one in front of it may go to the same partition.
+            (partition, _) if partition.is_none() && topic.partition_count == 0 || !topic.unplaced.is_empty() => {
                 let charge = bytes + UNPLACED_OVERHEAD_BYTES;
                 topic.unplaced.push_back((now.monotonic, Unplaced::new(id, &record, timestamp, charge)));
                 self.held_bytes += charge;
@@ -181,6 +183,7 @@ impl Producer {
                 self.changed = true;
                 return Ok(id);
             }
+            (Some(partition), _) => partition,
             (None, Some(key)) => partition_of_key(key, topic.partition_count),
             (None, None) => {
                 let metadata = self.cluster.metadata();
@@ -395,7 +398,6 @@ impl Producer {
 
     /// There was an answer. Records fail for which there will be no place, as far as brokers say.
     fn follow_metadata(&mut self, now: Now) {
-        let is_old = |since: Monotonic| since + MISSING_PATIENCE <= now.monotonic;
         let mut failed = Vec::new();
         for (name, topic) in &mut self.topics {
             let partitions = known_partitions(&self.cluster, name);
@@ -406,6 +408,9 @@ impl Producer {
             if !is_unknown && partitions == 0 {
                 continue;
             }
+            topic.missing_since = is_unknown.then(|| topic.missing_since.unwrap_or(now.monotonic));
+            let missing_since = topic.missing_since.unwrap_or_default();
+            let is_old = |since: Monotonic| since.max(missing_since) + MISSING_PATIENCE <= now.monotonic;
             for (&partition, &slot) in topic.slots.range(topic.partition_count_max..) {
                 if self.partitions[slot].unsent_since().is_some_and(is_old) {
                     let topic = name.clone();
@@ -433,9 +438,10 @@ impl Producer {
         let headers: Vec<RecordHeader<'_>> =
             record.headers.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
         let bytes = BatchBuilder::record_bytes_max(record.key.as_deref(), record.value.as_deref(), &headers);
-        let partition = match &record.key {
-            Some(key) => partition_of_key(key, topic.partition_count),
-            None => {
+        let partition = match (record.partition, &record.key) {
+            (Some(partition), _) => partition,
+            (None, Some(key)) => partition_of_key(key, topic.partition_count),
+            (None, None) => {
                 let metadata = self.cluster.metadata();
                 let has_leader = |partition| metadata.leader(name, partition).is_some();
                 topic.sticky.choose(topic.partition_count, bytes, self.config.batch_bytes, has_leader)
@@ -537,7 +543,7 @@ impl Producer {
             topics.entry(partition.topic.clone()).or_default().push(data);
         }
         // The broker's own answer that it took too long comes before this client gives up on the connection.
-        let timeout = self.cluster.config().request_timeout * 3 / 4;
+        let timeout = self.cluster.config().request_timeout / 4 * 3;
         ProduceRequest {
             acks: self.config.acks.code(),
             timeout_ms: i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX),

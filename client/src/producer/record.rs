@@ -96,6 +96,7 @@ pub enum FailureReason {
 #[derive(Debug)]
 pub(super) struct Unplaced {
     pub(super) id: SendId,
+    pub(super) partition: Option<i32>,
     pub(super) key: Option<Bytes>,
     pub(super) value: Option<Bytes>,
     pub(super) headers: Vec<(Bytes, Option<Bytes>)>,
@@ -108,6 +109,7 @@ impl Unplaced {
         let own = Bytes::copy_from_slice;
         Self {
             id,
+            partition: record.partition,
             key: record.key.map(own),
             value: record.value.map(own),
             headers: record.headers.iter().map(|(key, value)| (own(key), value.map(own))).collect(),

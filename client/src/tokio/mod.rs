@@ -105,7 +105,7 @@ async fn drive(mut driver: Driver, clock: Clock) {
         }
         // What is due is done when there is room; that is told by a wake-up.
         let mut deadline = None;
-        if sockets.have_room() {
+        if sockets.have_room() || !driver.needs_backpressure() {
             driver.poll(&mut effects);
             sockets.apply(&mut effects);
             deadline = driver.next_deadline();

@@ -19,6 +19,7 @@ use ::tokio::{
     net::TcpStream,
     sync::{Notify, mpsc},
     task::JoinHandle,
+    time::timeout,
 };
 use bytes::{Buf, Bytes};
 use kauri_protocol::frame::{FrameLimits, FrameSplitter};
@@ -33,8 +34,10 @@ use crate::{
 const FRAME_BYTES_MAX: usize = 256 << 20;
 /// How many frames may wait for the state machine.
 pub(super) const INPUTS_MAX: usize = 64;
-/// While more than this is not written yet, the state machine is not asked for more.
+/// While more than this is not written yet, a state machine that needs backpressure is not asked for more.
 const UNSENT_BYTES_MAX: usize = 16 << 20;
+/// A broker that takes no byte for so long loses its connection. Requests without a response have no other timeout.
+const WRITE_MAX: Duration = Duration::from_secs(30);
 /// How long the last bytes may take.
 const FINISH_MAX: Duration = Duration::from_secs(5);
 /// Slices per write; more are of no use to most systems.
@@ -132,7 +135,7 @@ impl Sockets {
             }
         };
         // A broker that does not read does not get it.
-        let _ = ::tokio::time::timeout(FINISH_MAX, all).await;
+        let _ = timeout(FINISH_MAX, all).await;
     }
 }
 
@@ -258,12 +261,12 @@ async fn write(
         while first < waiting.len() {
             let slices: Vec<IoSlice<'_>> =
                 waiting[first..].iter().take(SLICES_MAX).map(|slice| IoSlice::new(slice)).collect();
-            let written = writer.write_vectored(&slices).await?;
+            let written = timeout(WRITE_MAX, writer.write_vectored(&slices)).await??;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
             // TLS keeps bytes back, and what counts as written may be followed by the end of this task.
-            writer.flush().await?;
+            timeout(WRITE_MAX, writer.flush()).await??;
             account.written(written);
             let mut left = written;
             while first < waiting.len() && left >= waiting[first].len() {

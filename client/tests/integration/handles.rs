@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::try_join_all};
-use kauri_client::{Builder, Client, Error, ErrorKind, Event, NewRecord, Payload, Rebalance, Start, Subscription};
-use kauri_protocol::records::Compression;
+use kauri_client::{
+    Builder, Client, Error, ErrorKind, Event, NewRecord, OffsetReset, Payload, Rebalance, Start, Subscription,
+};
+use kauri_protocol::{messages::Request, records::Compression};
 
 use crate::support::{
     coordinator::{Group, places},
@@ -50,6 +52,14 @@ async fn member(stage: &Stage) -> (Client, Subscription) {
     let kauri = stage.connect(|builder| builder).await;
     let records = kauri.subscribe("t").group("g").commit_interval(SECOND).await.unwrap();
     (kauri, records)
+}
+
+async fn revoke_partition_1(stage: &Stage) {
+    if let Some(group) = &mut stage.world().brokers.group {
+        group.assigns = Some(places("t0"));
+        group.rebalance();
+    }
+    stage.sleep(5 * SECOND).await;
 }
 
 #[test]
@@ -207,6 +217,66 @@ fn each_clone_hears_of_a_failure_that_nobody_awaited() {
             client.flush().await.unwrap();
         }
         kauri.clone().flush().await.unwrap();
+    });
+}
+
+#[test]
+fn a_failure_is_reported_if_its_future_is_dropped_after_it_happened() {
+    run(world(0), async |stage| {
+        let kauri = stage.connect(|builder| builder).await;
+        let (mut one, mut all) = (kauri.send("missing", "a"), Box::pin(kauri.send_all("missing", ["b", "c"])));
+        assert!((&mut one).now_or_never().is_none() && (&mut all).now_or_never().is_none());
+        stage.sleep(5 * SECOND).await;
+        drop((one, all));
+        assert!(matches!(kauri.flush().await, Err(Error::Flush { failed: 3, .. })));
+        kauri.send_all("missing", ["d", "e"]).await.unwrap_err();
+        kauri.flush().await.expect("the failures were awaited");
+    });
+}
+
+#[test]
+fn a_record_with_a_partition_does_not_overtake_one_that_waits_for_metadata() {
+    let mut world = world(0);
+    world.brokers.create("t", 1);
+    let mut world = run(world, async |stage| {
+        let kauri = stage.connect(|builder| builder).await;
+        kauri.send("t", 0u32.to_be_bytes()).try_enqueue().unwrap();
+        kauri.send("t", 1u32.to_be_bytes()).partition(0).await.unwrap();
+    });
+    assert_eq!(values(&mut world, 0), [0, 1]);
+}
+
+#[test]
+fn a_topic_is_waited_for_from_the_first_response_on() {
+    run(world(0), async |stage| {
+        let kauri = stage.connect(|builder| builder).await;
+        [1, 2].into_iter().for_each(|node| stage.world().down(node));
+        let delivery = kauri.send("new", "value").try_enqueue().unwrap();
+        stage.sleep(3 * SECOND).await;
+        [1, 2].into_iter().for_each(|node| stage.world().up(node));
+        let is_asked =
+            |request: &Request| matches!(request, Request::Metadata(it) if it.topics.iter().flatten().count() > 0);
+        stage.world().keep_requests = true;
+        while !stage.world().requests.iter().any(|(_, request)| is_asked(request)) {
+            stage.sleep(SECOND / 10).await;
+        }
+        stage.sleep(SECOND / 2).await;
+        stage.world().brokers.create("new", 1);
+        delivery.await.unwrap();
+    });
+}
+
+#[test]
+fn the_longest_timeouts_cause_no_panic() {
+    run(world(5), async |stage| {
+        let endless = |builder: Builder| builder.cluster_config(|config| config.request_timeout = Duration::MAX);
+        let kauri =
+            stage.connect(|builder| endless(builder).timeout(Duration::MAX).delivery_timeout(Duration::MAX)).await;
+        kauri.send("t", "value").await.unwrap();
+        let subscribe = kauri.subscribe("t").group("g").commit_interval(Duration::MAX);
+        let mut records = subscribe.processing_time_max(Duration::MAX).await.unwrap();
+        records.next().await.unwrap().unwrap();
+        records.close().await.unwrap();
     });
 }
 
@@ -378,6 +448,77 @@ fn a_member_commits_manually_before_it_gives_a_partition_back() {
         records.commit().await.unwrap();
         assert_eq!(committed(&stage.world(), 1), 5);
         assert_eq!(records.pause("t", 1).unwrap_err().kind(), ErrorKind::NotAssigned);
+    });
+}
+
+#[test]
+fn seeking_to_a_record_that_failed_keeps_it_uncommitted_through_a_rebalance() {
+    let world = run(world(5), async |stage| {
+        let (_kauri, mut records) = member(stage).await;
+        while records.next().await.unwrap().is_ok_and(|record| (record.partition, record.offset) != (1, 3)) {}
+        revoke_partition_1(stage).await;
+        assert_eq!(records.assignment(), [("t".into(), 0)]);
+        records.seek("t", 1, Start::Offset(3)).unwrap();
+        while stage.timeout(10 * SECOND, records.next()).await.is_some() {}
+    });
+    assert_eq!(committed(&world, 1), 3);
+}
+
+#[test]
+fn a_late_commit_does_not_touch_the_partition_of_another_member() {
+    let world = run(world(5), async |stage| {
+        let kauri = stage.connect(|builder| builder).await;
+        let mut records = kauri.subscribe("t").group("g").manual_commits().await.unwrap();
+        let first: Vec<_> = records.by_ref().take(10).try_collect().await.unwrap();
+        revoke_partition_1(stage).await;
+        assert_eq!(stage.timeout(10 * SECOND, records.next()).await, None);
+        let late = first.iter().find(|record| record.partition == 1).unwrap();
+        assert_eq!(records.commit_record(late).await.unwrap_err().kind(), ErrorKind::NotAssigned);
+    });
+    assert_eq!(committed(&world, 1), 0);
+}
+
+#[test]
+fn an_automatic_commit_does_not_undo_a_manual_one_within_a_batch() {
+    let world = run(world(5), async |stage| {
+        let (_kauri, mut records) = member(stage).await;
+        let mut batch = Vec::new();
+        while batch.is_empty() {
+            batch = records.next_batch(100).await.unwrap().unwrap();
+            batch.retain(|record| record.partition == 0);
+        }
+        records.commit_record(&batch[2]).await.unwrap();
+        stage.sleep(3 * SECOND).await;
+        assert_eq!(committed(&stage.world(), 0), 3);
+        records.abandon().await;
+    });
+    assert_eq!(committed(&world, 0), 3);
+}
+
+#[test]
+fn closing_a_subscription_after_its_client_tells_whether_all_was_committed() {
+    for is_waiting in [false, true] {
+        run(world(5), async |stage| {
+            let (kauri, mut records) = member(stage).await;
+            records.next().await.unwrap().unwrap();
+            while is_waiting && stage.timeout(SECOND, records.next()).await.is_some() {}
+            kauri.close().await.unwrap();
+            assert_eq!(records.close().await, if is_waiting { Ok(()) } else { Err(Error::Closed) });
+        });
+    }
+}
+
+#[test]
+fn a_reset_is_not_undone_by_the_batch_that_was_read_last() {
+    run(world(10), async |stage| {
+        let kauri = stage.connect(|builder| builder).await;
+        let mut records = kauri.subscribe("t").partitions([0]).reset(OffsetReset::Earliest).await.unwrap();
+        while records.next().await.unwrap().unwrap().offset < 9 {}
+        stage.world().brokers.partition("t", 0).log.truncate(1);
+        stage.world().brokers.end_sessions();
+        stage.sleep(5 * SECOND).await;
+        let next = stage.timeout(5 * SECOND, records.next()).await;
+        assert_eq!(next.flatten().map(|record| record.unwrap().offset), Some(0));
     });
 }
 

@@ -2,7 +2,10 @@
 #![cfg(feature = "tokio")]
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -32,6 +35,8 @@ struct Shared {
     brokers: Mutex<Brokers>,
     /// Told after every produce.
     written: Notify,
+    /// It reads no more, as a process that was stopped.
+    is_stopped: AtomicBool,
 }
 
 impl Server {
@@ -41,7 +46,8 @@ impl Server {
         let mut brokers = Brokers::new(&[1]);
         brokers.create("t", 2);
         (brokers.auto_create, brokers.group) = (Some(1), Some(Group::new(1)));
-        let shared = Arc::new(Shared { brokers: Mutex::new(brokers), written: Notify::new() });
+        let shared =
+            Arc::new(Shared { brokers: Mutex::new(brokers), written: Notify::new(), is_stopped: false.into() });
         let served = Arc::clone(&shared);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -67,6 +73,9 @@ async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, shared: Arc<Shar
             Ok(0) | Err(_) => return,
             Ok(count) => splitter.commit(count),
         }
+        if shared.is_stopped.load(Ordering::Relaxed) {
+            return std::future::pending().await;
+        }
         while let Some(frame) = splitter.next_frame().unwrap() {
             if let Some(answer) = answer(&shared, frame, port).await {
                 let length = u32::try_from(answer.len()).unwrap().to_be_bytes();
@@ -79,7 +88,7 @@ async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, shared: Arc<Shar
 }
 
 async fn answer(shared: &Shared, frame: Bytes, port: u16) -> Option<Bytes> {
-    let Shared { brokers, written } = shared;
+    let Shared { brokers, written, .. } = shared;
     let mut reader = Reader::new(frame);
     let header = RequestHeader::decode(&mut reader).unwrap();
     let request = Request::decode(header.api_key, &mut reader, header.api_version).unwrap();
@@ -209,6 +218,17 @@ fn a_client_that_outlives_its_runtime_fails_instead_of_waiting() {
         assert!(matches!(kauri.close().await, Err(Error::Flush { failed: 1, .. })));
     });
     assert_eq!(Client::builder("localhost").connect_lazy().unwrap_err().kind(), ErrorKind::Config);
+}
+
+#[tokio::test]
+async fn timeouts_fire_while_a_broker_reads_nothing() {
+    let server = Server::start().await;
+    let builder = server.builder().cluster_config(|config| config.request_timeout = Duration::from_secs(1));
+    let kauri = builder.record_bytes_max(40 << 20).delivery_timeout(Duration::from_secs(3)).connect().await.unwrap();
+    kauri.send("t", "small").await.unwrap();
+    server.shared.is_stopped.store(true, Ordering::Relaxed);
+    let sent = tokio::time::timeout(Duration::from_secs(25), kauri.send("t", vec![0; 32 << 20])).await;
+    assert!(sent.expect("the delivery timeout fires").unwrap_err().is_retriable());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -113,14 +113,19 @@ impl Cluster {
     /// fault it returns the successor. A node is healthy unless it is killed, paused or cut off.
     ///
     /// # Errors
-    /// At once if the topic or the partition does not exist, and after 30 s without such a leader.
+    /// At once if no healthy node knows the topic or the partition, and after 30 s without such a leader.
     pub async fn leader(&self, topic: &str, partition: i32) -> Result<i32, Error> {
         let agreed = async {
             loop {
-                let mut named = BTreeSet::new();
+                let mut responses = Vec::new();
                 for member in self.members.iter().filter(|member| member.is_healthy()) {
-                    named.insert(leader_named_by(member, topic, partition).await?);
+                    responses.push(leader_named_by(member, topic, partition).await);
                 }
+                // One node may not have heard of the topic yet.
+                if responses.iter().all(Result::is_err) {
+                    responses.pop().transpose()?;
+                }
+                let named: BTreeSet<_> = responses.into_iter().map(|response| response.ok().flatten()).collect();
                 match Vec::from_iter(named)[..] {
                     [Some(leader)] if self.member(leader).is_healthy() => return Ok(leader),
                     _ => sleep(POLL_PAUSE).await,

@@ -75,7 +75,10 @@ impl Ledger {
         let next = self.processed[record.partition as usize];
         if record.offset > next {
             let Record { offset, partition, .. } = record;
-            self.report(false, format!("the worker gets offset {offset} of input {partition}, and {next} is not processed"));
+            self.report(
+                false,
+                format!("the worker gets offset {offset} of input {partition}, and {next} is not processed"),
+            );
         }
         self.processed[record.partition as usize] = next.max(record.offset + 1);
     }
@@ -88,7 +91,10 @@ impl Ledger {
         let next = self.copied[usize::from(input)];
         if offset > next || offset < next && !self.may_expire {
             let at = record.offset;
-            self.report(false, format!("the output has offset {offset} of input {input} at {at}, where {next} is next"));
+            self.report(
+                false,
+                format!("the output has offset {offset} of input {input} at {at}, where {next} is next"),
+            );
         }
         self.copied[usize::from(input)] = next.max(offset + 1);
     }

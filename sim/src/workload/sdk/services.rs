@@ -291,7 +291,9 @@ impl Program {
     fn subscribe(&self, kauri: &kauri_client::Client, group: &str) -> Subscribe {
         let subscribe = kauri.subscribe(&self.common.name).group(&format!("{}-{group}", self.common.name));
         subscribe.session_timeout(Duration::from_secs(6)).processing_time_max(Duration::from_secs(10)).group_config(
-            |config| (config.assignors, config.heartbeat_interval) = (vec![self.common.assignor], Duration::from_secs(1)),
+            |config| {
+                (config.assignors, config.heartbeat_interval) = (vec![self.common.assignor], Duration::from_secs(1))
+            },
         )
     }
 

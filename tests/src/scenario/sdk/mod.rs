@@ -71,6 +71,7 @@ fn run<B: Brokers>(start: impl Fn(usize, bool) -> B) {
     check("commit, abort and isolation", transactions::isolation(bootstrap));
     check("fenced producers", transactions::fencing(bootstrap));
     check("offsets in transactions", transactions::offsets(bootstrap));
+    check("what follows an abort", transactions::aborts(bootstrap));
     check("exactly once while a broker is killed and restarted", restart::run(&mut brokers));
     drop(brokers);
     let brokers = start(1, false);

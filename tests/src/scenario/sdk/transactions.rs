@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kauri_client::{ErrorKind, Result};
+use kauri_client::{ErrorKind, Result, Start};
 use tokio::time::timeout;
 
 use super::{next, shows, texts, with_topic};
@@ -76,5 +76,28 @@ pub(super) async fn offsets(bootstrap: &str) -> Result<()> {
     }
     assert_eq!(texts(&mut client.subscribe("copies").await?, 2).await?, ["a", "b"]);
     shows(vec![2], async || Ok(client.admin().group_offsets(NAME).await?.into_values().collect())).await;
+    client.close().await
+}
+
+pub(super) async fn aborts(bootstrap: &str) -> Result<()> {
+    const NAME: &str = "aborts";
+    let client = with_topic(bootstrap, NAME, 1).await?;
+    client.admin().create_topic("aborts-out").await?;
+    let mut transactions = client.transactions(NAME).await?;
+    let mut records = client.subscribe(NAME).group(NAME).start(Start::Latest).transactional().await?;
+    shows(Some(0), async || Ok(records.position(NAME, 0))).await;
+    client.send(NAME, "a").await?;
+    let record = next(&mut records).await?;
+    transactions.begin_with(&records).await?.abort().await?;
+
+    let mut repeated = transactions.begin_with(&records).await?;
+    repeated.send("aborts-out", record.bytes()).await?;
+    assert_eq!(repeated.commit().await.map_err(|error| error.kind()), Err(ErrorKind::Config));
+    assert_eq!(next(&mut records).await?, record, "it comes again although nothing is committed");
+
+    let mut transaction = transactions.begin_with(&records).await?;
+    transaction.send("no such name", "a").await?;
+    let error = transaction.commit().await.expect_err("the name is invalid");
+    assert!(!error.is_retriable(), "a loop would repeat this for ever: {error:?}");
     client.close().await
 }
