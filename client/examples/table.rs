@@ -2,10 +2,9 @@
 //!
 //! The table is handed out only once it holds every change that was acknowledged before loading began.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use kauri_client::{Builder, Bytes, Client, Error, NewTopic, Payload, Result, Subscription};
-use tokio::time::timeout;
+use kauri_client::{Builder, Bytes, Client, Error, NewTopic, Payload, Record, Result, Subscription};
 
 const TOPIC: &str = "prices";
 
@@ -45,11 +44,10 @@ impl Table {
         // No group: every process needs all partitions, from their start.
         let mut table = Self { rows: BTreeMap::new(), changes: kauri.subscribe(TOPIC).await? };
         // These are the high watermarks. `Subscription::end_offset` would stop at the first open transaction.
-        for (partition, offsets) in kauri.admin().offsets(TOPIC).await? {
-            while table.changes.position(TOPIC, partition).is_none_or(|position| position < offsets.end) {
-                // The position also advances without a record, over transaction markers and aborted records.
-                timeout(Duration::from_millis(50), table.apply_next()).await.unwrap_or(Ok(()))?;
-            }
+        let offsets = kauri.admin().offsets(TOPIC).await?;
+        let ends: Vec<_> = offsets.into_iter().map(|(partition, offsets)| (TOPIC, partition, offsets.end)).collect();
+        while let Some(record) = table.changes.next_until(&ends).await? {
+            table.apply(record);
         }
         Ok(table)
     }
@@ -57,6 +55,11 @@ impl Table {
     /// Waits for one change. Cancel safe, so it can be a branch of `select!`.
     async fn apply_next(&mut self) -> Result<()> {
         let record = self.changes.next().await.ok_or(Error::Closed)??;
+        self.apply(record);
+        Ok(())
+    }
+
+    fn apply(&mut self, record: Record) {
         match (record.key, record.value) {
             // Keys and values are slices of a whole fetch response, which a row would keep in memory.
             (Some(key), Some(value)) => self.rows.insert(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)),
@@ -64,14 +67,16 @@ impl Table {
             // Written before the topic was compacted.
             (None, _) => None,
         };
-        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use kauri::testing::Cluster;
     use kauri_client::NewRecord;
+    use tokio::time::timeout;
 
     use super::*;
 

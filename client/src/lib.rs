@@ -11,6 +11,8 @@
 //! # Ok(()) }
 //! ```
 //!
+//! Call [`Client::close`] before the process ends, also after an error. It sends what is left and commits what was processed.
+//!
 //! | To | Start at |
 //! |---|---|
 //! | set TLS, a login, compression or timeouts, also from the environment | [`Builder`] |

@@ -9,7 +9,7 @@ use kauri_protocol::{
 
 use crate::{connection::SendError, io::Monotonic, offsets::OffsetError};
 
-/// A record; key, value and headers are slices of what the broker sent.
+/// A record. Key, value and headers are slices of a fetch response and keep it in memory, so copy what you store for long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumedRecord {
     pub topic: Str,

@@ -100,6 +100,27 @@ impl Subscription {
         poll_fn(|context| self.poll_take(context, next)).await
     }
 
+    /// As [`Subscription::next`], but returns `None` once the subscription has caught up: its position has reached each of these
+    /// offsets, given as topic, partition and offset. That may happen without a record, because transaction markers take
+    /// offsets, too. Until then, records beyond the offsets may come. A partition that is not assigned is waited for.
+    ///
+    /// # Errors
+    /// Those of the stream, and [`Error::Closed`] if it has ended.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a future that is dropped has taken no record.
+    pub async fn next_until(&mut self, ends: &[(&str, i32, i64)]) -> Result<Option<Record>> {
+        let caught_up = |task: &mut ReaderTask| {
+            let consumer = task.consumer();
+            let is_reached = |&(topic, partition, end)| consumer.position(topic, partition) >= Some(end);
+            ends.iter().all(is_reached).then_some(None)
+        };
+        let next = |task: &mut ReaderTask| {
+            caught_up(task).or_else(|| task.next_record().map(Some)).or_else(|| caught_up(task))
+        };
+        poll_fn(|context| self.poll_take(context, next)).await.ok_or(Error::Closed)?
+    }
+
     /// Commits all records that were handed out, including the last one.
     ///
     /// # Errors
@@ -188,8 +209,9 @@ impl Subscription {
         Some((self.task.now().monotonic.since(failing.since), failing.last))
     }
 
-    /// Asks a partition's leader up to which offset this subscription could read now. It has caught up when
-    /// [`Subscription::position`] is there, which may happen without a record: transaction markers take offsets, too.
+    /// Asks a partition's leader up to which offset this subscription could read now. That is before the first open transaction,
+    /// unless it reads uncommitted records; [`Admin::offsets`](crate::Admin::offsets) has the end of all acknowledged records.
+    /// [`Subscription::next_until`] reads up to either.
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
