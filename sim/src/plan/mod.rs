@@ -115,6 +115,20 @@ pub struct NetworkPlan {
     pub sockets: SocketLimits,
 }
 
+impl NetworkPlan {
+    /// Whether two late messages in a row can make a healthy node count as down. Delays go on after the chaos.
+    pub(crate) fn may_silence_nodes(&self) -> bool {
+        let silence = kauri_core::limits::PEER_DOWN_AFTER - kauri_core::limits::PING_INTERVAL;
+        let is_long = |delay: Delay| match delay {
+            Delay::HeavyTail { most: late, .. } | Delay::Bimodal { slow: late, .. } => {
+                2 * u128::from(late.0) >= silence.as_nanos()
+            }
+            Delay::Constant(_) | Delay::Exponential { .. } => false,
+        };
+        is_long(self.quality.delay) || self.delays.iter().any(|(_, _, delay)| is_long(*delay))
+    }
+}
+
 /// What clients do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Workload {

@@ -100,7 +100,7 @@ pub(in crate::workload) struct PipelinedProducer {
     value_bytes: usize,
     backoff: Span,
     restarts: Chance,
-    /// Leaders hand over at any time in this run, also just after the creation of their partition.
+    /// Leaders hand over or count as down at any time in this run, also just after the creation of their partition.
     leaders_move: bool,
     produce_version: i16,
     metadata_version: i16,
@@ -174,7 +174,7 @@ impl PipelinedProducer {
             value_bytes: usize::try_from(value_bytes).expect("small").max(Value::BYTES),
             backoff,
             restarts: *dice.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
-            leaders_move: plan.rare.contains(Rare::LeadershipMoves),
+            leaders_move: plan.rare.contains(Rare::LeadershipMoves) || plan.network.may_silence_nodes(),
             // Sequence numbers came with version 3, and the ids of topics with version 10 of Metadata.
             produce_version: version(&mut dice, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME),
             metadata_version: version(&mut dice, MetadataRequest::API).max(10),
