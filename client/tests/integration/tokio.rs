@@ -166,7 +166,7 @@ async fn many_tasks_share_a_producer_and_a_small_buffer() {
     let kauri = builder.producer_config(|config| config.buffer_bytes = 20_000).connect().await.unwrap();
     let send = |kauri: Client| async move {
         for _ in 0..100 {
-            kauri.send("t", &[7; 500]).partition(1).enqueue().await.unwrap();
+            kauri.send("t", [7; 500]).partition(1).enqueue().await.unwrap();
         }
     };
     for task in [(); 8].map(|()| tokio::spawn(send(kauri.clone()))) {

@@ -235,7 +235,7 @@ impl Program {
         }
         let result = self.runtime.within(self.patience(), commit).await;
         if self.happens(40) {
-            self.runtime.crash().await
+            return self.runtime.crash().await;
         }
         match result {
             Some(result) => result,
@@ -292,7 +292,7 @@ impl Program {
         let subscribe = kauri.subscribe(&self.common.name).group(&format!("{}-{group}", self.common.name));
         subscribe.session_timeout(Duration::from_secs(6)).processing_time_max(Duration::from_secs(10)).group_config(
             |config| {
-                (config.assignors, config.heartbeat_interval) = (vec![self.common.assignor], Duration::from_secs(1))
+                (config.assignors, config.heartbeat_interval) = (vec![self.common.assignor], Duration::from_secs(1));
             },
         )
     }
