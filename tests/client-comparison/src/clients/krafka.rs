@@ -32,7 +32,7 @@ impl Client for Krafka {
 
 impl Producer for Krafka {
     async fn send(&self, partition: i32, value: Bytes) -> Result<()> {
-        self.0.send(Record::new(&self.1, value).partition(partition)).await?;
+        let _ = self.0.send(Record::new(&self.1, value).partition(partition)).await?;
         Ok(())
     }
 
@@ -42,7 +42,7 @@ impl Producer for Krafka {
             deliveries.push(self.0.enqueue(Record::new(&self.1, value.clone()).partition(partition)).await?);
         }
         for delivery in deliveries {
-            delivery.await?;
+            let _ = delivery.await?;
         }
         Ok(())
     }
