@@ -1,7 +1,7 @@
 //! A process that runs an async program on the SDK's handles, in virtual time.
 //!
 //! Owns the program's future, its drivers and their sockets. Invariant: a future or a driver is polled only after its waker, an
-//! input or its deadline asked for that, as on tokio. So a lost wake-up in the SDK stops the program, and the run does not heal.
+//! input or its deadline asked for that, as on tokio. So a lost wake-up in the SDK stops the program until the next event.
 
 use std::{
     future::{pending, poll_fn},
