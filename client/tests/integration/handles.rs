@@ -556,7 +556,7 @@ fn a_stream_that_is_always_ready_lets_other_tasks_run() {
 }
 
 /// Compiles only if these futures can be spawned.
-#[allow(dead_code)]
+#[allow(dead_code, reason = "the test is that it compiles")]
 #[expect(clippy::manual_async_fn, reason = "the bound Send is the test")]
 fn futures_are_send(kauri: Client) -> impl Future<Output = kauri_client::Result<()>> + Send {
     async move {
