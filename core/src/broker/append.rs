@@ -116,7 +116,7 @@ impl Broker {
     pub(super) fn queue_proposal(&mut self, group: GroupId, proposal: Proposal) {
         self.replicas.get_mut(&group).expect("the caller found it to lead").queue.push(proposal);
         self.report_proposed(group);
-        self.mark(group);
+        self.schedule.mark(group);
     }
 
     /// The group of a partition that this node leads. A leader that does not serve yet will in a moment: batches wait in

@@ -61,7 +61,7 @@ impl Broker {
                 self.transactions.coordinator_changed(id);
             }
             Applied::Partition(out) => {
-                self.watch.wake(id);
+                self.waits.wake(id);
                 self.with_logs(|logs, host| logs.applied(host, now.monotonic, id));
                 for response in out.responses {
                     if response.origin != own {
@@ -70,7 +70,7 @@ impl Broker {
                     match self.take_origin(id, response.token, response.term) {
                         Some(ProposalOrigin::Produce(waiter)) => {
                             let event = Event::Appended { part: waiter.part, outcome: response.response };
-                            self.events.push_back((waiter.request, event));
+                            self.waits.notify(waiter.request, event);
                         }
                         Some(ProposalOrigin::Marker { node, call }) => {
                             self.transactions.respond(node, call, Ok(Reply::Done));

@@ -319,7 +319,7 @@ impl Broker {
     /// The WAL has little room left, and another checkpoint lets files of it go: large writes may fill files before it
     /// has grown by what is due, and nothing grows in a WAL that is full.
     fn would_free_wal(&self, now: Now) -> bool {
-        if !self.wal_full && self.wal.fill().0 <= KEPT_FOR_MEMBERS {
+        if !self.backpressure.is_wal_full() && self.wal.fill().0 <= KEPT_FOR_MEMBERS {
             return false;
         }
         let kept = &self.checkpoints.kept;
@@ -392,7 +392,7 @@ impl Broker {
             entries: BTreeMap::new(),
             images: BTreeMap::new(),
             needs: BTreeSet::new(),
-            gone: self.destroyed.clone(),
+            gone: self.creations.destroyed().clone(),
         }
     }
 
@@ -414,7 +414,7 @@ impl Broker {
             capture.reached = Some(id);
         }
         if is_whole {
-            let destroyed = self.destroyed.union(&capture.gone).copied().collect();
+            let destroyed = self.creations.destroyed().union(&capture.gone).copied().collect();
             capture.writer.close(destroyed);
             return (Stage::Writing(capture), true);
         }
@@ -509,7 +509,7 @@ impl Broker {
         }
         let first = kept.len() - CHECKPOINTS_KEPT;
         // Files that are let go are used again, for which a full disk has room.
-        let is_full = self.wal_full || self.wal.fill().0 > KEPT_FOR_MEMBERS;
+        let is_full = self.backpressure.is_wal_full() || self.wal.fill().0 > KEPT_FOR_MEMBERS;
         let unwanted = if is_full { self.wal.current_file() } else { self.oldest_wal_file_for_members() };
         let mut wal = unwanted.min(kept[first].from.file).max(self.wal.oldest_file());
         if planted!(WalReleasedUnderTail) {
@@ -565,7 +565,7 @@ impl Broker {
         pinned.extend(remaining.iter().flat_map(|kept| &kept.needs).copied().filter(is_released));
         // So does a start from the one that is under way, whatever groups have applied since it came by.
         pinned.extend(self.checkpoints.needs_under_way().copied().filter(is_released));
-        let keeps_for_members = !self.wal_full && self.wal.fill().0 <= KEPT_FOR_LAGGING_MEMBERS;
+        let keeps_for_members = !self.backpressure.is_wal_full() && self.wal.fill().0 <= KEPT_FOR_LAGGING_MEMBERS;
         let newest = self.checkpoints.kept.last().expect("two are kept");
         for (id, replica) in &self.replicas {
             let group = &replica.group;

@@ -81,7 +81,7 @@ impl Broker {
         // Whoever had this node id before may have asked as well, and its replica is not ours.
         let is_own = |member: &GroupMember| (member.replica, member.directory) == (own, directory);
         if self.replicas.contains_key(&GroupId::METADATA)
-            || self.destroyed.contains(&(GroupId::METADATA, own))
+            || self.creations.was_destroyed(GroupId::METADATA, own)
             || !members.iter().any(is_own)
         {
             return;

@@ -59,7 +59,7 @@ impl Broker {
         if std::mem::take(&mut self.image_moved) {
             self.follow_image(now);
             // Fetches wait for topics that did not exist.
-            self.watch.wake(GroupId::METADATA);
+            self.waits.wake(GroupId::METADATA);
         }
         for bytes in self.leaders.take_delta() {
             let others: Vec<NodeId> = self.other_nodes().collect();
@@ -98,7 +98,7 @@ impl Broker {
                     self.controller_client.on_read_index(now.monotonic, at, number, None);
                 }
             }
-            Action::Wake(request, event) => self.events.push_back((request, event)),
+            Action::Wake(request, event) => self.waits.notify(request, event),
             Action::Registered => {
                 self.peers.set_seeds(now, &[]);
                 self.notices.push(Notice::Serving);
@@ -180,7 +180,7 @@ impl Broker {
         let is_started = replica.is_some_and(|replica| replica.group.read_index(token).is_ok());
         if is_started {
             self.controller.reading.insert(token, origin);
-            self.mark(GroupId::METADATA);
+            self.schedule.mark(GroupId::METADATA);
         }
         is_started
     }
@@ -222,7 +222,7 @@ impl Broker {
             return;
         };
         replica.queue.push(Proposal::new(command.kind(), command.encode(), owner));
-        self.mark(GroupId::METADATA);
+        self.schedule.mark(GroupId::METADATA);
     }
 
     #[cfg(test)]

@@ -63,7 +63,7 @@ impl Broker {
     pub(super) fn submit_for<C: Coordinator>(&mut self, partition: GroupId, command: &C::Command, caller: Caller) {
         let full = self.coordinators.submit::<C>(partition, command, caller);
         self.queue_entries(full);
-        self.mark(partition);
+        self.schedule.mark(partition);
     }
 
     /// This node leads the group and serves it.
@@ -103,7 +103,7 @@ impl Broker {
     pub(super) fn tell_caller(&mut self, caller: Caller, outcome: Result<AnyReply, ErrorCode>) {
         match caller {
             Caller::Client(Waiter { request, part }) => {
-                self.events.push_back((request, Event::Coordinator { part, outcome }));
+                self.waits.notify(request, Event::Coordinator { part, outcome });
             }
             Caller::Node(node, call) => self.transactions.respond_for_coordinator(node, call, outcome),
             Caller::Nobody => {}

@@ -291,7 +291,7 @@ impl Broker {
     /// about to take over from it.
     pub(super) fn stop_serving_as_follower(&mut self) {
         if self.config.rack.is_some() {
-            self.watch.wake_all();
+            self.waits.wake_all();
             for node in self.other_nodes().collect::<Vec<_>>() {
                 self.follower_fetch.reports.entry(node).or_default().push((ALL_GROUPS, Report::SentBack));
             }
@@ -316,7 +316,7 @@ impl Broker {
                     if is_first && replica.group.hibernates_until().is_none() {
                         // The follower may lack the last commit index.
                         replica.group.beat();
-                        self.dirty.insert(id);
+                        self.schedule.mark(id);
                     }
                 }
             }

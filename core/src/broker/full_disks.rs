@@ -110,8 +110,8 @@ impl Broker {
     /// Leaders whose last batches find no majority with room give way to a replica that has none of them.
     pub(super) fn give_way(&mut self, now: Now) {
         let stuck: BTreeSet<GroupId> = self
-            .active
-            .iter(&self.replicas)
+            .schedule
+            .active(&self.replicas)
             .filter(|(id, replica)| {
                 **id != GroupId::METADATA
                     && replica.group.is_leader()
@@ -120,10 +120,10 @@ impl Broker {
             })
             .map(|(id, _)| *id)
             .collect();
-        self.active.for_each(&mut self.replicas, |id, replica| {
+        self.schedule.visit_active(&mut self.replicas, |id, replica| {
             if !stuck.contains(id) {
                 replica.stuck = None;
-                return;
+                return false;
             }
             let committed = replica.group.commit_index();
             let stuck = replica.stuck.filter(|stuck| stuck.committed == committed);
@@ -136,8 +136,9 @@ impl Broker {
                 replica.stuck = None;
                 replica.campaigns_from = now.monotonic + GIVES_WAY;
                 replica.group.yield_to(successor);
-                self.dirty.insert(*id);
+                return true;
             }
+            false
         });
         // What they hold shall not keep others from producing.
         stuck.into_iter().for_each(|group| self.report_proposed(group));

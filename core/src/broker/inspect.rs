@@ -188,7 +188,7 @@ impl Broker {
             directory: self.identity.directory,
             loads: if depth == Depth::Shallow { Vec::new() } else { self.balancing.inspect_loads() },
             groups: groups.collect(),
-            active_groups: self.active.iter(&self.replicas).count(),
+            active_groups: self.schedule.active(&self.replicas).count(),
             entry_bytes: self.replicas.values().map(|replica| replica.group.cached_bytes()).sum(),
             tail_bytes: partitions().map(|partition| partition.log.memory_bytes()).sum(),
             proposed_bytes: self.proposed_bytes.total(),
@@ -204,8 +204,8 @@ impl Broker {
             checkpoint: self.checkpoints.newest(),
             outstanding: Outstanding {
                 requests,
-                watched: self.watch.len(),
-                deadlines: self.deadlines.len(),
+                watched: self.waits.watching(),
+                deadlines: self.waits.with_deadline(),
                 calls,
                 commands: self.replicas.values().map(|replica| replica.queue.len() + replica.proposed.len()).sum(),
                 confirmations: self.replicas.values().map(|replica| replica.confirming.len()).sum::<usize>()

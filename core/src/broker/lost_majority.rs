@@ -15,7 +15,7 @@ use slog::info;
 
 use super::{
     Broker,
-    leadership::{CONNECT_MAX, LISTED_AFTER_DOWN},
+    liveness::{CONNECT_MAX, LISTED_AFTER_DOWN},
     replica::Replica,
 };
 use crate::{
@@ -31,7 +31,7 @@ pub(super) struct LostMajority {
     /// Nodes that this node cannot reach.
     down_since: BTreeMap<NodeId, Monotonic>,
     /// When one of them has been down for long enough to look at the leaders that need it.
-    pub(super) check_at: Option<Monotonic>,
+    check_at: Option<Monotonic>,
     /// Nodes that are down as far as this node knows, while nobody can tell the metadata.
     missed: BTreeSet<NodeId>,
     /// Those of them that clients are not told of any more.
@@ -39,6 +39,10 @@ pub(super) struct LostMajority {
 }
 
 impl LostMajority {
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        self.check_at
+    }
+
     pub(super) fn node_down(&mut self, now: Monotonic, node: NodeId) {
         self.down_since.insert(node, now);
         self.check_at = earliest(self.check_at, Some(now + LEADER_WITHOUT_MAJORITY_MAX));
@@ -83,7 +87,7 @@ impl Broker {
         for (id, replica) in &mut self.replicas {
             if replica.group.is_leader() && !replica.is_paused() && !has_majority(replica, is_lost) {
                 replica.group.step_down();
-                self.dirty.insert(*id);
+                self.schedule.mark(*id);
                 stepped_down += 1;
             }
         }

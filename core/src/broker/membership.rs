@@ -170,7 +170,7 @@ pub(super) fn has_changes_pending(image: &MetadataImage, id: GroupId, replica: &
 impl Broker {
     /// Called periodically, for groups whose target has changed since their creation.
     pub(super) fn reconcile_memberships(&mut self, now: Now) {
-        let led = self.active.iter(&self.replicas).filter(|(_, replica)| replica.has_moved && replica.is_serving());
+        let led = self.schedule.active(&self.replicas).filter(|(_, replica)| replica.has_moved && replica.is_serving());
         let (mut proposed, mut reports) = (0, Vec::new());
         for id in led.map(|(id, _)| *id).collect::<Vec<_>>() {
             match self.next_step(id) {
@@ -181,7 +181,7 @@ impl Broker {
                     sometimes!(LeaderMovedAway);
                     let group = &mut self.replicas.get_mut(&id).expect("it was just listed").group;
                     group.transfer_leader(successor).expect("this replica leads, and the successor is another voter");
-                    self.mark(id);
+                    self.schedule.mark(id);
                 }
                 Some((Next::Report(report), _)) if reports.len() < REASSIGNMENTS_MAX => {
                     if let MoveReport::Spent(_) = report {
@@ -249,7 +249,7 @@ impl Broker {
         match result {
             Ok((_, index)) => {
                 info!(self.logger, "proposed a membership change"; "group" => id.0, "index" => index.0, "steps" => ?steps);
-                self.mark(id);
+                self.schedule.mark(id);
             }
             Err(error) => debug!(self.logger, "a change of members has to wait"; "group" => id.0, "reason" => %error),
         }

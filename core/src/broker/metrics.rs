@@ -99,7 +99,7 @@ impl Broker {
             single(
                 "kauri_active_replicas",
                 "Replicas that do not hibernate.",
-                self.active.iter(&self.replicas).count(),
+                self.schedule.active(&self.replicas).count(),
             ),
             single("kauri_filling_replicas", "Replicas that fetch what they missed.", self.transfers.receiving()),
             single(
@@ -120,7 +120,7 @@ impl Broker {
             counter(
                 "kauri_elections_won_total",
                 "Times that a replica of this node became the leader.",
-                self.elections,
+                self.campaigns.won(),
             ),
             counter(
                 "kauri_compactions_total",

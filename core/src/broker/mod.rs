@@ -7,12 +7,12 @@
 //! Invariant: everything a group wants written is appended to the WAL in the order the group asked for it, and a group
 //! hears of durability only from the WAL's own report. Groups are visited in the order of their ids.
 
-mod active_groups;
 mod append;
 mod apply;
 mod backpressure;
 mod balancing;
 pub mod broker_config;
+mod campaigns;
 mod checkpoint;
 mod cluster_formation;
 mod cluster_nodes;
@@ -20,8 +20,8 @@ mod coalesced_reads;
 mod controller;
 pub mod controller_client;
 mod coordinators;
-mod deadlines;
 mod decompression_budget;
+mod early_votes;
 mod event;
 mod feature_level;
 pub(crate) mod fetch_sessions;
@@ -29,6 +29,7 @@ mod follower_fetch;
 mod full_disks;
 mod inspect;
 mod leadership;
+mod liveness;
 pub mod logs;
 mod lost_majority;
 mod machine;
@@ -50,6 +51,7 @@ mod replica_assignment;
 mod replica_creation;
 mod replica_lifecycle;
 mod response_budget;
+mod schedule;
 pub(crate) mod security;
 mod shutdown;
 mod storage;
@@ -58,9 +60,9 @@ mod transactions;
 mod transfer;
 mod unsupported_requests;
 mod views;
-mod watch;
+mod waits;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use append::Produced;
 pub use append::Refusal;
@@ -82,20 +84,21 @@ use slog::{Logger, error, info, warn};
 pub use views::{Leader, View};
 
 use self::{
-    active_groups::ActiveGroups,
+    backpressure::Backpressure,
     balancing::Balancing,
+    campaigns::Campaigns,
     checkpoint::Checkpoints,
     controller::Controller,
     controller_client::{
         ControllerClient,
         joining::{Addresses, Joining},
     },
-    deadlines::Deadlines,
     decompression_budget::DecompressionBudget,
+    early_votes::EarlyVotes,
     fetch_sessions::FetchSessions,
     follower_fetch::FollowerFetch,
     full_disks::FullDisks,
-    leadership::{Campaigns, Liveness},
+    liveness::Liveness,
     logs::{LogWriter, PartitionLogs},
     lost_majority::LostMajority,
     new_partitions::NewPartitions,
@@ -107,21 +110,19 @@ use self::{
     repair::Repairs,
     replica_creation::Creations,
     response_budget::ResponseBudget,
+    schedule::Schedule,
     security::Security,
     shutdown::Shutdown,
     transactions::Transactions,
     transfer::Transfers,
     unsupported_requests::UnsupportedRequests,
-    watch::Watch,
+    waits::Waits,
 };
 use crate::{
     config::NodeConfig,
     coordinator::runtime::Runtime,
-    ids::{
-        ClusterId, ConnectionId, FeatureLevel, GroupId, NodeId, OperationId, ReplicaId, RequestId, Uuid, WriteNumber,
-    },
+    ids::{ClusterId, ConnectionId, FeatureLevel, GroupId, OperationId, ReplicaId, RequestId, Uuid, WriteNumber},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, Input, Notice, OperationIds, Urgency},
-    limits,
     log::{
         identity::{Identity, IdentityKeeper},
         record::WalEvent,
@@ -129,7 +130,6 @@ use crate::{
     },
     metadata::{MetadataImage, Registration, commands::RegisterNode, formation::Formation, leaders::Leaders},
     replication::{
-        RaftMessage,
         group::GroupOutput,
         peer,
         peer::{PeerEvent, Peers},
@@ -167,22 +167,19 @@ pub struct Broker {
     wal: Wal,
     wal_events: Vec<WalEvent>,
     checkpoints: Checkpoints,
-    /// Groups that wait for a write of the WAL to be durable.
-    writing: BTreeMap<WriteNumber, BTreeSet<GroupId>>,
     peers: Peers,
     peer_events: Vec<PeerEvent>,
     replicas: BTreeMap<GroupId, Replica>,
-    /// Groups that may have something to do.
-    dirty: BTreeSet<GroupId>,
-    active: ActiveGroups,
+    schedule: Schedule,
     group_output: GroupOutput,
+    early_votes: EarlyVotes,
+    backpressure: Backpressure,
+    waits: Waits,
     logs: PartitionLogs,
     last_read_token: u64,
     creations: Creations,
     leftovers: Leftovers,
     outbox: Outbox,
-    /// Of messages to groups that have not written anything since.
-    stepped_bytes: u64,
     full_disks: FullDisks,
     image: MetadataImage,
     image_moved: bool,
@@ -193,42 +190,21 @@ pub struct Broker {
     liveness: Liveness,
     lost_majority: LostMajority,
     campaigns: Campaigns,
-    /// Requests for the votes of replicas that are not here yet.
-    early: BTreeMap<GroupId, (NodeId, peer::Envelope, RaftMessage)>,
-    /// Replicas that this node removed and that its image may still show, because it is read again after a start.
-    destroyed: BTreeSet<(GroupId, ReplicaId)>,
     controller: Controller,
     balancing: Balancing,
     pub(crate) controller_client: ControllerClient,
     coordinators: Runtime,
     transactions: Transactions,
-    deadlines: Deadlines,
-    watch: Watch,
     follower_fetch: FollowerFetch,
     transfers: Transfers,
     repairs: Repairs,
     quarantines: Quarantines,
     producer_expiry: ProducerExpiry,
-    events: VecDeque<(RequestId, Event)>,
-    tick_at: Monotonic,
-    ticks: u64,
-    wal_full: bool,
-    /// Times that a replica of this node became the leader.
-    elections: u64,
-    /// When the disk became full.
-    full_since: Monotonic,
-    /// What Raft entries of all groups held in memory at the last look.
-    entry_bytes: usize,
-    /// While the WAL slows producers down: what all groups together hold that is proposed and not applied.
-    unapplied_while_slow: Option<usize>,
     /// The end of the last turn brought something that was wanted earlier in it.
     needs_another_turn: bool,
-    /// Groups that wait with apply until segments were written.
-    held_back: BTreeSet<GroupId>,
     shutdown: Shutdown,
     unsupported_requests: UnsupportedRequests,
     mint: Stream,
-    jitter: Stream,
     response_budget: ResponseBudget,
     proposed_bytes: ProposedBytes,
     decompression: DecompressionBudget,
@@ -257,7 +233,7 @@ impl Broker {
             advertised: config.advertised.clone(),
             rack: config.rack.clone(),
         };
-        let wal_full = wal.is_full();
+        let backpressure = Backpressure::new(now.monotonic, wal.is_full());
         let registration = Registration {
             levels: FeatureLevel::FIRST..=config.newest_level,
             ..Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address)
@@ -290,18 +266,18 @@ impl Broker {
             wal,
             wal_events: Vec::new(),
             checkpoints: Checkpoints::new(now, checkpoints),
-            writing: BTreeMap::new(),
             peers,
             peer_events: Vec::new(),
-            dirty: replicas.keys().copied().collect(),
-            active: ActiveGroups::default(),
+            schedule: Schedule::new(now.monotonic, replicas.keys().copied()),
             group_output: GroupOutput::default(),
+            early_votes: EarlyVotes::default(),
+            backpressure,
+            waits: Waits::default(),
             logs: PartitionLogs::new(now.monotonic, &config, &replicas, writer, removed, stream("scrub")),
             last_read_token: 0,
-            creations: Creations::default(),
+            creations: Creations::new(destroyed),
             leftovers: Leftovers::default(),
             outbox: Outbox::default(),
-            stepped_bytes: 0,
             full_disks: FullDisks::default(),
             image: MetadataImage::empty(),
             image_moved: true,
@@ -310,9 +286,7 @@ impl Broker {
             new_partitions: NewPartitions::default(),
             liveness: Liveness::default(),
             lost_majority: LostMajority::default(),
-            campaigns: Campaigns::default(),
-            early: BTreeMap::new(),
-            destroyed,
+            campaigns: Campaigns::new(stream("campaign")),
             controller: Controller::default(),
             balancing: Balancing::default(),
             controller_client,
@@ -321,27 +295,15 @@ impl Broker {
                 config.node,
                 crate::codec::hash(&identity.directory.0.0) ^ stream("transactions").next_u64(),
             ),
-            deadlines: Deadlines::default(),
-            watch: Watch::default(),
             follower_fetch: FollowerFetch::default(),
             transfers: Transfers::default(),
             repairs: Repairs::default(),
             quarantines: Quarantines::default(),
             producer_expiry: ProducerExpiry::new(now.monotonic, config.producer_id_expiration_check),
-            events: VecDeque::new(),
-            tick_at: now.monotonic + limits::TICK,
-            ticks: 0,
-            wal_full,
-            elections: 0,
-            full_since: now.monotonic,
-            entry_bytes: 0,
-            unapplied_while_slow: None,
             needs_another_turn: false,
-            held_back: BTreeSet::new(),
             shutdown: Shutdown::default(),
             unsupported_requests: UnsupportedRequests::default(),
             mint: stream("mint"),
-            jitter: stream("campaign"),
             response_budget: ResponseBudget::default(),
             proposed_bytes: ProposedBytes::default(),
             decompression: DecompressionBudget::default(),
@@ -384,7 +346,7 @@ impl Broker {
             }
             Input::Verified { request, result } => {
                 self.security.verifications.ended();
-                self.events.push_back((request, Event::Verified { result }));
+                self.waits.notify(request, Event::Verified { result });
             }
             Input::ClientConnected { .. }
             | Input::ClientFrame { .. }
@@ -448,14 +410,11 @@ impl Broker {
                 return;
             }
             let has_events = !self.peer_events.is_empty() || !self.wal_events.is_empty();
-            if self.dirty.is_empty() && !has_events && !self.transactions.has_work() {
+            if !self.schedule.has_marked() && !has_events && !self.transactions.has_work() {
                 break;
             }
         }
-        self.expire(now);
-        for request in self.watch.take_woken() {
-            self.events.push_back((request, Event::Woken));
-        }
+        self.waits.poll(now.monotonic);
     }
 
     /// Ends a turn: what was gathered leaves.
@@ -499,13 +458,12 @@ impl Broker {
     }
 
     pub(crate) fn next_event(&mut self) -> Option<(RequestId, Event)> {
-        self.events.pop_front()
+        self.waits.next_event()
     }
 
     /// The request is answered, or its connection is gone: nobody wants its events any more.
     pub(crate) fn forget(&mut self, request: RequestId) {
-        self.deadlines.remove(request);
-        self.watch.remove(request);
+        self.waits.forget(request);
         self.response_budget.remove(request);
         self.controller_client.forget(request);
         self.coordinators.forget(request);
@@ -515,7 +473,7 @@ impl Broker {
     /// The request goes on, and gets none of the events that it has waited for so far, not even one of this turn.
     pub(crate) fn stop_waiting(&mut self, request: RequestId) {
         self.forget(request);
-        self.events.retain(|(waiting, _)| *waiting != request);
+        self.waits.discard_events(request);
     }
 
     /// A connection was closed by us.
@@ -549,7 +507,9 @@ impl Broker {
     pub(crate) fn set_unsent(&mut self, bytes: usize) {
         self.response_budget.set_unsent(bytes);
         if self.response_room().at_least_one {
-            self.events.extend(self.response_budget.take_starved().into_iter().map(|request| (request, Event::Woken)));
+            for request in self.response_budget.take_starved() {
+                self.waits.notify(request, Event::Woken);
+            }
         }
     }
 
@@ -579,16 +539,16 @@ impl Broker {
     }
 
     pub(crate) fn set_deadline(&mut self, request: RequestId, at: Monotonic) {
-        self.deadlines.set(request, at);
+        self.waits.set_deadline(request, at);
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
-        let fixed = [Some(self.tick_at), self.peers.next_deadline(), self.deadlines.next()];
+        let fixed = [Some(self.schedule.next_deadline()), self.peers.next_deadline(), self.waits.next_deadline()];
         let disk = earliest(self.wal.next_deadline(), self.checkpoint_deadline()).filter(|_| self.is_level_durable());
         let rest = [
             self.controller_client.next_deadline(),
-            self.campaigns.at,
-            self.lost_majority.check_at,
+            self.campaigns.next_deadline(),
+            self.lost_majority.next_deadline(),
             self.joining.next_deadline(),
             self.logs.next_deadline(),
             disk,
@@ -602,15 +562,8 @@ impl Broker {
         ]);
         let earliest_of = fixed.into_iter().chain(rest).fold(None, earliest);
         // What is left over from this turn is done in the next one, at once.
-        let idle =
-            !self.needs_another_turn && self.peer_events.is_empty() && self.dirty.is_empty() && self.events.is_empty();
+        let idle = !self.needs_another_turn && self.peer_events.is_empty();
         if idle { earliest_of } else { Some(Monotonic(0)) }
-    }
-
-    fn expire(&mut self, now: Now) {
-        while let Some(request) = self.deadlines.pop_due(now.monotonic) {
-            self.events.push_back((request, Event::Deadline));
-        }
     }
 
     /// Whether requests may be started: not before the first checkpoint of a start, nor before this node knows of the
@@ -630,10 +583,6 @@ impl Broker {
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.identity.cluster
-    }
-
-    fn mark(&mut self, group: GroupId) {
-        self.dirty.insert(group);
     }
 
     /// The time that entries are stamped with, as far as it can be known.

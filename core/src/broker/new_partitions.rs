@@ -77,7 +77,7 @@ impl Broker {
         let Some(Hidden { until, .. }) = self.new_partitions.hidden.get(&group) else { return };
         if now.monotonic >= *until || self.leaders.record(group).is_some() && self.reachable_leader(group).is_some() {
             self.new_partitions.hidden.remove(&group);
-            self.watch.wake(group);
+            self.waits.wake(group);
         }
     }
 

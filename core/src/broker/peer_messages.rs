@@ -68,7 +68,7 @@ impl Broker {
                             // Whoever created a topic waits for its leaders.
                             Ok(changed) => changed.into_iter().for_each(|group| {
                                 self.reveal_partition(now, group);
-                                self.watch.wake(group);
+                                self.waits.wake(group);
                             }),
                             Err(_) => warn!(self.logger, "malformed leader gossip"; "from" => from.0),
                         }

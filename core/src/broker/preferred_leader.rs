@@ -47,7 +47,7 @@ impl Broker {
         if let Some(preferred) = able {
             // A refusal means that this replica stopped leading meanwhile.
             let _ = replica.group.transfer_leader(preferred);
-            self.dirty.insert(id);
+            self.schedule.mark(id);
         }
     }
 }

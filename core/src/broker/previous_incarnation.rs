@@ -103,7 +103,7 @@ impl Broker {
         let goes_on = |replica: &Replica| goes_on_without(replica.group.membership(), replica.group.replica());
         // The membership of a group changes only while it is active.
         let may_be_needed =
-            self.identity.is_needed || !self.active.iter(&self.replicas).all(|(_, replica)| goes_on(replica));
+            self.identity.is_needed || !self.schedule.active(&self.replicas).all(|(_, replica)| goes_on(replica));
         let is_needed = may_be_needed && !self.replicas.values().all(goes_on);
         if is_needed != self.identity.is_needed {
             self.identity.is_needed = is_needed;

@@ -273,9 +273,9 @@ impl Broker {
         }
         for waiter in confirming.into_values() {
             let result = Err(ErrorCode::NotLeaderOrFollower);
-            self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result }));
+            self.waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });
         }
-        self.watch.wake(id);
+        self.waits.wake(id);
         self.report_proposed(id);
         self.transfers.forget(id);
         self.quarantines.waiting.insert(id, Waiting { write, is_intact });
@@ -430,7 +430,7 @@ impl Broker {
         let (level, origin) = (FeatureLevel(FeatureLevel::NEWEST.0 + 1), group.replica());
         let header = CommandHeader { kind: 200, level, origin, ..CommandHeader::default() };
         group.propose(vec![(header.encode(), Bytes::from_static(b"newer"))]).expect("this replica leads");
-        self.mark(id);
+        self.schedule.mark(id);
     }
 }
 

@@ -5,19 +5,19 @@ use std::{collections::BTreeSet, sync::Arc};
 use slog::{debug, warn};
 
 use super::{
-    Broker, Event, backpressure,
+    Broker, Event,
     controller_client::calls::Forwarded,
     machine::PoisonEntry,
     replica::{ProposalOrigin, Replica},
 };
 use crate::{
     command::CommandHeader,
-    ids::{GroupId, NodeId, Offset, ReplicaId, Waiter, WriteNumber},
+    ids::{GroupId, NodeId, Offset, ReplicaId, Waiter},
     limits,
     log::{record::WalEvent, wal::ENTRY_ITEM_BYTES},
     partition::PartitionCommand,
     replication::{
-        RaftEntry, RaftMessage, announces_state, asks_for_vote_only,
+        RaftEntry, RaftMessage, announces_state,
         group::{ApplyError, Committed, ReadError, ReadToken, Role, RoleChange},
         is_command, is_from_leader,
         peer::Envelope,
@@ -32,19 +32,15 @@ const FIRST_EPOCH: u32 = 1;
 
 impl Broker {
     pub(super) fn tick_if_due(&mut self, now: Now) {
-        if now.monotonic < self.tick_at {
+        if !self.schedule.tick(now.monotonic) {
             return;
         }
-        // A node that was paused ticks once, not for all the time it missed: it cannot know what it missed.
-        self.tick_at = now.monotonic + limits::TICK;
-        self.ticks += 1;
         self.peers.tick(now);
-        let is_anxious = self.ticks.is_multiple_of(limits::ANXIOUS_HEARTBEAT_TICKS);
-        let Self { active, replicas, peers, dirty, config, .. } = self;
-        active.insert_expired(now.monotonic);
-        active.for_each(replicas, |id, replica| {
+        let is_anxious = self.schedule.ticks().is_multiple_of(limits::ANXIOUS_HEARTBEAT_TICKS);
+        let Self { schedule, replicas, peers, config, .. } = self;
+        schedule.visit_active(replicas, |id, replica| {
             if replica.is_paused() {
-                return;
+                return false;
             }
             let own = replica.group.replica();
             let is_up = |member| {
@@ -63,9 +59,7 @@ impl Broker {
             }
             // A leader that does not serve may have been refused what it had to propose first.
             let waits = !replica.queue.is_empty() && replica.is_serving();
-            if waits || replica.group.has_work() || (replica.group.is_leader() && !replica.is_serving()) {
-                dirty.insert(*id);
-            }
+            waits || replica.group.has_work() || (replica.group.is_leader() && !replica.is_serving())
         });
         self.expire_transfers(now.monotonic);
         self.run_periodic_tasks(now);
@@ -84,20 +78,18 @@ impl Broker {
                 WalEvent::Full => {
                     warn!(self.logger, "the disk is full: produce requests are refused until there is room");
                     sometimes!(DiskFull);
-                    self.wal_full = true;
-                    self.full_since = now.monotonic;
+                    self.backpressure.wal_became_full(now.monotonic);
                     // A checkpoint may make room, and is decided on before the WAL writes.
                     self.needs_another_turn = true;
                 }
-                WalEvent::Room => self.wal_full = false,
+                WalEvent::Room => self.backpressure.wal_has_room(),
             }
         }
         let Some(write) = durable else { return };
-        let later = self.writing.split_off(&WriteNumber(write.0 + 1));
-        for group in std::mem::replace(&mut self.writing, later).into_values().flatten() {
+        for group in self.schedule.take_durable(write) {
             if let Some(replica) = self.replicas.get_mut(&group) {
                 replica.group.durable(write);
-                self.dirty.insert(group);
+                self.schedule.mark(group);
             }
         }
         self.finish_switches(now, write);
@@ -105,22 +97,21 @@ impl Broker {
     }
 
     pub(super) fn advance_groups(&mut self, now: Now) {
-        let fill = self.wal.fill();
-        let all =
-            backpressure::is_slow(fill).then(|| self.replicas.values().map(|replica| replica.group.unapplied_bytes()));
-        self.unapplied_while_slow = all.map(Iterator::sum);
-        while planted!(OrderOfHashes) && !self.dirty.is_empty() {
-            let groups: std::collections::HashSet<GroupId> = std::mem::take(&mut self.dirty).into_iter().collect();
+        let unapplied = self.replicas.values().map(|replica| replica.group.unapplied_bytes());
+        self.backpressure.begin_proposing(self.wal.fill(), unapplied);
+        while planted!(OrderOfHashes) && self.schedule.has_marked() {
+            let groups: std::collections::HashSet<GroupId> =
+                std::iter::from_fn(|| self.schedule.next_marked()).collect();
             groups.into_iter().for_each(|group| self.advance_group(now, group));
         }
-        while let Some(group) = self.dirty.pop_first() {
+        while let Some(group) = self.schedule.next_marked() {
             self.advance_group(now, group);
         }
-        self.stepped_bytes = 0;
+        self.backpressure.appends_written();
     }
 
     fn advance_group(&mut self, now: Now, id: GroupId) {
-        self.active.insert(id);
+        self.schedule.activate(id);
         if self.replicas.get(&id).is_some_and(|replica| replica.is_paused()) {
             return;
         }
@@ -140,21 +131,12 @@ impl Broker {
             let replica = self.replicas.get_mut(&id).expect("it was just looked at");
             if proposes {
                 let before = replica.group.unapplied_bytes();
-                // What all groups together may have is looked at only when that is less than they may have each.
-                let room = match self.unapplied_while_slow {
-                    Some(all) => backpressure::allowed(self.wal.fill(), limits::SHARD_PROPOSED_BYTES_MAX)
-                        .saturating_sub(all.saturating_sub(before)),
-                    None => limits::GROUP_PROPOSED_BYTES_MAX,
-                };
-                let until_full = before.saturating_add(usize::try_from(self.wal.room_bytes()).unwrap_or(usize::MAX));
-                let allowed = backpressure::allowed(self.wal.fill(), limits::GROUP_PROPOSED_BYTES_MAX);
+                let allowed = self.backpressure.group_budget(self.wal.fill(), self.wal.room_bytes(), before);
                 if lacks_room {
                     replica.refuse_batches();
                 }
-                replica.propose_queued(wall, level, allowed.min(room).min(until_full), topic.as_deref());
-                if let Some(all) = &mut self.unapplied_while_slow {
-                    *all += replica.group.unapplied_bytes().saturating_sub(before);
-                }
+                replica.propose_queued(wall, level, allowed, topic.as_deref());
+                self.backpressure.proposed(replica.group.unapplied_bytes().saturating_sub(before));
             }
             replica.group.poll(&mut out);
             if pass > 0 && out.is_empty() {
@@ -164,7 +146,7 @@ impl Broker {
                 let number = self.wal.append(write.records);
                 self.checkpoints.changed = true;
                 replica.group.wrote(write.number, number);
-                self.writing.entry(number).or_default().insert(id);
+                self.schedule.await_write(number, id);
             }
             let mut announced = Vec::new();
             for mut message in out.messages.drain(..) {
@@ -229,7 +211,7 @@ impl Broker {
         loop {
             let Some(replica) = self.replicas.get_mut(&id) else { return };
             if self.logs.pauses_apply() && replica.partition().is_some() {
-                self.held_back.insert(id);
+                self.schedule.pause_apply(id);
                 return;
             }
             match replica.group.next_committed(APPLY_BYTES) {
@@ -279,9 +261,9 @@ impl Broker {
             if ready && let Some(replica) = self.replicas.get_mut(&id) {
                 replica.served_term = Some(replica.group.term());
                 self.inherit_transactions(id);
-                self.dirty.insert(id);
+                self.schedule.mark(id);
                 self.announce_leader(now, id);
-                self.watch.wake(id);
+                self.waits.wake(id);
                 self.begin_coordinating(now, id);
             }
         }
@@ -297,16 +279,15 @@ impl Broker {
         replica.preferred_since = None;
         replica.preferred_offers = 0;
         let leads = change.role == Role::Leader;
-        self.elections += u64::from(leads);
         if leads {
-            let since_beat = (self.ticks + id.0 / limits::HEARTBEAT_GROUPS) % limits::HEARTBEAT_TICKS as u64;
+            let since_beat = (self.schedule.ticks() + id.0 / limits::HEARTBEAT_GROUPS) % limits::HEARTBEAT_TICKS as u64;
             replica.group.beat_earlier_by(usize::try_from(since_beat).expect("it is below a small constant"));
         } else {
             self.transfers.stop_sending(id);
         }
         replica.led_since = leads.then_some(now.monotonic);
         let leader = change.leader.and_then(|leader| replica.node_of(leader));
-        self.watch.wake(id);
+        self.waits.wake(id);
         self.tell_coordinators(|runtime| runtime.resign(id));
         self.follow_leader(now, id, leader, leads);
     }
@@ -324,13 +305,13 @@ impl Broker {
         match owner {
             ProposalOrigin::Nobody => {}
             // Retriable either way; an idempotent producer repeats the batch without writing it twice.
-            ProposalOrigin::Produce(waiter) => self.events.push_back((
+            ProposalOrigin::Produce(waiter) => self.waits.notify(
                 waiter.request,
                 Event::Appended {
                     part: waiter.part,
                     outcome: Err(kauri_protocol::error::ErrorCode::NotLeaderOrFollower),
                 },
-            )),
+            ),
 
             ProposalOrigin::Call(call) => self.controller_client.on_result(call, result, self.image.version()),
             ProposalOrigin::Liveness(_) if planted!(LivenessProposedOnce) => {}
@@ -351,11 +332,11 @@ impl Broker {
             && let Some(partition) = replica.partition()
         {
             let result = Ok(partition.state.next_offset());
-            self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result }));
+            self.waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });
             return Ok(());
         }
         if planted!(StaleCoordinatorAnswers) && replica.machine.coordinator().is_some() {
-            self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result: Ok(Offset(0)) }));
+            self.waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result: Ok(Offset(0)) });
             return Ok(());
         }
         self.last_read_token += 1;
@@ -365,7 +346,7 @@ impl Broker {
             ReadError::Busy => ErrorCode::OffsetNotAvailable,
         })?;
         replica.confirming.insert(token, waiter);
-        self.mark(group);
+        self.schedule.mark(group);
         Ok(())
     }
 
@@ -377,7 +358,7 @@ impl Broker {
         let Some(waiter) = replica.confirming.remove(&token) else { return };
         // Consumer groups have no offsets of their own: that they are as of now is all there is to say.
         let result = Ok(replica.partition().map_or_else(Offset::default, |partition| partition.state.next_offset()));
-        self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result }));
+        self.waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });
     }
 
     fn confirm_failed(&mut self, id: GroupId, token: ReadToken) {
@@ -387,13 +368,15 @@ impl Broker {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let Some(waiter) = replica.confirming.remove(&token) else { return };
         let result = Err(kauri_protocol::error::ErrorCode::NotLeaderOrFollower);
-        self.events.push_back((waiter.request, Event::Confirmed { part: waiter.part, result }));
+        self.waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });
     }
 
     /// A message of another node's replica.
     pub(super) fn step(&mut self, from: NodeId, envelope: Envelope, mut message: RaftMessage) {
         let Some(replica) = self.replicas.get_mut(&envelope.group) else {
-            self.buffer_vote_request(from, envelope, message);
+            if !self.image.is_deleted(envelope.group) && !self.creations.was_destroyed(envelope.group, envelope.to) {
+                self.early_votes.keep(from, envelope, message);
+            }
             return;
         };
         let known = envelope.to == replica.group.replica()
@@ -411,20 +394,20 @@ impl Broker {
         // What room there is on a full disk is for votes, members and deletions. And what is not applied, or not in a segment,
         // stays in memory.
         let in_memory = limits::FOLLOWER_ENTRY_BYTES_MAX;
-        let is_crowded =
-            self.logs.is_memory_full() && (self.entry_bytes > in_memory || self.logs.tails().is_full_beyond(in_memory));
+        let is_crowded = self.logs.is_memory_full()
+            && (self.backpressure.entry_bytes() > in_memory || self.logs.tails().is_full_beyond(in_memory));
         let Some(replica) = self.replicas.get_mut(&envelope.group) else { return };
         // The metadata group goes on, and so does what Raft itself appends: it is little.
         let known = replica.creation.topic.and_then(|_| replica.group.known_of(&message));
         let mut taken = None;
         for (place, entry) in message.entries.iter().enumerate().skip(known.unwrap_or_default()) {
-            let with_entry = self.stepped_bytes + entry_bytes(entry);
-            let has_room = !is_crowded && self.wal.takes_appends(with_entry);
+            let has_room =
+                !is_crowded && self.wal.takes_appends(self.backpressure.unwritten_appends() + entry_bytes(entry));
             if known.is_some() && !has_room && holds_data(replica, entry) {
                 taken = Some(place);
                 break;
             }
-            self.stepped_bytes = with_entry;
+            self.backpressure.append_accepted(entry_bytes(entry));
         }
         let taken = taken.map(|taken| if planted!(LargeAppendRefused) { known.unwrap_or(taken) } else { taken });
         if let Some(taken) = taken {
@@ -438,26 +421,12 @@ impl Broker {
         if let Err(refused) = replica.group.step(message) {
             debug!(self.logger, "a message was dropped"; "group" => envelope.group.0, "from" => from.0, "reason" => %refused);
         }
-        self.dirty.insert(envelope.group);
-    }
-
-    /// The first replica of a new topic to hear of it campaigns at once, often before others have heard of it too. Their
-    /// votes wait for them; otherwise the next in rank would be elected, and hand over a moment later.
-    fn buffer_vote_request(&mut self, from: NodeId, envelope: Envelope, message: RaftMessage) {
-        // Anything else is sent again, and what carries bytes would keep its frame in memory.
-        let is_kept = asks_for_vote_only(&message);
-        let may_come =
-            !self.image.is_deleted(envelope.group) && !self.destroyed.contains(&(envelope.group, envelope.to));
-        let room = self.early.len() < limits::EARLY_VOTES_MAX || self.early.contains_key(&envelope.group);
-        if is_kept && may_come && room {
-            sometimes!(EarlyVoteKept);
-            self.early.insert(envelope.group, (from, envelope, message));
-        }
+        self.schedule.mark(envelope.group);
     }
 
     /// A replica that somebody asked for its vote already came to be.
     pub(super) fn deliver_vote_request(&mut self, group: GroupId) {
-        if let Some((from, envelope, message)) = self.early.remove(&group) {
+        if let Some((from, envelope, message)) = self.early_votes.take(group) {
             self.step(from, envelope, message);
         }
     }

@@ -191,7 +191,7 @@ impl Broker {
                 let write = self.wal.append([record]);
                 self.checkpoints.changed = true;
                 replica.group.wrote_repair(entry.index, write);
-                self.writing.entry(write).or_default().insert(id);
+                self.schedule.await_write(write, id);
                 self.repairs.repaired += 1;
             }
             None => {
@@ -276,6 +276,6 @@ impl Broker {
                 self.repairs.asking.entry(read.group).or_default();
             }
         }
-        self.mark(read.group);
+        self.schedule.mark(read.group);
     }
 }

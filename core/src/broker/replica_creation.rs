@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Broker, replica_assignment::ReplicaAssignment};
 use crate::{
-    ids::{GroupId, WriteNumber},
+    ids::{GroupId, ReplicaId, WriteNumber},
     limits::CREATIONS_MAX,
     time::Now,
 };
@@ -21,17 +21,18 @@ pub(super) struct Creations {
     deferred: BTreeSet<GroupId>,
     /// The WAL writes that hold the ends of replicas, until they are durable.
     ending: BTreeMap<GroupId, WriteNumber>,
+    /// Replicas that this node removed and that its image may still show, because it is read again after a start.
+    destroyed: BTreeSet<(GroupId, ReplicaId)>,
     /// How many more this turn has room for.
     room: usize,
 }
 
-impl Default for Creations {
-    fn default() -> Self {
-        Self { pending: BTreeSet::new(), deferred: BTreeSet::new(), ending: BTreeMap::new(), room: CREATIONS_MAX }
-    }
-}
-
 impl Creations {
+    pub(super) fn new(destroyed: BTreeSet<(GroupId, ReplicaId)>) -> Self {
+        let (pending, deferred, ending) = Default::default();
+        Self { pending, deferred, ending, destroyed, room: CREATIONS_MAX }
+    }
+
     pub(super) fn add(&mut self, groups: impl Iterator<Item = GroupId>) {
         self.pending.extend(groups);
     }
@@ -47,8 +48,22 @@ impl Creations {
     }
 
     /// `write` holds the record of a replica's end.
-    pub(super) fn replica_ended(&mut self, group: GroupId, write: WriteNumber) {
+    pub(super) fn replica_ended(&mut self, group: GroupId, replica: ReplicaId, write: WriteNumber) {
         self.ending.insert(group, write);
+        self.destroyed.insert((group, replica));
+    }
+
+    pub(super) fn was_destroyed(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.destroyed.contains(&(group, replica))
+    }
+
+    /// A checkpoint records them.
+    pub(super) fn destroyed(&self) -> &BTreeSet<(GroupId, ReplicaId)> {
+        &self.destroyed
+    }
+
+    pub(super) fn forget_destroyed(&mut self, mut is_gone: impl FnMut(GroupId) -> bool) {
+        self.destroyed.retain(|(group, _)| !is_gone(*group));
     }
 
     fn is_ending(&self, group: GroupId, durable: WriteNumber) -> bool {
@@ -73,7 +88,7 @@ impl Broker {
             let Some(own) = partition.replica_in(self.config.node, self.identity.directory) else { continue };
             // A replica that was removed is not there again because an old image is: it would vote with an empty log.
             if self.replicas.contains_key(&group)
-                || self.destroyed.range((group, own)..).next().is_some_and(|(of, _)| *of == group)
+                || self.creations.destroyed.range((group, own)..).next().is_some_and(|(of, _)| *of == group)
             {
                 continue;
             }

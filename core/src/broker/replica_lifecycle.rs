@@ -67,17 +67,17 @@ impl Broker {
             assert!(self.image.is_deleted(*group), "a group goes only on proof");
             self.remove_group(*group, "its topic is deleted");
             // Whoever created it may still wait for its leaders.
-            self.watch.wake(*group);
+            self.waits.wake(*group);
         }
         self.leaders.forget(deleted);
         self.reveal_partitions(now);
         // While files are left, a checkpoint has to name their group: the next start removes them. And a log that is read
         // from the middle of a write may still hold entries of it.
-        self.destroyed.retain(|(group, _)| !self.image.is_deleted(*group) || self.logs.removals().contains(*group));
+        self.creations.forget_destroyed(|group| self.image.is_deleted(group) && !self.logs.removals().contains(group));
         // Whoever is not in the image by now asked for another node's vote, or is yet to come.
         let (image, creations) = (&self.image, &self.creations);
         let may_come = |group| image.topic_of_group(group).is_none() || creations.is_pending(group);
-        self.early.retain(|group, _| !image.is_deleted(*group) && may_come(*group));
+        self.early_votes.retain(|group| !image.is_deleted(group) && may_come(group));
         // Leaders propose what changed for their groups, or could not be prepared without the image.
         for topic in delta.changed.iter().chain(&delta.created) {
             let before = earlier.topic(topic.id).filter(|before| before.configs_version == topic.configs_version);
@@ -92,7 +92,7 @@ impl Broker {
                             .log
                             .limit_segments(segment_bytes(&topic.configs, &self.config), topic.configs.segment_ms());
                     }
-                    self.dirty.insert(partition.group);
+                    self.schedule.mark(partition.group);
                     self.remove_if_retired(partition.group);
                 }
             }
@@ -145,7 +145,7 @@ impl Broker {
         self.note_if_needed(id);
         self.on_leader_lost(now, id, false);
         self.deliver_vote_request(id);
-        self.mark(id);
+        self.schedule.mark(id);
     }
 
     /// It is proven that the replica is not needed any more: it ends, and its files go.
@@ -156,7 +156,7 @@ impl Broker {
         let write = self.wal.append([WalRecord::Destroy { group: id, replica: own }]);
         self.checkpoints.changed = true;
         self.checkpoints.replica_removed(id, own);
-        self.creations.replica_ended(id, write);
+        self.creations.replica_ended(id, own, write);
         for (owner, never_proposed) in replica.take_all() {
             self.fail_proposal(owner, never_proposed);
         }
@@ -164,20 +164,19 @@ impl Broker {
             let is_deleted = self.image.is_deleted(id);
             let result =
                 Err(if is_deleted { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::NotLeaderOrFollower });
-            self.events.push_back((waiter.request, super::Event::Confirmed { part: waiter.part, result }));
+            self.waits.notify(waiter.request, super::Event::Confirmed { part: waiter.part, result });
         }
         if replica.group.is_leader() {
             self.leaders.withdraw(id, replica.group.term());
         }
         self.tell_coordinators(|runtime| runtime.resign(id));
-        self.watch.wake(id);
+        self.waits.wake(id);
         self.report_proposed(id);
-        self.dirty.remove(&id);
+        self.schedule.unmark(id);
         self.logs.forget(id);
         self.transfers.forget(id);
         self.repairs.forget(id);
         self.quarantines.forget(id);
-        self.destroyed.insert((id, own));
         if let Machine::Partition(partition) = replica.machine {
             self.logs.removals().add(write, partition.log.remove());
         }

@@ -72,7 +72,7 @@ impl Broker {
     pub(super) fn hand_over_for_maintenance(&mut self) {
         if self.image.node(self.config.node).is_some_and(|node| node.intent == NodeIntent::Maintenance) {
             // An offer that was not taken is made again. A transfer under way lasts an election timeout at most.
-            if self.ticks.is_multiple_of(2 * ELECTION_TICKS as u64) {
+            if self.schedule.ticks().is_multiple_of(2 * ELECTION_TICKS as u64) {
                 self.replicas.values_mut().for_each(|replica| replica.handing_over = false);
             }
             let unfit = self.unfit_leaders();
@@ -107,7 +107,7 @@ impl Broker {
                 replica.handing_over = true;
                 // A refusal means that this replica stopped leading meanwhile.
                 let _ = replica.group.transfer_leader(best.replica);
-                self.dirty.insert(*id);
+                self.schedule.mark(*id);
             }
         }
         leads

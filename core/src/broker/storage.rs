@@ -11,7 +11,6 @@ use super::{
 use crate::{
     ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, Waiter},
     io::Effects,
-    limits::TICK,
     partition::PartitionCommand,
     time::Now,
 };
@@ -21,7 +20,7 @@ impl Broker {
         let mut host = Host {
             is_catching_up: !self.takes_requests() || self.transfers.receiving() > 0,
             is_stopping: self.shutdown.has_begun(),
-            is_wal_full: self.wal_full,
+            is_wal_full: self.backpressure.is_wal_full(),
             replicas: &mut self.replicas,
             peers: &mut self.peers,
             wal: &mut self.wal,
@@ -40,13 +39,13 @@ impl Broker {
         for event in self.logs.take_events() {
             match event {
                 LogEvent::Read(Waiter { request, part }, outcome) => {
-                    self.events.push_back((request, Event::Read { part, outcome }));
+                    self.waits.notify(request, Event::Read { part, outcome });
                 }
                 LogEvent::Propose(group, command) => self.propose_to_partition(group, command, ProposalOrigin::Nobody),
                 LogEvent::EntriesRead(group, first, payloads) => {
                     if let Some(replica) = self.replicas.get_mut(&group) {
                         replica.group.fetched_partly(first, payloads);
-                        self.mark(group);
+                        self.schedule.mark(group);
                     }
                 }
                 LogEvent::EntryDamaged(read) => self.entry_damaged(&read),
@@ -55,7 +54,7 @@ impl Broker {
                 LogEvent::EvictEntries(bytes) => self.evict_entries(bytes),
                 // State transfers that waited for memory ask for more.
                 LogEvent::MemoryFreed => self.needs_another_turn = true,
-                LogEvent::DiskFull(since) => self.full_since = since,
+                LogEvent::DiskFull(since) => self.backpressure.disk_became_full(since),
             }
         }
     }
@@ -64,16 +63,16 @@ impl Broker {
     pub(super) fn write_behind(&mut self, now: Now, effects: &mut Effects) {
         self.with_logs(|logs, host| logs.issue_reads_and_removals(host, effects));
         self.leftovers.poll(effects, &mut self.ids);
-        let ticks = self.tick_at == now.monotonic + TICK;
+        let ticks = self.schedule.has_ticked_at(now.monotonic);
         self.with_logs(|logs, host| logs.write_behind(host, now, ticks, effects));
         if !self.logs.pauses_apply() {
-            self.dirty.append(&mut self.held_back);
+            self.schedule.resume_apply();
         }
     }
 
     /// Whether there is no room for what producers send.
     pub(crate) fn has_full_disk(&self) -> bool {
-        self.wal_full || self.logs.is_disk_full()
+        self.backpressure.is_wal_full() || self.logs.is_disk_full()
     }
 
     /// See [`PartitionLogs::read`].
@@ -123,7 +122,7 @@ impl Broker {
     /// Raft entries are kept in memory for followers and apply, within a budget for all groups.
     fn evict_entries(&mut self, beyond: usize) {
         let cached: usize = self.replicas.values().map(|replica| replica.group.cached_bytes()).sum();
-        self.entry_bytes = cached;
+        self.backpressure.set_entry_bytes(cached);
         let mut excess = cached.saturating_sub(crate::limits::ENTRY_CACHE_BYTES).max(beyond.min(cached));
         if excess == 0 {
             return;

@@ -159,7 +159,7 @@ impl Broker {
 
     /// Wakes the request when the partition moves.
     pub(crate) fn watch(&mut self, partition: GroupId, request: RequestId) {
-        self.watch.add(partition, request);
+        self.waits.watch(partition, request);
     }
 
     /// Wakes the request when a partition of the topic moves or gets a leader; the topic's groups.
@@ -167,7 +167,7 @@ impl Broker {
         let partitions = self.image.topic(topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
         let groups: Vec<GroupId> = partitions.iter().map(|partition| partition.group).collect();
         for group in &groups {
-            self.watch.add(*group, request);
+            self.waits.watch(*group, request);
         }
         groups
     }
@@ -244,7 +244,7 @@ impl Broker {
     /// nobody can tell the metadata who went down: see [`super::lost_majority`].
     pub(crate) fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
         let listed = |node: &&Node| {
-            (node.is_live() || self.liveness.lately_down.contains(&node.id)) && !self.lost_majority.is_gone(node.id)
+            (node.is_live() || self.liveness.is_lately_down(node.id)) && !self.lost_majority.is_gone(node.id)
         };
         self.image.nodes().filter(listed).filter_map(|node| {
             let registration = node.registration.as_ref()?;

@@ -111,8 +111,8 @@ impl Broker {
         }
         let others = self.peers.others().map(|node| (node, self.peers.is_up(node)));
         let passed = self.security.barrier.take_passed(others);
-        self.events.extend(
-            passed.into_iter().map(|(request, unreachable)| (request, Event::AppliedEverywhere { unreachable })),
-        );
+        for (request, unreachable) in passed {
+            self.waits.notify(request, Event::AppliedEverywhere { unreachable });
+        }
     }
 }

@@ -251,7 +251,7 @@ impl Broker {
             _ => Ok(()),
         });
         if let Some(Waiter { request, part }) = caller {
-            self.events.push_back((request, Event::Aborted { part, result }));
+            self.waits.notify(request, Event::Aborted { part, result });
         }
     }
 }

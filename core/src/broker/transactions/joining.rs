@@ -212,11 +212,11 @@ impl Broker {
     fn fail_write(&mut self, write: Write, error: ErrorCode) {
         match write {
             Write::Batch(Proposal { owner: ProposalOrigin::Produce(Waiter { request, part }), .. }) => {
-                self.events.push_back((request, Event::Appended { part, outcome: Err(error) }));
+                self.waits.notify(request, Event::Appended { part, outcome: Err(error) });
             }
             Write::Batch(_) => unreachable!("only producers send batches"),
             Write::Offsets { waiter: Waiter { request, part }, .. } => {
-                self.events.push_back((request, Event::Coordinator { part, outcome: Err(error) }));
+                self.waits.notify(request, Event::Coordinator { part, outcome: Err(error) });
             }
         }
     }

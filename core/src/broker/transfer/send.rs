@@ -66,7 +66,7 @@ impl Broker {
             Ended::Installed(position) => replica.group.installed(to, position),
             Ended::Failed => replica.group.report_snapshot(to, SnapshotOutcome::Failed),
         }
-        self.mark(id);
+        self.schedule.mark(id);
     }
 
     pub(in crate::broker) fn heard_transfer_question(&mut self, now: Now, from: NodeId, bytes: &Bytes) {

@@ -209,10 +209,10 @@ impl Broker {
         if let Some(receiver) = self.transfers.receivers.get_mut(&id).filter(|_| is_transferred) {
             receiver.installed(now.monotonic, position);
         }
-        self.watch.wake(id);
+        self.waits.wake(id);
         if leader.is_none() {
             self.on_leader_lost(now, id, false);
         }
-        self.mark(id);
+        self.schedule.mark(id);
     }
 }

@@ -1,0 +1,38 @@
+//! Vote requests for replicas that this node has not created yet.
+//!
+//! The first replica of a new topic campaigns at once, often before the other nodes have applied the topic. They keep its request
+//! until their replica exists. Otherwise the next replica in rank would be elected, and hand over a moment later.
+//!
+//! Invariant: there is at most one request for each group, and at most [`EARLY_VOTES_MAX`] in all. Dropping one is safe.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    ids::{GroupId, NodeId},
+    limits::EARLY_VOTES_MAX,
+    replication::{RaftMessage, asks_for_vote_only, peer::Envelope},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct EarlyVotes {
+    requests: BTreeMap<GroupId, (NodeId, Envelope, RaftMessage)>,
+}
+
+impl EarlyVotes {
+    /// Drops any other message: it is sent again, and its bytes would keep its frame in memory.
+    pub(super) fn keep(&mut self, from: NodeId, envelope: Envelope, message: RaftMessage) {
+        let has_room = self.requests.len() < EARLY_VOTES_MAX || self.requests.contains_key(&envelope.group);
+        if asks_for_vote_only(&message) && has_room {
+            sometimes!(EarlyVoteKept);
+            self.requests.insert(envelope.group, (from, envelope, message));
+        }
+    }
+
+    pub(super) fn take(&mut self, group: GroupId) -> Option<(NodeId, Envelope, RaftMessage)> {
+        self.requests.remove(&group)
+    }
+
+    pub(super) fn retain(&mut self, may_come: impl Fn(GroupId) -> bool) {
+        self.requests.retain(|group, _| may_come(*group));
+    }
+}
