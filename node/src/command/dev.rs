@@ -274,8 +274,9 @@ impl Directory {
         };
         let examples = key.map_or_else(|| open_examples(one), |key| secure_examples(one, self.path(), key));
         let version = env!("CARGO_PKG_VERSION");
+        let build = if cfg!(debug_assertions) { " This is a slow debug build; measure with --release." } else { "" };
         format!(
-            "Kauri {version} is ready: {nodes}.\n\n  bootstrap servers  {all}\n  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
+            "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
         )
     }
 }
