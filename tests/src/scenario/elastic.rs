@@ -262,7 +262,7 @@ pub(super) fn measure_a_move(extent: Extent) {
     let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
     client.create_topic("bulk", 12, 3);
     client.create_topic_with("load", 3, 3, &[("retention.bytes", "100000000"), ("segment.bytes", "33554432")]);
-    // These stay, so that the plan's bytes are all that has to move.
+    // These stay, so that the fourth node gets only partitions that do not grow.
     for (partition, nodes) in ["1,2,3", "2,3,1", "3,1,2"].iter().enumerate() {
         kauri(&cluster, &format!("topic reassign load --partition {partition} --to {nodes}"), 0);
     }
@@ -273,9 +273,7 @@ pub(super) fn measure_a_move(extent: Extent) {
     let before = [p99(&cluster), p99(&cluster), p99(&cluster)];
 
     cluster.join("balance = \"suggest\"");
-    let needed = until("a plan", PATIENCE, || {
-        Some(balance(&cluster).moves.iter().map(|it| it.bytes).sum::<u64>()).filter(|bytes| *bytes > 0)
-    });
+    until("a plan", PATIENCE, || (!balance(&cluster).moves.is_empty()).then_some(()));
     let (started, mut during) = (Instant::now(), Vec::new());
     let mut moves = spawn(&cluster, "balance --mode auto --watch");
     let took = thread::scope(|scope| {
@@ -288,7 +286,8 @@ pub(super) fn measure_a_move(extent: Extent) {
         took.as_secs_f64()
     });
     let moved = metrics::read(cluster.node(4), "kauri_moved_bytes_total", &[]);
-    let (needed, in_gib) = (needed as f64, f64::from(1 << 30));
+    // Not the bytes of the first plan: on a disk that is more than 75 % full, the balancer plans only a few moves at a time.
+    let (needed, in_gib) = (balance(&cluster).nodes[&4].bytes as f64, f64::from(1 << 30));
     println!("{:.2} GiB moved in {took:.0} s", needed / in_gib);
     println!(
         "p99 of produce at {rate:.0} records/s in ms, each of {SAMPLE_SECONDS} s: before {before:.1?}, during {during:.1?}"
