@@ -102,7 +102,10 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
             target.told = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
         }
     }
-    let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    // It must not outlast the login, or it would return records that were written after a token has expired.
+    let login_ends = context.client.login.session.as_ref().and_then(|session| session.until);
+    let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0))
+        .min(login_ends.map_or(Duration::MAX, |until| until.since(now.monotonic)));
     // One second of its quota: a larger response would make the next fetch wait beyond the client's timeout.
     let quota = broker.quota(&context.client, QuotaKey::ConsumerBytes).map_or(usize::MAX, |rate| rate as usize);
     let mut pending = Pending {

@@ -73,7 +73,7 @@ pub(super) fn quota_request(user: &str, key: &str, value: Option<f64>) -> AlterC
 }
 
 impl World {
-    fn grant(&mut self, creations: &[AclCreation]) {
+    pub(super) fn grant(&mut self, creations: &[AclCreation]) {
         let connection = self.connect(NODE);
         let response = self.call(connection, &CreateAclsRequest { creations: creations.to_vec() }, 3);
         assert!(response.results.iter().all(|result| result.error_code == ErrorCode::None), "{response:?}");

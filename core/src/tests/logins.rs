@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kauri_protocol::{
+    acl::{Operation, Resource},
     error::ErrorCode,
     messages::{
-        AlterUserScramCredentialsRequest, ApiVersionsRequest, MetadataRequest, SaslAuthenticateRequest,
+        AlterUserScramCredentialsRequest, ApiVersionsRequest, FetchRequest, MetadataRequest, SaslAuthenticateRequest,
         SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
         alter_user_scram_credentials::{ScramCredentialDeletion, ScramCredentialUpsertion},
     },
@@ -16,7 +17,11 @@ use kauri_protocol::{
     },
 };
 
-use super::world::World;
+use super::{
+    access::allow,
+    client::{TOPIC, batch, fetch_request, only_data, values_of},
+    world::World,
+};
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, GroupId, NodeId},
@@ -388,4 +393,19 @@ fn strangers_who_take_every_place_push_out_only_strangers() {
     }
     assert!(world.can_log_in(NODE, SCRAM, "bob", "secret"));
     assert!(world.is_served(user));
+}
+
+#[test]
+fn a_fetch_that_waits_gets_no_records_from_after_its_token_expired() {
+    let mut world = World::secured(1, secure);
+    world.create_topic(1);
+    world.grant(&[allow("bob", Operation::Read, Resource::Topic, TOPIC)]);
+    let (bob, now) = (world.stranger(NODE), world.clocks().wall.0);
+    world.log_in(bob, Mechanism::OAuthBearer, "", format!("bob.issuer.kauri.{now}.{}", now + 5000));
+    world.send(bob, &fetch_request(0, i32::MAX, i32::MAX), 12);
+    let producer = world.connect(NODE);
+    world.produce(producer, batch(&["before"]));
+    world.run_for(Duration::from_secs(6));
+    world.produce(producer, batch(&["after"]));
+    assert_eq!(values_of(&only_data(world.wait::<FetchRequest>(bob))), ["before"]);
 }
