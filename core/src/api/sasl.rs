@@ -86,9 +86,9 @@ fn take(broker: &mut Broker, now: Now, context: &RequestContext, step: Step) -> 
     let (message, session_lifetime_ms, login) = match step {
         Step::Continue(message, exchange) => (message, 0, with_exchange(context, exchange)),
         Step::Verify(proof, login) => {
-            broker.security.verifications.start(context.id, context.client.address, proof);
+            broker.security.verify(context, proof, &login);
             return wait(login, |broker, now, context, login, Verification::Verified { result }| {
-                let step = broker.login_verified(now, login, result);
+                let step = broker.login_verified(now, context.id, login, result);
                 take(broker, now, context, step)
             });
         }

@@ -84,7 +84,7 @@ impl World {
         assert_eq!(self.call(connection, &quota_request(user, key, value), 1).entries[0].error_code, ErrorCode::None);
     }
 
-    fn audited(&self, outcome: &str) -> f64 {
+    pub(super) fn audited(&self, outcome: &str) -> f64 {
         let families = self.nodes[&NODE].shard.as_ref().unwrap().measure(self.clocks());
         let family = families.into_iter().find(|family| family.name == "kauri_audit_events_total").unwrap();
         match family.samples.into_iter().find(|sample| sample.labels[0].1 == outcome).unwrap().value {

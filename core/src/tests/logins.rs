@@ -409,3 +409,20 @@ fn a_fetch_that_waits_gets_no_records_from_after_its_token_expired() {
     world.produce(producer, batch(&["after"]));
     assert_eq!(values_of(&only_data(world.wait::<FetchRequest>(bob))), ["before"]);
 }
+
+#[test]
+fn a_guess_is_audited_once_whether_or_not_its_client_waits_for_the_refusal() {
+    let mut world = World::secured(1, secure);
+    world.add_user("bob", "secret");
+    assert!(world.can_log_in(NODE, Mechanism::Plain, "bob", "secret"));
+    assert!(!world.can_log_in(NODE, Mechanism::Plain, "bob", "wrong"));
+    assert_eq!(world.audited("login_failed"), 1.0);
+
+    let hasty = world.stranger(NODE);
+    world.handshake(hasty, "PLAIN");
+    world.send(hasty, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0bob\0guess") }, 2);
+    world.step(NODE);
+    world.close(hasty);
+    world.settle();
+    assert_eq!(world.audited("login_failed"), 2.0);
+}

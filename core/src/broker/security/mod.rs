@@ -7,19 +7,29 @@ mod barrier;
 mod throttles;
 mod verifications;
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use slog::{Logger, warn};
 
 pub(super) use self::barrier::MESSAGE;
-use self::{audit::Audit, barrier::Barrier, throttles::Throttles, verifications::Verifications};
+use self::{
+    audit::{Audit, Outcome},
+    barrier::Barrier,
+    throttles::Throttles,
+    verifications::Verifications,
+};
 use super::{Broker, Event};
 use crate::{
     config::NodeConfig,
     ids::{BootNumber, NodeId, RequestId},
     io::Effects,
     metadata::security::SecurityState,
-    security::Verified,
-    session::login::{Authenticator, Exchange, Step, Unverified},
+    security::{Proof, Verified},
+    session::{
+        RequestContext,
+        login::{Authenticator, Exchange, Step, Unverified},
+    },
     time::Now,
 };
 
@@ -29,6 +39,8 @@ pub(crate) struct Security {
     pub(crate) authenticator: Option<Authenticator>,
     pub(crate) audit: Audit,
     pub(crate) verifications: Verifications,
+    /// PLAIN logins that wait for their verification, each with the user that it names.
+    unverified: BTreeMap<RequestId, (RequestContext, String)>,
     throttles: Throttles,
     barrier: Barrier,
     has_changed: bool,
@@ -41,6 +53,7 @@ impl Security {
             authenticator: config.security.clone().map(|security| Authenticator::new(security, process.as_flattened())),
             audit: Audit::new(logger),
             verifications: Verifications::default(),
+            unverified: BTreeMap::new(),
             throttles: Throttles::default(),
             barrier: Barrier::default(),
             has_changed: false,
@@ -61,7 +74,20 @@ impl Security {
         std::mem::take(&mut self.has_changed)
     }
 
+    /// An [`Event::Verified`] follows.
+    pub(crate) fn verify(&mut self, context: &RequestContext, proof: Proof, login: &Unverified) {
+        if let Unverified::Password { user, .. } = login {
+            self.unverified.insert(context.id, (context.clone(), format!("User:{user}")));
+        }
+        self.verifications.start(context.id, context.client.address, proof);
+    }
+
     pub(super) fn forget(&mut self, request: RequestId) {
+        // A remembered password is accepted at once. So a client knows that its guess is wrong without waiting for the refusal.
+        if let Some((context, user)) = self.unverified.remove(&request) {
+            let reason = "the connection closed before the password was verified";
+            self.audit.record(&context, Outcome::LoginFailed, "Login", &user, reason);
+        }
         self.verifications.forget(request);
         self.barrier.forget(request);
     }
@@ -80,7 +106,8 @@ impl Broker {
     }
 
     /// Takes the result of a [`Step::Verify`].
-    pub(crate) fn login_verified(&mut self, now: Now, login: Unverified, result: Verified) -> Step {
+    pub(crate) fn login_verified(&mut self, now: Now, request: RequestId, login: Unverified, result: Verified) -> Step {
+        self.security.unverified.remove(&request);
         let now = Now { wall: self.wall(now), ..now };
         let authenticator = self.security.authenticator.as_mut().expect("it has begun the exchange");
         authenticator.verified(now, self.image.security(), login, result)
