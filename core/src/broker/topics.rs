@@ -4,7 +4,7 @@ use kauri_protocol::error::ErrorCode;
 
 use super::{Broker, Machine, controller_client::ControllerError};
 use crate::{
-    coordinator::kind_for_topic,
+    coordinator::{REGISTRY, kind_for_topic},
     ids::{GroupId, NodeId, Term, TopicId, Waiter},
     metadata::{
         MetadataCommand, Topic, TopicName,
@@ -25,7 +25,11 @@ impl Broker {
         configs: Vec<(String, String)>,
     ) -> Result<CreateTopic, ControllerError> {
         // The name comes before the placement, as in Kafka: a topic that exists is the more useful answer.
-        TopicName::new(name)?;
+        let key = TopicName::new(name)?.collision_key();
+        // Internal topics are created at their first use, so their names must stay free.
+        if let Some(internal) = REGISTRY.iter().find(|known| known.topic == &*key && known.topic != name) {
+            return Err(Refusal::TopicNameCollision(internal.topic.to_owned()).into());
+        }
         if self.image.topic_by_name(name).is_some() {
             return Err(Refusal::TopicExists.into());
         }

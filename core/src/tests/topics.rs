@@ -490,3 +490,15 @@ fn clients_never_see_a_partition_count_that_the_topic_did_not_have() {
         }
     }
 }
+
+#[test]
+fn no_topic_keeps_an_internal_one_from_being_created() {
+    let mut world = World::formed(1);
+    let response = world.create_topics(NodeId(1), &["__consumer.offsets", "_.transaction_state"], 1, 1);
+    assert!(response.topics.iter().all(|topic| topic.error_code == ErrorCode::InvalidTopicException), "{response:?}");
+    let connection = world.connect(NodeId(1));
+    for key_type in [0, 1] {
+        let request = FindCoordinatorRequest { key: Str::from("any"), key_type, ..Default::default() };
+        assert_eq!(world.call(connection, &request, 3).error_code, ErrorCode::None);
+    }
+}
