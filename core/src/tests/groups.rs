@@ -24,6 +24,7 @@ use super::{
 use crate::{
     ids::{ConnectionId, GroupId, NodeId},
     io::FileName,
+    limits::{GROUPS_BYTES_HARD_MAX, OFFSET_METADATA_BYTES_MAX},
 };
 
 const NAME: Str = Str::from_static("readers");
@@ -508,4 +509,36 @@ fn one_group_cannot_fill_its_coordinator_with_members_or_with_unused_ids() {
     }
     assert!(refused >= 14, "{refused}");
     assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);
+}
+
+/// For the first partitions of the topic `wide`, by a client that is no member.
+fn commit_wide(world: &mut World, connection: ConnectionId, group: &str, partitions: i32, metadata: &str) -> ErrorCode {
+    let partition = |partition_index| OffsetCommitRequestPartition {
+        partition_index,
+        committed_metadata: Some(Str::from(metadata)),
+        ..Default::default()
+    };
+    let topic =
+        OffsetCommitRequestTopic { name: Str::from("wide"), partitions: (0..partitions).map(partition).collect() };
+    let request = OffsetCommitRequest {
+        group_id: Str::from(group),
+        generation_id_or_member_epoch: -1,
+        topics: vec![topic],
+        ..Default::default()
+    };
+    world.call(connection, &request, 9).topics[0].partitions[0].error_code
+}
+
+#[test]
+fn metadata_of_known_offsets_cannot_grow_beyond_what_a_replica_can_be_sent() {
+    let mut world = world(1);
+    let node = coordinator(&mut world);
+    world.create_topics(node, &["wide"], 100, 1);
+    let (connection, long) = (world.connect(node), "m".repeat(OFFSET_METADATA_BYTES_MAX));
+    let groups: Vec<String> = (0..70).map(|number| number.to_string()).collect();
+    assert!(groups.iter().all(|group| commit_wide(&mut world, connection, group, 100, "") == ErrorCode::None));
+    let taken = groups.iter().filter(|group| commit_wide(&mut world, connection, group, 100, &long) == ErrorCode::None);
+    assert_eq!(taken.count(), GROUPS_BYTES_HARD_MAX / (100 * OFFSET_METADATA_BYTES_MAX));
+    assert_eq!(commit_wide(&mut world, connection, "69", 100, &long), ErrorCode::InvalidCommitOffsetSize);
+    assert_eq!(commit_wide(&mut world, connection, "69", 100, ""), ErrorCode::None, "that takes no room");
 }

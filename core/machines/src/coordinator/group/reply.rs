@@ -73,6 +73,8 @@ pub enum Refusal {
     RebalanceInProgress,
     #[error("the group has as many members as it may")]
     GroupFull,
+    #[error("the coordinator has no room for more offsets or metadata")]
+    OffsetsFull,
     #[error("there is no such group")]
     GroupNotFound,
     #[error("the group has members")]
@@ -92,6 +94,7 @@ impl Refusal {
             Self::InconsistentProtocol => ErrorCode::InconsistentGroupProtocol,
             Self::RebalanceInProgress => ErrorCode::RebalanceInProgress,
             Self::GroupFull => ErrorCode::GroupMaxSizeReached,
+            Self::OffsetsFull => ErrorCode::InvalidCommitOffsetSize,
             Self::GroupNotFound => ErrorCode::GroupIdNotFound,
             Self::NotEmpty => ErrorCode::NonEmptyGroup,
             Self::Subscribed => ErrorCode::GroupSubscribedToTopic,

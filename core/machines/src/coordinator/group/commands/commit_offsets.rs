@@ -60,6 +60,16 @@ impl CommitOffsets {
         Ok(Some(GroupReply::Done))
     }
 
+    /// Whether it has a partition that the group has no offset for, or longer metadata than the group has.
+    pub(super) fn enlarges(&self, group: Option<&ClassicGroup>) -> bool {
+        self.topics.iter().any(|(topic, partitions)| {
+            partitions.iter().any(|(partition, position)| {
+                let known = group.and_then(|group| group.offsets.get(topic, *partition));
+                known.is_none_or(|known| known.position.metadata.len() < position.metadata.len())
+            })
+        })
+    }
+
     pub(super) fn store(self, offsets: &mut Offsets, at: ApplyContext) {
         for (topic, partitions) in self.topics {
             for (partition, position) in partitions {

@@ -178,6 +178,11 @@ impl GroupCommand {
         let bytes = state.size_of(&group, only_offsets);
         let had_members = state.get(&group).is_some_and(|group| !group.members.is_empty());
         let verdict = match self.action {
+            Action::CommitOffsets(ref commit) | Action::CommitInTransaction(CommitInTransaction { ref commit, .. })
+                if state.bytes() >= GROUPS_BYTES_HARD_MAX && commit.enlarges(state.get(&group)) =>
+            {
+                Err(Refusal::OffsetsFull)
+            }
             ref action if !has_room(state, &group, action) => Err(Refusal::GroupFull),
             Action::Join(action) => action.apply(state.group_or_new(&group), at, out),
             Action::CommitOffsets(action) => action.apply(state.group_or_new(&group), at),
