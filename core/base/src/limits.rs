@@ -182,6 +182,8 @@ pub const CLIENT_BACKLOG_MAX: Duration = Duration::from_secs(10);
 pub const FETCH_UNREADABLE_MAX: usize = 1000;
 /// What a node tells of single groups when it is asked how it is.
 pub const GROUP_SAMPLES_MAX: usize = 20_000;
+/// A consumer group with a longer name has no samples: each one would repeat the name.
+pub const GROUP_LABEL_BYTES_MAX: usize = 512;
 /// Kafka's offset.metadata.max.bytes: what a client may remember with an offset.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 /// Kafka's default of segment.bytes.

@@ -12,7 +12,7 @@ use crate::{
         transaction::TransactionsState,
     },
     ids::GroupId,
-    limits::GROUP_SAMPLES_MAX,
+    limits::{GROUP_LABEL_BYTES_MAX, GROUP_SAMPLES_MAX},
     metrics::{
         Family,
         Kind::{Counter, Gauge, Histogram},
@@ -151,7 +151,7 @@ impl Broker {
         let (mut told, mut untold) = (0, 0);
         for (name, group) in running.into_iter().chain(others) {
             let samples = 2 + group.offsets().iter().count();
-            if told + samples > GROUP_SAMPLES_MAX {
+            if told + samples > GROUP_SAMPLES_MAX || name.as_str().len() > GROUP_LABEL_BYTES_MAX {
                 untold += 1;
                 continue;
             }
@@ -168,7 +168,7 @@ impl Broker {
             Family::single(
                 Gauge,
                 "kauri_groups_left_out",
-                "Groups that are coordinated here and not told of one by one, because they are too many.",
+                "Groups that are coordinated here and not told of one by one, because they are too many or their names too long.",
                 f64::from(untold),
             ),
         ]);

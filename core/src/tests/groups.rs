@@ -24,7 +24,8 @@ use super::{
 use crate::{
     ids::{ConnectionId, GroupId, NodeId},
     io::FileName,
-    limits::{GROUPS_BYTES_HARD_MAX, OFFSET_METADATA_BYTES_MAX},
+    limits::{GROUP_LABEL_BYTES_MAX, GROUPS_BYTES_HARD_MAX, OFFSET_METADATA_BYTES_MAX},
+    metrics::Value,
 };
 
 const NAME: Str = Str::from_static("readers");
@@ -541,4 +542,19 @@ fn metadata_of_known_offsets_cannot_grow_beyond_what_a_replica_can_be_sent() {
     assert_eq!(taken.count(), GROUPS_BYTES_HARD_MAX / (100 * OFFSET_METADATA_BYTES_MAX));
     assert_eq!(commit_wide(&mut world, connection, "69", 100, &long), ErrorCode::InvalidCommitOffsetSize);
     assert_eq!(commit_wide(&mut world, connection, "69", 100, ""), ErrorCode::None, "that takes no room");
+}
+
+#[test]
+fn metrics_do_not_repeat_a_long_group_name_for_each_partition() {
+    let mut world = world(1);
+    let node = coordinator(&mut world);
+    world.create_topics(node, &["wide"], 3, 1);
+    let connection = world.connect(node);
+    for bytes in [GROUP_LABEL_BYTES_MAX, GROUP_LABEL_BYTES_MAX + 1] {
+        assert_eq!(commit_wide(&mut world, connection, &"g".repeat(bytes), 3, ""), ErrorCode::None);
+    }
+    let families = world.nodes[&node].shard.as_ref().unwrap().measure(world.clocks());
+    let samples = |name| &families.iter().find(|family| family.name == name).unwrap().samples;
+    assert_eq!(samples("kauri_group_committed_offset").len(), 3);
+    assert_eq!(samples("kauri_groups_left_out")[0].value, Value::Number(1.0));
 }
