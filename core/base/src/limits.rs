@@ -318,6 +318,8 @@ pub const CLUSTER_NODES_MAX: usize = 1000;
 pub const NODE_TEXT_BYTES_MAX: usize = 255;
 /// The value of one topic configuration.
 pub const CONFIG_VALUE_BYTES_MAX: usize = 4096;
+/// The values that are free text, of all topics together. They are part of the metadata, which has to fit into a snapshot.
+pub const CONFIG_TEXT_BYTES_MAX: usize = 4 << 20;
 /// Producer ids handed out in one block.
 pub const PRODUCER_ID_BLOCK_MAX: u32 = 100_000;
 /// Records of one leader gossip message; a digest is split into as many messages as it needs.

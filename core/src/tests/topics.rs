@@ -8,6 +8,7 @@ use kauri_protocol::{
         AlterConfigsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
         DescribeTopicPartitionsRequest, FindCoordinatorRequest, IncrementalAlterConfigsRequest, MetadataRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
+        create_topics::CreatableTopicConfig,
         describe_configs::DescribeConfigsResource,
         describe_topic_partitions::TopicRequest,
         incremental_alter_configs::{ChangedConfig, ChangedResource},
@@ -19,6 +20,7 @@ use kauri_protocol::{
 use super::{client::*, world::World};
 use crate::{
     ids::{GroupId, NodeId},
+    limits::{CONFIG_TEXT_BYTES_MAX, CONFIG_VALUE_BYTES_MAX},
     shard::Shard,
 };
 
@@ -501,4 +503,29 @@ fn no_topic_keeps_an_internal_one_from_being_created() {
         let request = FindCoordinatorRequest { key: Str::from("any"), key_type, ..Default::default() };
         assert_eq!(world.call(connection, &request, 3).error_code, ErrorCode::None);
     }
+}
+
+#[test]
+fn texts_in_configurations_cannot_make_the_metadata_too_large_for_a_snapshot() {
+    const TEXTS: [&str; 2] = ["leader.replication.throttled.replicas", "message.format.version"];
+    let mut world = World::formed(1);
+    let node = world.create_topic(1);
+    let connection = world.connect(node);
+    let value = Some(Str::from("x".repeat(CONFIG_VALUE_BYTES_MAX)));
+    let configs = TEXTS.map(|name| CreatableTopicConfig { name: Str::from(name), value: value.clone() });
+    let mut created = 0;
+    for round in 0..6 {
+        let names: Vec<String> = (0..100).map(|number| format!("{round}-{number}")).collect();
+        let mut request = create_request(&names.iter().map(String::as_str).collect::<Vec<_>>(), 1, 1);
+        request.topics.iter_mut().for_each(|topic| topic.configs = configs.to_vec());
+        let results = world.call(connection, &request, 7).topics;
+        created += results.iter().filter(|topic| topic.error_code == ErrorCode::None).count();
+    }
+    assert_eq!(created, CONFIG_TEXT_BYTES_MAX / (TEXTS.len() * CONFIG_VALUE_BYTES_MAX));
+    assert_eq!(change(&mut world, node, &[(TEXTS[0], 0, Some("*"))]), ErrorCode::PolicyViolation);
+    assert_eq!(change(&mut world, node, &[(LARGEST, 0, Some("10"))]), ErrorCode::None, "that is no text");
+    let deletion =
+        DeleteTopicsRequest { topic_names: vec![Str::from("0-0")], timeout_ms: 30_000, ..Default::default() };
+    assert_eq!(world.call(connection, &deletion, 5).responses[0].error_code, ErrorCode::None);
+    assert_eq!(change(&mut world, node, &[(TEXTS[0], 0, Some("*"))]), ErrorCode::None);
 }

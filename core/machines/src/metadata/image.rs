@@ -12,13 +12,14 @@ use kauri_base::ids::{
     AssignmentNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId,
     TopicId,
 };
-use kauri_base::time::Wall;
+use kauri_base::{limits::CONFIG_TEXT_BYTES_MAX, time::Wall};
 
 use super::{
     creation::{GroupCreation, GroupMember},
     dynamic_config::DynamicConfigs,
     node::{Node, NodeIntent},
     partition::{Partition, Replica},
+    refusal::Refusal,
     security::SecurityState,
     topic::{Topic, TopicName},
 };
@@ -52,6 +53,8 @@ pub(super) struct Topics {
     /// The first group of each [`Run`].
     pub(super) runs: BTreeMap<GroupId, (TopicId, PartitionIndex)>,
     pub(super) partition_count: usize,
+    /// Of all configurations that are free text.
+    pub(super) text_bytes: usize,
 }
 
 /// Partitions of a topic that came together: their groups follow each other.
@@ -255,6 +258,7 @@ impl Topics {
     pub(super) fn insert(&mut self, topic: Arc<Topic>) {
         assert!(!topic.partitions.is_empty(), "a topic has at least one partition");
         self.partition_count += topic.partitions.len();
+        self.text_bytes += topic.configs.text_bytes();
         let mut replaced = self.by_name.insert(topic.name.clone(), topic.id).is_some()
             | self.by_collision_key.insert(topic.name.collision_key(), topic.id).is_some();
         for run in topic.runs() {
@@ -264,10 +268,17 @@ impl Topics {
         assert!(!replaced, "a new topic shares nothing with one that exists");
     }
 
+    /// What `text_bytes` becomes when a topic's part of it changes, if there is room for that.
+    pub(super) fn text_bytes_after(&self, before: usize, after: usize) -> Result<usize, Refusal> {
+        let total = self.text_bytes - before + after;
+        if after > before && total > CONFIG_TEXT_BYTES_MAX { Err(Refusal::ConfigsFull) } else { Ok(total) }
+    }
+
     /// Removes a topic that exists.
     pub(super) fn remove(&mut self, id: TopicId) -> Arc<Topic> {
         let topic = self.by_id.remove(&id).expect("the caller looked the topic up");
         self.partition_count -= topic.partitions.len();
+        self.text_bytes -= topic.configs.text_bytes();
         let mut removed = self.by_name.remove(&topic.name).is_some()
             & self.by_collision_key.remove(&topic.name.collision_key()).is_some();
         for run in topic.runs() {

@@ -133,6 +133,11 @@ pub enum Refusal {
     NeedsLevel(FeatureLevel),
     #[error("node {0} cannot be the successor: choose another node, which replaces no other one")]
     InvalidSuccessor(NodeId),
+    #[error(
+        "the lists of throttled replicas and message.format.version of all topics take at most {} MiB: they have no effect, so delete them",
+        kauri_base::limits::CONFIG_TEXT_BYTES_MAX >> 20
+    )]
+    ConfigsFull,
 }
 
 /// What a configuration may be instead.
@@ -185,7 +190,7 @@ impl Refusal {
             // Admin clients retry after this one.
             Self::OutdatedPlan => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
-            Self::NeedsLevel(_) | Self::InvalidSuccessor(_) => ErrorCode::PolicyViolation,
+            Self::NeedsLevel(_) | Self::InvalidSuccessor(_) | Self::ConfigsFull => ErrorCode::PolicyViolation,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -294,6 +299,7 @@ impl Refusal {
             Self::LevelCannotFall(level) => out.put(&[42, level.0]),
             Self::NeedsLevel(level) => out.put(&[44, level.0]),
             Self::InvalidSuccessor(node) => put_node(out, 45, *node),
+            Self::ConfigsFull => out.put_u8(46),
             Self::NodeLacksLevel { node, level } => {
                 put_node(out, 43, *node);
                 out.put_u8(level.0);
@@ -364,6 +370,7 @@ impl Refusal {
             43 => Self::NodeLacksLevel { node: NodeId(from.i32()?), level: FeatureLevel(from.u8()?) },
             44 => Self::NeedsLevel(FeatureLevel(from.u8()?)),
             45 => Self::InvalidSuccessor(NodeId(from.i32()?)),
+            46 => Self::ConfigsFull,
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -425,6 +432,7 @@ mod tests {
             Refusal::NodeLacksLevel { node, level: FeatureLevel(2) },
             Refusal::NeedsLevel(FeatureLevel(2)),
             Refusal::InvalidSuccessor(node),
+            Refusal::ConfigsFull,
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let mut bytes = Vec::new();

@@ -281,6 +281,12 @@ impl TopicConfigs {
         self.explicit.iter().map(|(name, value)| (*name, value.as_str()))
     }
 
+    /// Of the values that are set and may be any text. All others are short.
+    pub(super) fn text_bytes(&self) -> usize {
+        let is_text = |name: &str| find(name).is_some_and(|key| matches!(key.kind, List | Text));
+        self.explicit().filter(|(name, _)| is_text(name)).map(|(_, value)| value.len()).sum()
+    }
+
     pub fn is_explicit(&self, key: &ConfigKey) -> bool {
         self.explicit.contains_key(key.name)
     }

@@ -42,7 +42,9 @@ impl AlterTopicConfigs {
         let known = state.image.topic(self.topic).ok_or(Refusal::UnknownTopic(self.topic))?;
         let configs = self.outcome(&known.configs)?;
         if configs != known.configs {
+            let text_bytes = state.image.topics.text_bytes_after(known.configs.text_bytes(), configs.text_bytes())?;
             let topics = Arc::make_mut(&mut state.image.topics);
+            topics.text_bytes = text_bytes;
             let topic = topics.by_id.get_mut(&self.topic).expect("it was just looked up");
             let topic = Arc::make_mut(topic);
             topic.configs = configs;

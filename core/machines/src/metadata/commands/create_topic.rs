@@ -88,7 +88,9 @@ impl CreateTopic {
         }
         state.check_nodes(&self.partitions, self.partitions[0].len(), self.chosen == Chosen::Nodes)?;
         let configs = self.configs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        Ok((name, TopicConfigs::new(configs)?))
+        let configs = TopicConfigs::new(configs)?;
+        image.topics.text_bytes_after(0, configs.text_bytes())?;
+        Ok((name, configs))
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
