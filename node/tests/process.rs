@@ -288,6 +288,24 @@ fn groups_from_the_command_line() {
 }
 
 #[test]
+fn a_name_that_a_client_chose_cannot_control_the_terminal() {
+    const NAME: &str = "a\x1b[2J\u{9b}\nb";
+    const SHOWN: &str = r"a\u001b[2J\u009b\u000ab";
+    let cluster = Cluster::start(&["--ephemeral", "--nodes", "1"]);
+    let kauri = |arguments: &[&str]| prints(&cluster, "", arguments);
+    kauri(&["topic", "create", "orders", "--partitions", "1"]);
+    kauri(&["group", "reset-offsets", NAME, "--topic", "orders", "--to", "latest", "--yes"]);
+    assert_eq!(kauri(&["group", "list"]), format!("{SHOWN}  Empty\n"));
+    assert!(kauri(&["group", "describe", NAME]).starts_with(SHOWN));
+    let json = kauri(&["group", "list", "--json"]);
+    assert!(!json.contains('\u{9b}'));
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()[0]["group"], NAME);
+    let sentence = fails(&["group", "describe", "\x1b[2J", "--bootstrap", &cluster.bootstrap[0]], 1);
+    assert_eq!(sentence, r"kauri: group \u001b[2J does not exist");
+    cluster.stop();
+}
+
+#[test]
 fn a_consumer_whose_cluster_is_gone_gives_up() {
     let cluster = Cluster::start(&["--ephemeral", "--nodes", "1"]);
     prints(&cluster, "first\n", &["produce", "orders"]);

@@ -98,7 +98,7 @@ impl Doctor {
         let old = transaction::older_than(&cluster, OLD_TRANSACTION_SECONDS).await.unwrap_or_default();
         let findings = old.into_iter().map(|found| {
             let places = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
-            let (id, seconds) = (found.id.to_string(), transaction::age_seconds(&found).unwrap_or_default());
+            let (id, seconds) = (super::one_line(&found.id), transaction::age_seconds(&found).unwrap_or_default());
             let cause = if found.state == "Ongoing" {
                 Cause::OpenTransaction { id, seconds, timeout: found.timeout.as_secs() }
             } else {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    say,
+    one_line, say,
 };
 
 /// Shows consumer groups, sets their offsets, and deletes them
@@ -145,7 +145,10 @@ impl List {
             say(&format!("{:#}\n", groups.iter().map(object).collect::<Value>()))?;
         } else {
             let width = groups.iter().map(|group| group.group.chars().count()).max().unwrap_or_default();
-            say(&groups.iter().map(|group| format!("{:width$}  {}\n", group.group, group.state)).collect::<String>())?;
+            say(&groups
+                .iter()
+                .map(|group| format!("{:width$}  {}\n", one_line(&group.group), group.state))
+                .collect::<String>())?;
         }
         if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "groups", nodes: silent }) }
     }
@@ -208,17 +211,20 @@ async fn progress(admin: &Operations, group: &GroupDescription) -> Result<BTreeM
 
 fn text_of(group: &GroupDescription, partitions: &BTreeMap<(Str, i32), Progress>) -> String {
     let lag: i64 = partitions.values().filter_map(Progress::lag).sum();
-    let mut text = format!("{}  {}  members {}  behind {lag}\n", group.group, group.state, group.members.len());
+    let mut text =
+        format!("{}  {}  members {}  behind {lag}\n", one_line(&group.group), group.state, group.members.len());
     if !group.assignor.is_empty() {
-        text.push_str(&format!("  partitions are shared out by {}\n", group.assignor));
+        text.push_str(&format!("  partitions are shared out by {}\n", one_line(&group.assignor)));
     }
     for member in &group.members {
         let instance = member.instance_id.as_ref().map(|id| format!("  static {id}")).unwrap_or_default();
-        text.push_str(&format!("  member {}  client {}{instance}\n", member.id, member.client_id));
+        text.push_str(&one_line(&format!("  member {}  client {}{instance}", member.id, member.client_id)));
+        text.push('\n');
     }
     let number = |value: Option<i64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
     for ((topic, partition), progress) in partitions {
         let member = progress.member.map_or("-", |index| group.members[index].id.as_str());
+        let (topic, member) = (one_line(topic), one_line(member));
         text.push_str(&format!(
             "  {topic}/{partition}  committed {}  end {}  behind {}  member {member}\n",
             number(progress.committed),

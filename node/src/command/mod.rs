@@ -121,11 +121,14 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => {
             // Without standard error there is nobody to tell.
-            drop(writeln!(io::stderr(), "kauri: {failure}{}", access::hint(&failure)));
+            drop(writeln!(io::stderr(), "kauri: {}{}", escaped(&failure.to_string(), LAYOUT), access::hint(&failure)));
             failure.exit_code()
         }
     }
 }
+
+/// The control characters of our own texts.
+const LAYOUT: &[char] = &['\n', '\t'];
 
 fn version() -> String {
     let commit = option_env!("KAURI_COMMIT").unwrap_or("unknown");
@@ -134,9 +137,28 @@ fn version() -> String {
     format!("{} (commit {commit}, {profile}, {system} {processor})", env!("CARGO_PKG_VERSION"))
 }
 
-/// Writes to standard output.
+/// Writes to standard output. Of control characters, only line breaks and tabs reach the terminal.
 fn say(text: &str) -> Result<(), Failure> {
-    say_bytes(text.as_bytes())
+    say_bytes(escaped(text, LAYOUT).as_bytes())
+}
+
+/// A name that some client chose. It cannot begin a line of its own.
+fn one_line(name: &str) -> String {
+    escaped(name, &[])
+}
+
+/// Writes control characters as JSON does, so a JSON text keeps its meaning. Clients and brokers choose names and messages,
+/// and a terminal would obey the escape sequences in them.
+fn escaped(text: &str, kept: &[char]) -> String {
+    let mut out = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() && !kept.contains(&character) {
+            out.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            out.push(character);
+        }
+    }
+    out
 }
 
 fn say_bytes(bytes: &[u8]) -> Result<(), Failure> {

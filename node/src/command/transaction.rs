@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    say,
+    one_line, say,
 };
 
 /// The states in which a transaction holds the last stable offset of its partitions back.
@@ -101,7 +101,7 @@ impl List {
             say(&format!("{:#}\n", all.iter().map(object).collect::<Value>()))?;
         } else {
             let width = all.iter().map(|it| it.id.chars().count()).max().unwrap_or_default();
-            say(&all.iter().map(|it| format!("{:width$}  {}\n", it.id, it.state)).collect::<String>())?;
+            say(&all.iter().map(|it| format!("{:width$}  {}\n", one_line(&it.id), it.state)).collect::<String>())?;
         }
         if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "transactions", nodes: silent }) }
     }
@@ -177,6 +177,7 @@ fn text(found: &TransactionDescription) -> String {
     let TransactionDescription { id, state, producer_id, producer_epoch, timeout, partitions, .. } = found;
     let age = age_seconds(found).map_or_else(String::new, |age| format!(" for {age} s"));
     let partitions: String = partitions.iter().map(|(topic, index)| format!("  {topic}-{index}\n")).collect();
+    let id = one_line(id);
     format!("{id}: {state}{age}, timeout {timeout:?}, producer {producer_id}, epoch {producer_epoch}\n{partitions}")
 }
 
