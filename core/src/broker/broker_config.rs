@@ -70,6 +70,7 @@ pub static TABLE: &[BrokerKey] = &[
     set("group.max.session.timeout.ms", Int, "group_max_session_timeout_ms", |node| node.group_session_max.as_millis().to_string(), "The longest session that a member may ask for."),
     set("group.max.size", Int, "group_max_size", |node| node.group_members_max.to_string(), "Members that a group may have."),
     set("group.min.session.timeout.ms", Int, "group_min_session_timeout_ms", |node| node.group_session_min.as_millis().to_string(), "The shortest session that a member may ask for."),
+    fixed("inter.broker.protocol.version", Text, |_| "3.9-IV0".into(), "Has no effect. Tools such as Kafka UI take it for the version of Kafka, and hide features without it."),
     fixed("leader.replication.throttled.rate", Long, |_| i64::MAX.to_string(), "Has no effect: the node that receives a replica limits the rate."),
     set("log.cleaner.backoff.ms", Long, "compaction_check_interval_ms", |node| node.compaction_check.as_millis().to_string(), "How often partitions are looked at for what is to be compacted."),
     fixed("log.cleaner.dedupe.buffer.size", Long, |_| limits::COMPACTION_KEYS_BYTES_MAX.to_string(), "Keys that one pass of compaction remembers; what has more takes several."),
