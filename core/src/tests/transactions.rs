@@ -408,6 +408,20 @@ fn a_write_that_names_the_producer_of_another_transactional_id_fails_alone() {
 }
 
 #[test]
+fn offsets_cannot_enter_the_open_transaction_of_another_transactional_id() {
+    let mut story = Story::new();
+    assert_eq!(story.send_offset(5, 1), ErrorCode::None);
+    let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(story.producer, 9) };
+    // The first request confirms the connection.
+    story.call(&forged, 5);
+    assert_eq!(story.call(&forged, 5).topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
+    assert_eq!(story.send_offset(5, 2), ErrorCode::None);
+    assert_eq!(story.end(5, true), ErrorCode::None);
+    story.world.run_for(Duration::from_millis(100));
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 2));
+}
+
+#[test]
 fn an_offset_does_not_expire_while_a_transaction_has_another_one_pending() {
     let mut story = Story::with(|config| {
         small(config);

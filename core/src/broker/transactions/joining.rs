@@ -125,6 +125,8 @@ impl Broker {
         let state = self.participant(group).filter(|_| self.replicas[&group].is_serving());
         let open = state.and_then(|state| state.open_of(producer.id)).filter(|open| open.producer == producer);
         let open = open.filter(|_| !self.replicas[&group].inherited_transactions.contains(&producer.id));
+        // Only the coordinator knows whose producer this is. Groups of all users share a participant, and no ACL protects it.
+        let open = open.filter(|_| matches!(write, Write::Batch(_)));
         let after = state.map_or(u64::MAX, |state| state.last_marker(producer.id).map_or(0, |marker| marker.number));
         let joins = &mut self.transactions.joins;
         if let Some(open) = open.filter(|_| !joins.waiting.contains_key(&key)) {
