@@ -237,13 +237,24 @@ impl Segment {
     }
 
     /// Whether the next batch, of `bytes`, up to `last_offset` and with this largest timestamp, begins a new segment.
-    pub(super) fn ends_before(&self, bytes: u64, last_offset: Offset, timestamp: i64, limits: &LogSettings) -> bool {
+    /// Without a timestamp, age is no reason.
+    pub(super) fn ends_before(
+        &self,
+        bytes: u64,
+        last_offset: Offset,
+        timestamp: Option<i64>,
+        limits: &LogSettings,
+    ) -> bool {
         if self.proven_closing.is_some() {
             // Rolled in an earlier life, whatever the limit is today. A batch that would pass the end is damage.
             return self.bytes >= self.disk_bytes;
         }
         // What is proven stays in this file, even if the limit is lower today.
-        let is_late = || self.first_timestamp.is_some_and(|first| timestamp.saturating_sub(first) > limits.segment_ms);
+        let is_late = || {
+            self.first_timestamp
+                .zip(timestamp)
+                .is_some_and(|(first, next)| next.saturating_sub(first) > limits.segment_ms)
+        };
         self.bytes >= self.disk_bytes
             && self.bytes > 0
             && (self.bytes + bytes > limits.segment_bytes

@@ -48,7 +48,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LeaderEpoch, Offset, OperationId, ReplicaId},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{BATCH_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES},
+    limits::{BATCH_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENTS_UNSYNCED_MAX},
     time::Monotonic,
 };
 use kauri_protocol::records::HEADER_BYTES;
@@ -416,7 +416,11 @@ impl PartitionLog {
         assert_eq!(batch.base_offset, self.next_offset, "offsets are dense");
         let bytes = batch.header.len() + batch.body.len();
         let last_offset = Offset(batch.base_offset.0 + i64::from(batch.records) - 1);
-        let rolls = |last: &Segment| last.ends_before(bytes as u64, last_offset, batch.max_timestamp, &self.settings);
+        // Producers choose timestamps. A file for each batch would fill the memory that all partitions of the node need.
+        let earlier = self.segments.iter().nth_back(SEGMENTS_UNSYNCED_MAX - 1);
+        let keeps_pace = earlier.is_none_or(|segment| segment.end() <= self.writeback.synced());
+        let timestamp = keeps_pace.then_some(batch.max_timestamp);
+        let rolls = |last: &Segment| last.ends_before(bytes as u64, last_offset, timestamp, &self.settings);
         if present == 0 && self.segments.last().is_none_or(rolls) {
             self.roll();
         }
@@ -449,7 +453,7 @@ impl PartitionLog {
             last.rolled = true;
             self.content_crc = self.content_crc.with_rest(last.rest());
         }
-        self.tail.seal();
+        self.tail.begin_segment();
         let goes_on = self.proven.front().is_some_and(|proven| proven.base == base);
         let segment = match if goes_on { self.proven.pop_front() } else { None } {
             None => {

@@ -119,8 +119,14 @@ impl Tail {
         if arrival.bytes() < BATCH_SHARED_BYTES_MIN { self.copy(&arrival) } else { self.share(arrival) }
     }
 
-    /// The next batch begins a new segment, and with it a new chunk.
-    pub(super) fn seal(&mut self) {
+    /// The next batch begins a new segment, and with it a new chunk. That is small, because the segment may stay small.
+    pub(super) fn begin_segment(&mut self) {
+        self.seal();
+        self.chunk_bytes = TAIL_CHUNK_BYTES_MIN;
+    }
+
+    /// The last chunk takes no more batches.
+    fn seal(&mut self) {
         let Some(piece) = self.pieces.back_mut() else { return };
         self.bytes += piece.freeze();
         if let Storage::Chunk(chunk) = &mut piece.storage {

@@ -306,6 +306,21 @@ fn retention_takes_whole_segments_from_the_front() {
 }
 
 #[test]
+fn timestamps_do_not_begin_segments_faster_than_the_disk_takes_them() {
+    let mut world = World::new(1 << 30, 1);
+    world.log.limit_segments(1 << 30, 1_000);
+    let mut random = rng(1);
+    for offset in 0..300 {
+        world.append(&batch(Offset(offset), 1, 100, 2_000 * offset, &mut random));
+    }
+    assert_eq!(world.log.segments.len(), SEGMENTS_UNSYNCED_MAX);
+    assert!(world.log.memory_bytes() < 2 << 20, "{}", world.log.memory_bytes());
+    world.flush();
+    world.append(&batch(Offset(300), 1, 100, 600_000, &mut random));
+    assert_eq!(world.log.segments.last().unwrap().base, Offset(300));
+}
+
+#[test]
 fn a_segment_ends_when_its_first_record_is_old() {
     let mut world = World::new(1 << 30, 1);
     world.log.limit_segments(1 << 30, 1_000);
