@@ -12,7 +12,7 @@ use slog::Logger;
 use crate::{
     api,
     api::{Pending, Progress, table::AfterDisconnect},
-    broker::{Broker, Depth, Inspection, PlacementCounts},
+    broker::{AwaitedMarker, Broker, Depth, Inspection, PlacementCounts},
     config::NodeConfig,
     ids::{ConnectionId, LinkId, OperationId, RequestId},
     io::{DiskError, DiskOutput, Effects, Exit, Input, Urgency},
@@ -343,6 +343,14 @@ impl Shard {
         match &self.phase {
             Phase::Running(broker) => broker.states_received(),
             Phase::Starting(_) | Phase::Over(_) => 0,
+        }
+    }
+
+    /// Markers that only this node has to act on, for checks.
+    pub fn awaited_markers(&self) -> Vec<AwaitedMarker> {
+        match &self.phase {
+            Phase::Running(broker) => broker.awaited_markers(),
+            Phase::Starting(_) | Phase::Over(_) => Vec::new(),
         }
     }
 

@@ -54,6 +54,7 @@ impl Core for Shard {
     fn view(&self, depth: Depth, view: &mut NodeView) {
         view.groups.clear();
         view.led.clear();
+        view.awaited_markers = self.awaited_markers();
         // A core that still recovers shows nothing.
         let Some(Inspection {
             groups,

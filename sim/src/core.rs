@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
-    broker::{Inspection, PlacementCounts},
+    broker::{AwaitedMarker, Inspection, PlacementCounts},
     config::NodeConfig,
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
     io::{Effects, Input, Urgency},
@@ -84,6 +84,8 @@ pub struct NodeView {
     pub missing_segments: usize,
     /// Groups that the node leads.
     pub led: Vec<Led>,
+    /// Markers that only this node has to act on.
+    pub awaited_markers: Vec<AwaitedMarker>,
 }
 
 /// One replica from the inside.

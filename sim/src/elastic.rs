@@ -16,6 +16,7 @@ use crate::{
     check::{
         inside::{committed_is_durable, moves::Moves},
         placement_converges::{self, Machine},
+        removed_replica_stops::RemovedReplicaStops,
     },
     copies::Platters,
     core::{Core, NodeView},
@@ -24,6 +25,7 @@ use crate::{
     node::{self, Node, node_id},
     plan::{CrashKind, Fault},
     time::{Instant, Span},
+    workload,
     world::{Event, World},
 };
 
@@ -39,6 +41,7 @@ const NEVER: Instant = Instant(u64::MAX);
 #[derive(Debug, Default)]
 pub(crate) struct Elasticity {
     pub(crate) moves: Moves,
+    removed_replica_stops: RemovedReplicaStops,
     /// When a target or the set of nodes last changed.
     changed_at: Instant,
     /// Of each node's process, at its last turn.
@@ -112,6 +115,22 @@ impl<C: Core> World<C> {
             }
         }
         self.schedule.after(DISK_REPORT, Event::DiskReport);
+    }
+
+    /// To be called with each report of the disks.
+    pub(crate) fn look_at_followers(&mut self) -> Result<(), Failure> {
+        let Elasticity { moves, removed_replica_stops, .. } = &mut self.elasticity;
+        for topic in moves.image().topics() {
+            for (index, placed) in (0..).zip(&topic.partitions) {
+                let Some(partition) = workload::partition(&self.plan, topic.name.as_str(), index) else { continue };
+                for node in 0..self.nodes.len() {
+                    let Some(responses) = self.history.follower_responses().get(&(node, partition)) else { continue };
+                    let is_removed = placed.all_replicas().all(|replica| replica.node != node_id(node));
+                    removed_replica_stops.look((node, partition), *responses, is_removed)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn is_removed(&self, index: usize) -> bool {

@@ -181,6 +181,8 @@ pub struct CommitNumber(usize);
 pub struct History {
     sends: Vec<Send>,
     reads: Vec<Read>,
+    /// How many responses without an error a node has given about a partition, to consumers that were redirected to it.
+    follower_responses: BTreeMap<(usize, Partition), u64>,
     probes: Vec<Probe>,
     searches: Vec<Search>,
     commits: Vec<Commit>,
@@ -304,6 +306,14 @@ impl History {
             Event::Read { consumer, partition, records: records.clone(), high_watermark, source }
         });
         self.reads.push(read);
+    }
+
+    pub fn follower_responded(&mut self, node: usize, partition: Partition) {
+        *self.follower_responses.entry((node, partition)).or_default() += 1;
+    }
+
+    pub fn follower_responses(&self) -> &BTreeMap<(usize, Partition), u64> {
+        &self.follower_responses
     }
 
     pub fn probe(&mut self, partition: Partition, invoked: Instant) -> ProbeNumber {

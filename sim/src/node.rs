@@ -288,6 +288,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         segment_bytes,
         preferred_leader_after,
         producers_expire,
+        offsets_expire,
         security,
         racks: _,
     } = plan.configuration;
@@ -312,7 +313,10 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     // Idle groups of Raft cost time, and find nothing.
     configuration.coordinator_partitions = COORDINATOR_PARTITIONS;
     configuration.group_initial_delay = std::time::Duration::from_millis(500);
-    // No run lasts as long as offsets are kept. Clocks that jump must not make any difference.
+    if let Some(after) = offsets_expire {
+        configuration.offsets_retention = std::time::Duration::from_nanos(after.0);
+    }
+    // Otherwise no run lasts as long as offsets are kept. Clocks that jump must not make any difference.
     configuration.offsets_retention_check = std::time::Duration::from_secs(2);
     configuration.retention_check = std::time::Duration::from_secs(1);
     configuration.compaction_check = std::time::Duration::from_secs(1);

@@ -62,6 +62,12 @@ mutants! {
     MarkerNamesNewProducer = "marker-names-new-producer",
     /// A transactional request counts although it arrives late, on a connection that its producer has left.
     LateRequestAccepted = "late-request-accepted",
+    /// The timer of a transaction outlives it, and aborts whichever transaction of the producer is open then.
+    TimeoutEndsNextTransaction = "timeout-ends-next-transaction",
+    /// A committed offset expires while a transaction has another one pending.
+    OffsetExpiresWhilePending = "offset-expires-while-pending",
+    /// Markers wait for room on a full disk, as batches do.
+    MarkersWaitForRoom = "markers-wait-for-room",
     /// A coordinator drops offsets that are old by its own clock, whatever all others show.
     OwnClockTrusted = "own-clock-trusted",
     /// The leader of a partition deletes records that are old by its own clock, whatever all others show.
@@ -152,6 +158,8 @@ mutants! {
     StaleLeaderAnswers = "stale-leader-answers",
     /// A leader calls an offset wrong that lies behind its end, without asking whether it still leads.
     StaleLeaderDenies = "stale-leader-denies",
+    /// A replica serves consumers without a leader that talks to it, so one that was removed never stops.
+    RemovedReplicaServes = "removed-replica-serves",
     /// A follower serves the next batch of its Raft log before it is committed.
     FollowerServesUncommitted = "follower-serves-uncommitted",
     /// A follower calls an offset out of range that it has not applied yet.

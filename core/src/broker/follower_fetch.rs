@@ -243,7 +243,8 @@ impl Broker {
     fn route_as_follower(&mut self, now: Monotonic, position: Position) -> Option<(View, Route)> {
         let Position { group, epoch, offset } = position;
         let replica = self.replicas.get(&group)?;
-        let (partition, leader) = (replica.partition()?, self.current_leader(group, replica)?);
+        let any_node = || self.other_nodes().find(|_| planted!(RemovedReplicaServes));
+        let (partition, leader) = (replica.partition()?, self.current_leader(group, replica).or_else(any_node)?);
         let mut view = View::of(group, partition, LeaderEpoch::from_term(replica.group.term()));
         let knows_leader = epoch == LeaderEpoch::UNKNOWN || epoch == view.leader_epoch;
         if !knows_leader || !self.is_intact(group, replica, partition) || lacks_compaction(partition, offset) {

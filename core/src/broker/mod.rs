@@ -81,6 +81,7 @@ pub(crate) use quorum_loss_recovery::{QuorumLossRecovery, RecoveryOrder, Recover
 pub(crate) use replica::Replica;
 pub(crate) use response_budget::Room;
 use slog::{Logger, error, info, warn};
+pub use transactions::AwaitedMarker;
 pub use views::{Leader, View};
 
 use self::{

@@ -34,6 +34,7 @@ pub mod progress_after_heal;
 pub mod real_time_order;
 pub mod recovered_keeps_best_copy;
 pub mod refilled;
+pub mod removed_replica_stops;
 pub mod segments_verify;
 
 pub use log::Log;

@@ -109,6 +109,9 @@ impl Plan {
         if self.workload.auditor.is_some() && (disasters > 0 || !self.configuration.security) {
             return Err(PlanError::Auditor);
         }
+        if self.configuration.offsets_expire.is_some() && self.workload.relies_on_offsets() {
+            return Err(PlanError::OffsetsExpire);
+        }
         for timed in &self.faults {
             let TimedFault { at, fault } = timed;
             // Without time to heal only what happens in the chaos is judged.

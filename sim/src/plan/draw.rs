@@ -5,8 +5,8 @@
 
 use super::{
     AuditorPlan, ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget,
-    DiskFault, Fault, HostilePlan, KeeperPlan, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan, Plan,
-    ProbePlan, ProducerPlan, Swarm, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan,
+    DiskFault, Fault, HostilePlan, KeeperPlan, MediaKind, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan,
+    Plan, ProbePlan, ProducerPlan, Swarm, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan,
     Workload, elastic::Shape,
 };
 use kauri_core::{
@@ -83,6 +83,13 @@ impl Plan {
         if !has_disaster && !plan.budget.over {
             plan.workload.auditor = draw_auditor(seed);
             plan.configuration.security = plan.workload.auditor.is_some();
+        }
+        plan.draw_offset_expiry();
+        if !is_peaceful && swarm.media.contains(&MediaKind::FullDisk) {
+            plan.draw_long_full_disks();
+        }
+        if let Some(shape) = shape {
+            plan.draw_unheard_removal(shape);
         }
         plan
     }
@@ -186,6 +193,7 @@ fn draw_configuration(seed: u64) -> Configuration {
         checkpoint_tail_bytes: *dice.pick(&[16 << 10, 64 << 10, 256 << 10, 2 << 20]),
         preferred_leader_after: Span::seconds(*dice.pick(&[2, 2, 15])),
         producers_expire: None,
+        offsets_expire: None,
         security: false,
         racks: 0,
     }
@@ -273,6 +281,7 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
         .map(|_| ConsumerPlan {
             client: draw_client(&mut dice),
             fetch_bytes_max: *dice.pick(&[1 << 10, 64 << 10, 1 << 20]),
+            beside: None,
         })
         .collect();
     let probes =

@@ -11,7 +11,7 @@ use kauri_core::{
 };
 
 use super::{
-    CrashKind, DiskFault, Fault, MediaKind, Plan, Swarm, TimedFault,
+    ClientKind, ConsumerPlan, CrashKind, DiskFault, Fault, MediaKind, Plan, Swarm, TimedFault,
     draw::{CHAOS, LAST_END, QUIET_START},
     fields::{Fields, LineError},
     text::{joined, list},
@@ -444,6 +444,39 @@ impl Plan {
             let lasting = dice.span(Span::seconds(20), CHAOS - LAST_END - at);
             self.add(at, Fault::LowDisk { node, free, lasting });
         }
+    }
+
+    /// A node is cut off from all others and its replicas move away, while a consumer in its rack still reaches it. That
+    /// needs racks, and a node whose process goes on meanwhile.
+    pub(super) fn draw_unheard_removal(&mut self, shape: Shape) {
+        let mut dice = Dice::new(self.seed, "plan unheard removal", 0, 0);
+        let lasting = Span::seconds(45);
+        let at = dice.span(Span::seconds(10), CHAOS - LAST_END - lasting);
+        let is_stopped = |node: usize| {
+            let mut meanwhile = self.faults.iter().filter(|it| it.at < at + lasting && at < it.at + it.fault.lasting());
+            meanwhile.any(|it| {
+                matches!(it.fault, Fault::Crash { .. } | Fault::Shutdown { .. } | Fault::Poison { .. })
+                    && it.fault.sites().contains(&node)
+            })
+        };
+        let mut others = self.likely_members(at, &mut dice);
+        let Some(place) = others.iter().position(|node| *node < shape.founders && !is_stopped(*node)) else { return };
+        let node = others.remove(place);
+        if self.configuration.racks == 0 || shape.founders < 3 || others.len() < if shape.has_damage { 3 } else { 2 } {
+            return;
+        }
+        let consumer = ConsumerPlan { client: ClientKind::Plain, fetch_bytes_max: 64 << 10, beside: Some(node) };
+        self.workload.consumers.push(consumer);
+        let ways =
+            (0..self.nodes.len()).filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]);
+        self.add(at, Fault::Cut { ways: ways.collect(), lasting });
+        for number in (0..self.partitions() as usize).step_by(2) {
+            dice.shuffle(&mut others);
+            let of = PartitionChoice { topic: "topic-".to_owned(), number };
+            let operation = Operation::Reassign { of, nodes: others.iter().copied().take(3).collect() };
+            self.add(at + dice.span(Span::ZERO, Span::seconds(3)), Fault::Operator(operation));
+        }
+        self.faults.sort_by_key(|fault| fault.at);
     }
 
     /// A node is down for long enough to be replaced.

@@ -142,6 +142,7 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
         segment_bytes,
         preferred_leader_after,
         producers_expire,
+        offsets_expire,
         security: _,
         racks: _,
     } = *configuration;
@@ -154,6 +155,7 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
     part.keep("checkpoint_tail_bytes", checkpoint_tail_bytes, 0..=SHARD_TAIL_BYTES_MAX as u64)?;
     let most = Span::seconds(PREFERRED_LEADER_AFTER_MAX.as_secs());
     part.keep("preferred_leader_after", preferred_leader_after, Span::ZERO..=most)?;
+    offsets_expire.map_or(Ok(()), |after| part.keep("offsets_expire", after, Span::seconds(1)..=TIME_MAX))?;
     // Below this a batch may be on its way for as long.
     producers_expire.map_or(Ok(()), |after| part.keep("producers_expire", after, Span::seconds(30)..=TIME_MAX))
 }
@@ -237,7 +239,7 @@ fn check_workload(workload: &Workload) -> Result<(), OutOfRange> {
         part.keep("records", *records, 1..=BATCH_BYTES_MAX / REQUEST_BYTES)?;
         part.keep("value_bytes", *value_bytes as u64, 0..=BATCH_BYTES_MAX)?;
     }
-    for (number, ConsumerPlan { client: _, fetch_bytes_max }) in consumers.iter().enumerate() {
+    for (number, ConsumerPlan { client: _, fetch_bytes_max, beside: _ }) in consumers.iter().enumerate() {
         Part(&format_args!("consumer {number}")).keep("fetch_bytes_max", *fetch_bytes_max, 1..=FETCH_BYTES_MAX)?;
     }
     for (number, ProbePlan { pause }) in probes.iter().enumerate() {

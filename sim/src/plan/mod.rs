@@ -16,6 +16,7 @@ mod limits;
 mod media;
 mod smaller;
 mod text;
+mod transactions;
 
 use kauri_core::marks::RareSites;
 
@@ -94,6 +95,8 @@ pub struct Configuration {
     pub preferred_leader_after: Span,
     /// Partitions forget idempotent producers that are idle for so long. `None`: nobody is within a run.
     pub producers_expire: Option<Span>,
+    /// Consumer groups without members lose offsets that are so old. `None`: none is within a run.
+    pub offsets_expire: Option<Span>,
     /// Nodes have a cluster key: clients need a certificate or a login, and ACLs are enforced.
     pub security: bool,
     /// Nodes are in so many racks, in turn, and readers fetch from followers in theirs. 0: nobody has a rack.
@@ -191,6 +194,8 @@ pub struct ProducerPlan {
 pub struct ConsumerPlan {
     pub client: ClientKind,
     pub fetch_bytes_max: u32,
+    /// A plain one stays in the rack that the node with this number has, or would have.
+    pub beside: Option<usize>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

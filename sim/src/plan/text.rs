@@ -71,6 +71,8 @@ pub enum PlanError {
     Disaster,
     #[error("an auditor needs security=true in the configuration, and a plan without a disaster")]
     Auditor,
+    #[error("members, committers and the SDK's transactors rely on their offsets: leave them or offsets_expire out")]
+    OffsetsExpire,
     #[error("joining nodes, low-disk and the operator's entries need a line that begins with \"elastic\"")]
     NotElastic,
     #[error("an elastic plan has no disaster and is not over budget, and a node that joins has voter=false")]
@@ -90,6 +92,7 @@ impl fmt::Display for Plan {
             segment_bytes,
             preferred_leader_after,
             producers_expire,
+            offsets_expire,
             security,
             racks,
         } = self.configuration;
@@ -101,6 +104,9 @@ impl fmt::Display for Plan {
         )?;
         if let Some(after) = producers_expire {
             write!(f, " producers_expire={after}")?;
+        }
+        if let Some(after) = offsets_expire {
+            write!(f, " offsets_expire={after}")?;
         }
         if security {
             write!(f, " security=true")?;
@@ -138,8 +144,12 @@ impl fmt::Display for Plan {
             let client = client.name();
             writeln!(f, "producer client={client} pause={pause} records={records} value_bytes={value_bytes}")?;
         }
-        for ConsumerPlan { client, fetch_bytes_max } in &self.workload.consumers {
-            writeln!(f, "consumer client={} fetch_bytes_max={fetch_bytes_max}", client.name())?;
+        for ConsumerPlan { client, fetch_bytes_max, beside } in &self.workload.consumers {
+            write!(f, "consumer client={} fetch_bytes_max={fetch_bytes_max}", client.name())?;
+            if let Some(node) = beside {
+                write!(f, " beside={node}")?;
+            }
+            writeln!(f)?;
         }
         for ProbePlan { pause } in &self.workload.probes {
             writeln!(f, "probe pause={pause}")?;
@@ -479,6 +489,7 @@ impl Parts {
                     segment_bytes: f.take("segment_bytes")?,
                     preferred_leader_after: f.take_or("preferred_leader_after", Span::seconds(2))?,
                     producers_expire: f.take_if_there("producers_expire")?,
+                    offsets_expire: f.take_if_there("offsets_expire")?,
                     security: f.take_or("security", false)?,
                     racks: f.take_or("racks", 0)?,
                 };
@@ -530,6 +541,7 @@ impl Parts {
             "consumer" => self.consumers.push(ConsumerPlan {
                 client: f.take_with("client", ClientKind::parse)?,
                 fetch_bytes_max: f.take("fetch_bytes_max")?,
+                beside: f.take_if_there("beside")?,
             }),
             "rare" => once(&mut self.rare, "rare", f.take_with("sites", rare_sites)?)?,
             "budget" => {

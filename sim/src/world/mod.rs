@@ -276,7 +276,10 @@ impl<C: Core> World<C> {
             Event::Unclog { entry, way } => self.unclog(entry, way),
             Event::Disaster { entry } => self.disaster(entry)?,
             Event::Aftermath => self.aftermath(),
-            Event::DiskReport => self.report_disks(),
+            Event::DiskReport => {
+                self.report_disks();
+                self.look_at_followers().map_err(|failure| failure.at(self.schedule.now()))?;
+            }
             Event::Heal => self.heal(),
             Event::Audit => {
                 self.audit()?;

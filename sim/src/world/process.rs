@@ -195,8 +195,10 @@ impl<C: Core> World<C> {
         if self.plan.elastic.is_some() {
             self.elasticity.moves.look(index, &node.view).map_err(|failure| failure.at(self.schedule.now()))?;
         }
+        let now = self.schedule.now();
+        self.inside.markers_are_written.look(index, now, &node.view).map_err(|failure| failure.at(now))?;
         let is_damaged = self.copies.is_hurt(index) || self.copies.is_over_budget();
-        self.inside.look(index, &node.view, is_damaged).map_err(|failure| failure.at(self.schedule.now()))
+        self.inside.look(index, &node.view, is_damaged).map_err(|failure| failure.at(now))
     }
 
     fn carry_out(&mut self, index: usize) -> Result<(), Failure> {

@@ -43,6 +43,11 @@ impl Group {
         self.append_proposal(entries)
     }
 
+    /// Whether [`Group::propose`] takes a small command now.
+    pub fn takes_proposals(&self) -> bool {
+        self.membership.is_voter(self.replica) && self.check_proposal(std::iter::empty()).is_ok()
+    }
+
     fn check_proposal(&self, sizes: impl Iterator<Item = usize>) -> Result<(), ProposeError> {
         if !self.is_leader() {
             return Err(ProposeError::NotLeader { leader: self.leader() });

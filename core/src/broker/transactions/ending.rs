@@ -163,6 +163,9 @@ impl Broker {
     /// Proposes a marker to a group that this node leads and serves. A calling node hears when it is applied.
     pub(super) fn propose_marker(&mut self, group: GroupId, marker: Marker, caller: Caller) -> Result<(), ErrorCode> {
         if self.replicas[&group].partition().is_some() {
+            if planted!(MarkersWaitForRoom) {
+                self.check_coordinator_room(group)?;
+            }
             let page_rows = if rare!(ShortAbortedPage) { 1 } else { ABORTED_PAGE_ROWS };
             let owner = match caller {
                 Caller::Node(node, call) => ProposalOrigin::Marker { node, call },

@@ -7,6 +7,7 @@
 //! Invariant: nothing here is durable or decides anything. A call may be lost, repeated or late, and a new leader starts
 //! again from the replicated state.
 
+mod awaited_markers;
 mod calls;
 mod ending;
 mod joining;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use kauri_protocol::ErrorCode;
 use slog::warn;
 
+pub use self::awaited_markers::AwaitedMarker;
 use self::{
     calls::{Calls, Purpose},
     ending::Endings,

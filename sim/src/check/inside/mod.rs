@@ -9,6 +9,7 @@ pub mod committed_is_durable;
 pub mod election_safety;
 pub mod equal_state_hash;
 pub mod log_matching;
+pub mod markers_are_written;
 pub mod missing_only_if_lost;
 pub mod moves;
 pub mod positions_monotonic;
@@ -18,7 +19,7 @@ pub mod serving_has_applied;
 
 use self::{
     acknowledged_is_intact::AcknowledgedIsIntact, bounded_memory::BoundedMemory, election_safety::ElectionSafety,
-    equal_state_hash::EqualStateHash, positions_monotonic::PositionsMonotonic,
+    equal_state_hash::EqualStateHash, markers_are_written::MarkersAreWritten, positions_monotonic::PositionsMonotonic,
     promoted_has_caught_up::PromotedHasCaughtUp, rests_when_idle::RestsWhenIdle,
     serving_has_applied::ServingHasApplied,
 };
@@ -34,6 +35,7 @@ pub struct Inside {
     promoted_has_caught_up: PromotedHasCaughtUp,
     serving_has_applied: ServingHasApplied,
     pub acknowledged_is_intact: AcknowledgedIsIntact,
+    pub markers_are_written: MarkersAreWritten,
     pub rests_when_idle: RestsWhenIdle,
 }
 
@@ -47,6 +49,7 @@ impl Inside {
             promoted_has_caught_up: PromotedHasCaughtUp::default(),
             serving_has_applied: ServingHasApplied::default(),
             acknowledged_is_intact: AcknowledgedIsIntact::new(nodes),
+            markers_are_written: MarkersAreWritten::new(nodes),
             rests_when_idle: RestsWhenIdle::new(nodes),
         }
     }

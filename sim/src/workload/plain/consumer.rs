@@ -1,6 +1,6 @@
 //! A consumer by assignment: reads all partitions from the beginning, and goes on reading.
 //!
-//! If nodes have racks, it follows preferred read replicas, and moves to another rack now and then.
+//! If nodes have racks, it follows preferred read replicas, and moves to another rack now and then unless its plan names one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,6 +63,7 @@ pub(in crate::workload) struct Reader {
     node_count: usize,
     racks: Racks,
     rack: Option<String>,
+    stays_in_rack: bool,
     /// The preferred read replicas that leaders have named.
     followers: BTreeMap<Partition, usize>,
     next: Vec<Offset>,
@@ -79,7 +80,7 @@ impl Reader {
         let version = version(&mut dice, FetchRequest::API);
         let checks_epochs = dice.coin();
         let mut racks = Racks::new(plan, "consumer", number);
-        let rack = racks.draw();
+        let rack = consumer.beside.map_or_else(|| racks.draw(), |node| plan.configuration.rack_of(node));
         let version = if rack.is_some() { version.max(RACK_VERSION) } else { version };
         let partitions = Partitions::of(&plan.workload);
         Self {
@@ -95,6 +96,7 @@ impl Reader {
             node_count: plan.nodes.len(),
             racks,
             rack,
+            stays_in_rack: consumer.beside.is_some(),
             followers: BTreeMap::new(),
             nodes: BTreeMap::new(),
             last_error: None,
@@ -181,7 +183,7 @@ impl Reader {
                 }
             }
         }
-        if self.version >= RACK_VERSION && self.racks.moves() {
+        if self.version >= RACK_VERSION && !self.stays_in_rack && self.racks.moves() {
             self.rack = self.racks.draw();
             self.followers.clear();
         }
@@ -189,6 +191,9 @@ impl Reader {
 
     /// Goes to a preferred read replica, and back to the leader after an error.
     fn follow(&mut self, asked: &Asked, partition: Partition, told: &FetchPartitionData, history: &mut History) {
+        if told.error_code == ErrorCode::None && asked.followed.contains(&partition) {
+            history.follower_responded(asked.node, partition);
+        }
         if told.error_code != ErrorCode::None {
             self.followers.remove(&partition);
         } else if let Some(node) = (0..self.node_count).find(|node| node_id(*node).0 == told.preferred_read_replica) {

@@ -31,7 +31,7 @@ pub(in crate::workload) trait Errand {
     fn ask(&mut self, now: Instant) -> Self::Step;
 
     /// Takes the answer to what was asked last. One that cannot be is an error.
-    fn answered(&mut self, step: Self::Step, version: i16, body: &mut Reader) -> Result<(), String>;
+    fn answered(&mut self, now: Instant, step: Self::Step, version: i16, body: &mut Reader) -> Result<(), String>;
 
     /// Nobody knows what became of it.
     fn lost(&mut self, step: Self::Step);
@@ -88,7 +88,7 @@ impl<E: Errand> Client for Errands<E> {
             self.act_at = now + pause;
             match told {
                 Told::Answer { what, version, mut body } => {
-                    if let Err(error) = self.errand.answered(what, version, &mut body) {
+                    if let Err(error) = self.errand.answered(now, what, version, &mut body) {
                         history.refuse(format!("{}: {error}", self.name));
                     }
                 }

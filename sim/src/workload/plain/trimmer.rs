@@ -466,7 +466,7 @@ impl Errand for Trimmer {
         step
     }
 
-    fn answered(&mut self, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn answered(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         self.take(step, version, body)
     }
 

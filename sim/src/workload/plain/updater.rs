@@ -354,7 +354,7 @@ impl Errand for Updater {
         step
     }
 
-    fn answered(&mut self, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn answered(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Create => {
                 let answer: CreateTopicsResponse = wire::read(body, version)?;

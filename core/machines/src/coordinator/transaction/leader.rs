@@ -57,6 +57,9 @@ impl Leader<TransactionsState> for TransactionsLeader {
 
     fn handle(&mut self, now: Monotonic, intent: Intent) {
         match intent {
+            Intent::RunTimeout { id, .. }
+                if planted!(TimeoutEndsNextTransaction) && self.timeouts.contains_key(&id) => {}
+            Intent::SendMarkers(id) if planted!(TimeoutEndsNextTransaction) => self.ending.push(id),
             Intent::RunTimeout { id, number, timeout } => {
                 self.stop_timeout(&id);
                 self.due.insert((now + timeout, id.clone()));

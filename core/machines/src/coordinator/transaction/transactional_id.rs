@@ -188,7 +188,7 @@ impl Transaction {
     }
 
     pub(super) fn expire(&mut self, number: u64, term: i32) {
-        if self.phase == Phase::Open && self.number == number {
+        if self.phase == Phase::Open && (self.number == number || planted!(TimeoutEndsNextTransaction)) {
             sometimes!(TransactionTimedOut);
             self.decide(false, true, term);
         }

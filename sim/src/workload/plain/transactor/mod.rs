@@ -4,6 +4,9 @@
 //! the middle, pauses beyond its timeout, and lets a fenced instance go on. Requests that were acknowledged arrive once more,
 //! later, on a connection that nobody uses. A batch may race the marker of its aborted transaction, and a producer may repeat
 //! a batch after a pause in which partitions forget idle producers. The [`ledger`] judges what comes of it.
+//!
+//! The producers judge two more things. A transaction is not aborted before its timeout, unless another instance fences it.
+//! And a group's committed offset stays while a transaction has another one pending, because an abort returns to it.
 
 mod ledger;
 
@@ -47,6 +50,8 @@ const PRODUCERS: usize = 2;
 const SENT_MAX: usize = 12;
 /// Beyond the expiration of producers: several checks for it, and a leader election.
 const IDLE_MARGIN: Span = Span::seconds(5);
+/// Beyond the retention of offsets: one check for it.
+const RETENTION_MARGIN: Span = Span::seconds(3);
 const LONGEST_TIMEOUT: Span = Span::seconds(60);
 const NO_TIMESTAMP: i64 = -1;
 
@@ -80,6 +85,15 @@ pub(in crate::workload) enum Operation {
         is_commit: bool,
     },
     FetchOffset,
+    /// Asks for the committed offset while another one is pending, as a lag monitor does.
+    WatchOffset,
+}
+
+impl Operation {
+    /// Whether it may open a transaction, or needs an open one.
+    fn is_in_transaction(self) -> bool {
+        !matches!(self, Self::Init { .. } | Self::ProduceAfterAbort { .. } | Self::FetchOffset | Self::WatchOffset)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +120,12 @@ struct Instance {
     next_pause: Option<Span>,
     paused_until: Instant,
     last_offset: i64,
+    /// When the first request of its transaction left. No timer of a coordinator starts earlier.
+    began: Option<Instant>,
+    /// An InitProducerId got no response, and may fence the producer at any time.
+    has_lost_init: bool,
+    /// The results of [`Operation::WatchOffset`] in its transaction.
+    watched: Vec<i64>,
 }
 
 impl Instance {
@@ -115,6 +135,30 @@ impl Instance {
             self.todo.pop_front();
         } else {
             self.is_repeated = true;
+        }
+    }
+
+    /// A request of its transaction was refused because of the epoch.
+    fn judge_abort(&self, now: Instant, timeout: Span) -> Result<(), String> {
+        // No plan has a clock that is more than a tenth too fast.
+        let earliest = Span(timeout.0 / 10 * 9);
+        match self.began.map(|began| now.since(began)) {
+            Some(age) if age < earliest && !self.has_lost_init => Err(format!(
+                "transaction {} is aborted after {age}, but its timeout is {timeout} and nobody has fenced it",
+                self.transaction
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Its own EndTxn has decided the transaction, so its offset was pending until then.
+    fn judge_watched(&self) -> Result<(), String> {
+        match self.watched[..] {
+            [before, after] if before != after => Err(format!(
+                "the committed offset went from {before} to {after} while transaction {} had another one pending",
+                self.transaction
+            )),
+            _ => Ok(()),
         }
     }
 }
@@ -130,6 +174,8 @@ pub(in crate::workload) struct Transactor {
     idle: Option<Span>,
     /// Most clocks may leap so far that offsets and transactional ids expire.
     may_expire: bool,
+    /// The retention of offsets, if it is short. Then some transactions stay open for longer, with a pending offset.
+    offsets_expire: Option<Span>,
     exists: bool,
     nodes: BTreeMap<Target, usize>,
     instances: [Instance; PRODUCERS],
@@ -155,14 +201,16 @@ impl Transactor {
         let idle = plan.configuration.producers_expire.map(|after| after + IDLE_MARGIN);
         let idle = idle.filter(|idle| *idle < LONGEST_TIMEOUT && dice.coin());
         let timeouts = [Span::seconds(3), Span::seconds(10), LONGEST_TIMEOUT];
+        let offsets_expire = plan.configuration.offsets_expire;
         Self {
             partitions: *dice.pick(&[1, 2, 4]),
             // A topic with fewer may be gone with a disk.
             replicas: plan.replication_factor(),
             is_compacted: dice.coin(),
-            timeout: if idle.is_some() { LONGEST_TIMEOUT } else { *dice.pick(&timeouts) },
+            timeout: if idle.or(offsets_expire).is_some() { LONGEST_TIMEOUT } else { *dice.pick(&timeouts) },
             idle,
             may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION.min(TRANSACTIONAL_ID_EXPIRATION)),
+            offsets_expire,
             kafka: Kafka::new(
                 format!("transactor-{number}{suffix}"),
                 plan.nodes.len(),
@@ -228,11 +276,9 @@ impl Transactor {
             }
             1 | 2 => {
                 // The instance is replaced, and does not know it: its next request arrives behind those of its successor.
-                let next = instance
-                    .todo
-                    .front()
-                    .copied()
-                    .filter(|next| !matches!(next, Operation::Init { .. } | Operation::FetchOffset));
+                let next = instance.todo.front().copied().filter(|next| {
+                    !matches!(next, Operation::Init { .. } | Operation::FetchOffset | Operation::WatchOffset)
+                });
                 if let Some(next) = next {
                     let request = self.request(producer, next);
                     self.remember(request);
@@ -256,7 +302,7 @@ impl Transactor {
     /// Appends the operations of one transaction.
     fn plan(&mut self, producer: usize, is_commit: bool) {
         let (instance, dice) = (&mut self.instances[producer], &mut self.kafka.dice);
-        instance.transaction = self.ledger.begin();
+        (instance.transaction, instance.began, instance.watched) = (self.ledger.begin(), None, Vec::new());
         let mut partition = 0;
         for _ in 0..dice.range(1, 4) {
             partition = dice.below(self.partitions as u64) as i32;
@@ -269,6 +315,10 @@ impl Transactor {
             instance.todo.extend((round == 0 && !instance.is_version_2).then_some(Operation::AddOffsets));
             instance.last_offset += 1;
             instance.todo.push_back(Operation::CommitOffset(instance.last_offset));
+        }
+        let has_offset = matches!(instance.todo.back(), Some(Operation::CommitOffset(_)));
+        if has_offset && self.offsets_expire.is_some() && self.unread.is_none() && dice.below(3) == 0 {
+            instance.todo.extend([Operation::WatchOffset; 2]);
         }
         instance.todo.push_back(Operation::End { is_commit });
         if !is_commit && !instance.is_version_2 && dice.below(4) == 0 {
@@ -296,7 +346,7 @@ impl Transactor {
             Operation::Produce { partition, .. } | Operation::ProduceAfterAbort { partition, .. } => {
                 Target::Leader(partition)
             }
-            Operation::CommitOffset(_) | Operation::FetchOffset => Target::Group(producer),
+            Operation::CommitOffset(_) | Operation::FetchOffset | Operation::WatchOffset => Target::Group(producer),
             _ => Target::Coordinator(producer),
         }
     }
@@ -368,9 +418,10 @@ impl Transactor {
                 }
                 (EndTxnRequest { transactional_id, producer_id, producer_epoch, committed }.into(), version(0, 4, 5))
             }
-            Operation::FetchOffset => {
+            Operation::FetchOffset | Operation::WatchOffset => {
+                let require_stable = operation == Operation::FetchOffset;
                 let topics = Some(vec![OffsetFetchRequestTopic { name, partition_indexes: vec![0] }]);
-                (OffsetFetchRequest { group_id, topics, require_stable: true, ..Default::default() }.into(), 7)
+                (OffsetFetchRequest { group_id, topics, require_stable, ..Default::default() }.into(), 7)
             }
         };
         (Self::target(producer, operation), request, version)
@@ -460,7 +511,7 @@ impl Transactor {
                 let told: EndTxnResponse = wire::read(body, version)?;
                 Some((told.error_code, told.producer_id, told.producer_epoch))
             }
-            Operation::FetchOffset => {
+            Operation::FetchOffset | Operation::WatchOffset => {
                 let told: OffsetFetchResponse = wire::read(body, version)?;
                 let partition = told.topics.iter().flat_map(|topic| &topic.partitions).next();
                 let partition = partition.map(|it| (it.error_code, it.committed_offset, 0));
@@ -472,6 +523,7 @@ impl Transactor {
 
     fn take(
         &mut self,
+        now: Instant,
         producer: usize,
         operation: Operation,
         (error, number, epoch): (ErrorCode, i64, i16),
@@ -496,9 +548,11 @@ impl Transactor {
                 if operation == (Operation::End { is_commit: true }) && !instance.is_repeated {
                     self.ledger.settle(transaction, false, || "its commit was refused".to_owned())?;
                 }
+                let verdict =
+                    if operation.is_in_transaction() { instance.judge_abort(now, self.timeout) } else { Ok(()) };
                 let resumes = !matches!(operation, Operation::Init { .. }) && self.kafka.dice.coin();
                 self.restart(producer, resumes);
-                return Ok(());
+                return verdict;
             }
             ErrorCode::InvalidProducerIdMapping if self.may_expire => {
                 self.restart(producer, false);
@@ -540,8 +594,21 @@ impl Transactor {
                     (instance.id, instance.epoch, instance.sequences) = (number, epoch, BTreeMap::new());
                 }
                 self.ledger.settle(transaction, is_commit, || format!("EndTxn({is_commit}) was acknowledged"))?;
+                // Version 2 also acknowledges the abort of a transaction that has timed out.
+                if is_commit || !instance.is_version_2 {
+                    instance.judge_watched()?;
+                }
             }
-            Operation::FetchOffset if self.may_expire && number == -1 => return Ok(()),
+            Operation::WatchOffset => {
+                if instance.watched.is_empty() && number != -1 {
+                    instance.next_pause = self.offsets_expire.map(|retention| retention + RETENTION_MARGIN);
+                }
+                instance.watched.push(number);
+                return Ok(());
+            }
+            Operation::FetchOffset if (self.may_expire || self.offsets_expire.is_some()) && number == -1 => {
+                return Ok(());
+            }
             Operation::FetchOffset => return self.ledger.fetched_offset(producer, number),
         }
         self.remember(request);
@@ -611,6 +678,9 @@ impl Errand for Transactor {
         };
         match (step, self.nodes.get(&target).copied()) {
             (Step::Producer(producer, operation), Some(node)) => {
+                if operation.is_in_transaction() {
+                    self.instances[producer].began.get_or_insert(now);
+                }
                 let (target, request, version) = self.request(producer, operation);
                 self.send(now, node, &request, version, step);
                 self.asking = Some((target, request, version));
@@ -629,7 +699,7 @@ impl Errand for Transactor {
         step
     }
 
-    fn answered(&mut self, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn answered(&mut self, now: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Create => {
                 let told: CreateTopicsResponse = wire::read(body, version)?;
@@ -654,7 +724,7 @@ impl Errand for Transactor {
                 if told.error_code == ErrorCode::None { Ok(()) } else { self.failed(Some(target), told.error_code) }
             }
             Step::Producer(producer, operation) => {
-                self.take(producer, operation, Self::outcome(operation, version, body)?)
+                self.take(now, producer, operation, Self::outcome(operation, version, body)?)
             }
             Step::Read { partition, from } => self.read(partition, from, &wire::read(body, version)?),
             Step::Late => Ok(()),
@@ -664,7 +734,8 @@ impl Errand for Transactor {
     fn lost(&mut self, step: Step) {
         self.has_failed = true;
         self.nodes.clear();
-        if let Step::Producer(producer, _) = step {
+        if let Step::Producer(producer, operation) = step {
+            self.instances[producer].has_lost_init |= matches!(operation, Operation::Init { .. });
             self.instances[producer].miss();
         }
     }

@@ -62,7 +62,7 @@ impl ExpireOffsets {
 
     pub(super) fn apply(mut self, state: &mut GroupsState, group: &GroupName) -> Verdict {
         // If the transaction aborts, the consumer goes back to the committed offset.
-        let pending = state.pending.of(group);
+        let pending = if planted!(OffsetExpiresWhilePending) { Vec::new() } else { state.pending.of(group) };
         self.seen.retain(|seen| pending.iter().all(|offsets| offsets.get(&seen.topic, seen.partition).is_none()));
         let as_seen = |group: &&mut ClassicGroup| {
             let now = Unchanged { phase: group.phase, generation: group.generation };

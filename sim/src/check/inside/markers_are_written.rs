@@ -1,0 +1,77 @@
+//! A decided transaction does not hold back the last stable offset of a partition that can write, even on a full disk.
+//!
+//! Faults may delay a marker for any time. So this judges only markers that need no network and wait for no write: one node
+//! leads the coordinator and the partition, and the partition has applied its whole log. Time without turns does not count.
+
+use std::collections::BTreeMap;
+
+use kauri_core::broker::AwaitedMarker;
+
+use crate::{
+    core::NodeView,
+    failure::Failure,
+    time::{Instant, Span},
+};
+
+/// A coordinator repeats a marker every half second.
+const WAIT_MAX: Span = Span::seconds(5);
+/// Of the time between two looks. A node that runs ticks more often.
+const COUNTED_MAX: Span = Span::milliseconds(200);
+
+#[derive(Debug)]
+pub struct MarkersAreWritten {
+    /// For each node its last look, and how long each marker had been awaited then.
+    nodes: Vec<(Instant, BTreeMap<AwaitedMarker, Span>)>,
+}
+
+impl MarkersAreWritten {
+    pub fn new(nodes: usize) -> Self {
+        Self { nodes: vec![Default::default(); nodes] }
+    }
+
+    pub fn look(&mut self, node: usize, now: Instant, view: &NodeView) -> Result<(), Failure> {
+        let (looked_at, waits) = &mut self.nodes[node];
+        let passed = now.since(std::mem::replace(looked_at, now)).min(COUNTED_MAX);
+        let waited =
+            |marker: &AwaitedMarker| (*marker, waits.get(marker).map_or(Span::ZERO, |so_far| *so_far + passed));
+        *waits = view.awaited_markers.iter().map(waited).collect();
+        let Some((marker, _)) = waits.iter().find(|(_, waited)| **waited > WAIT_MAX) else { return Ok(()) };
+        let AwaitedMarker { partition: (group, _), producer, number, .. } = marker;
+        let explanation = format!(
+            "node {node} has decided transaction {number} of producer {} and leads group {group}, which can write and \
+             has no marker after {WAIT_MAX}",
+            producer.0
+        );
+        Err(Failure::new("markers_are_written", explanation))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kauri_core::ids::{GroupId, ProducerId, Term};
+
+    use super::*;
+
+    /// `term`: of the partition at each look.
+    fn looks(count: u64, every: Span, term: fn(u64) -> u64) -> Result<(), Failure> {
+        let mut check = MarkersAreWritten::new(1);
+        (0..count).try_for_each(|look| {
+            let (partition, coordinator) = ((GroupId(7), Term(term(look))), (GroupId(3), Term(1)));
+            let marker = AwaitedMarker { partition, coordinator, producer: ProducerId(5), number: 2 };
+            let view = NodeView { awaited_markers: vec![marker], ..NodeView::default() };
+            check.look(0, Instant::default() + every * look, &view)
+        })
+    }
+
+    #[test]
+    fn a_marker_that_stays_away_is_caught() {
+        assert_eq!(looks(50, Span::milliseconds(100), |_| 1), Ok(()));
+        assert_eq!(looks(60, Span::milliseconds(100), |_| 1).unwrap_err().checker, "markers_are_written");
+    }
+
+    #[test]
+    fn pauses_do_not_count_and_a_new_term_starts_again() {
+        assert_eq!(looks(5, Span::seconds(20), |_| 1), Ok(()));
+        assert_eq!(looks(200, Span::milliseconds(100), |look| look / 40), Ok(()));
+    }
+}

@@ -1,0 +1,67 @@
+//! A replica that was removed sends its consumers back, also if it never hears of its removal.
+//!
+//! Otherwise they wait there for ever, without an error. Counts the periods in which a node serves as a follower although the
+//! newest metadata gives it no replica. Time without responses does not count, because faults may hold back any message.
+
+use std::collections::BTreeMap;
+
+use kauri_core::limits::FOLLOWER_HIBERNATION;
+
+use crate::{elastic::DISK_REPORT, failure::Failure, history::Partition, time::Span};
+
+/// Between two looks.
+const PERIOD: Span = DISK_REPORT;
+/// A follower may hibernate, and then misses its leader for 3 s. The rest is for periods that count in part, and for late
+/// heartbeats and responses.
+const SERVES_MAX: Span = Span::seconds(FOLLOWER_HIBERNATION.as_secs() + 10);
+
+/// A node, and a partition that it has served as a follower.
+pub type Follower = (usize, Partition);
+
+#[derive(Debug, Default)]
+pub struct RemovedReplicaStops {
+    /// The responses so far, and for how long it has served since its removal.
+    followers: BTreeMap<Follower, (u64, Span)>,
+}
+
+impl RemovedReplicaStops {
+    /// `responses`: how many without an error consumers have got from it since the run began.
+    pub fn look(&mut self, follower: Follower, responses: u64, is_removed: bool) -> Result<(), Failure> {
+        let (before, served) = self.followers.entry(follower).or_default();
+        let has_served = std::mem::replace(before, responses) < responses;
+        if !is_removed {
+            *served = Span::ZERO;
+        } else if has_served {
+            *served += PERIOD;
+        }
+        if *served <= SERVES_MAX {
+            return Ok(());
+        }
+        let (node, partition) = follower;
+        let explanation = format!("node {node} has served {partition} for {served} since its replica was removed");
+        Err(Failure::new("removed_replica_stops", explanation))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two minutes of looks. `at`: the responses, and whether the replica is removed.
+    fn looks(at: fn(u64) -> (u64, bool)) -> Result<(), Failure> {
+        let mut check = RemovedReplicaStops::default();
+        (0..60).map(at).try_for_each(|(responses, is_removed)| check.look((1, Partition(3)), responses, is_removed))
+    }
+
+    #[test]
+    fn a_removed_replica_that_goes_on_is_caught() {
+        assert_eq!(looks(|look| (look, look > 30)).unwrap_err().checker, "removed_replica_stops");
+    }
+
+    #[test]
+    fn a_member_passes_and_so_does_a_replica_that_stops_or_comes_back() {
+        assert_eq!(looks(|look| (look, false)), Ok(()));
+        assert_eq!(looks(|look| (look.min(13), true)), Ok(()));
+        assert_eq!(looks(|look| (look, look % 10 > 0)), Ok(()));
+    }
+}
