@@ -10,7 +10,10 @@ use kauri_protocol::sasl::{
     scram::{self, Challenge, ClientFirst, Hash, Keys},
 };
 
-use super::Client;
+use super::{
+    Client,
+    unknown_users::{UnknownUsers, derived_salt},
+};
 use crate::{
     ids::ImageVersion,
     limits::{LOGIN_BYTES_MAX, SECURITY_NAME_BYTES_MAX},
@@ -80,6 +83,7 @@ pub(crate) struct Authenticator {
     process_key: Secret,
     nonces: u64,
     admin: BTreeMap<Hash, Vec<Keys>>,
+    unknown_users: UnknownUsers,
     /// By user: a keyed hash of the last password that was right, the keys that it led to, and until when.
     remembered: BTreeMap<String, (Secret, Keys, Monotonic)>,
 }
@@ -112,7 +116,7 @@ impl Authenticator {
     /// `process`: bytes that no other start of any node has.
     pub(crate) fn new(config: SecurityConfig, process: &[u8]) -> Self {
         let keys_of = |hash: Hash| {
-            let salt = derived_salt(&config, ADMIN, hash);
+            let salt = derived_salt(&config.keys[0], ADMIN, hash);
             let salted = config
                 .keys
                 .iter()
@@ -120,7 +124,14 @@ impl Authenticator {
             (hash, salted.map(|salted| Keys::new(hash, &salted)).collect())
         };
         let (admin, process_key) = (Hash::ALL.map(keys_of).into(), config.keys[0].derive("process", process));
-        Self { config, process_key, nonces: 0, admin, remembered: BTreeMap::new() }
+        Self {
+            config,
+            process_key,
+            nonces: 0,
+            admin,
+            unknown_users: UnknownUsers::default(),
+            remembered: BTreeMap::new(),
+        }
     }
 
     /// PLAIN and OAUTHBEARER send their secret as it is, so they need TLS.
@@ -236,11 +247,18 @@ impl Authenticator {
     }
 
     /// An unknown user gets a salt like a real one, and keys that no password leads to.
-    fn stored(&self, state: &SecurityState, user: &str, hash: Hash) -> Stored {
-        let (salt, iterations) = (derived_salt(&self.config, user, hash), *scram::ITERATIONS.start());
+    fn stored(&mut self, state: &SecurityState, user: &str, hash: Hash) -> Stored {
+        let key = &self.config.keys[0];
+        // For known users too, so that both take the same time.
+        let (salt, iterations) = self.unknown_users.challenge(state, key, user, hash);
         let nobody = Keys { stored: self.process_key.clone(), server: self.process_key.clone() };
         match state.credential(user, hash) {
-            _ if user == ADMIN => Stored { salt, iterations, keys: self.admin[&hash].clone(), credential: None },
+            _ if user == ADMIN => Stored {
+                salt: derived_salt(key, user, hash),
+                iterations: *scram::ITERATIONS.start(),
+                keys: self.admin[&hash].clone(),
+                credential: None,
+            },
             Some(known) => Stored {
                 salt: known.salt.clone(),
                 iterations: known.iterations,
@@ -268,10 +286,6 @@ impl Client {
 /// Whether a stored user, a token or an operator's certificate may have this name.
 pub fn is_user_name(name: &str) -> bool {
     (1..=SECURITY_NAME_BYTES_MAX).contains(&name.len()) && ![ADMIN, ANONYMOUS, "*"].contains(&name)
-}
-
-fn derived_salt(config: &SecurityConfig, user: &str, hash: Hash) -> Vec<u8> {
-    scram::printable(config.keys[0].derive(Mechanism::Scram(hash).name(), user.as_bytes()).expose()).into_bytes()
 }
 
 fn failed(user: &str, reason: &'static str) -> Step {

@@ -12,6 +12,7 @@ mod connection_quotas;
 pub(crate) mod login;
 mod request;
 mod stalls;
+mod unknown_users;
 mod unsent;
 
 use core::net::IpAddr;

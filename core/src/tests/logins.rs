@@ -1,6 +1,6 @@
 //! Clients log in, and their sessions end.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -260,6 +260,32 @@ fn a_stranger_cannot_tell_who_exists() {
     assert_eq!(salt(1, "eve"), salt(2, "eve"), "as stable as a real one");
     assert_ne!(salt(1, "eve"), salt(1, "mallory"));
     assert_eq!(salt(1, "eve").len(), salt(1, "bob").len());
+}
+
+#[test]
+fn unknown_users_show_every_form_of_salt_and_iterations_that_real_ones_have() {
+    let mut world = World::secured(1, secure);
+    // The length of the salt in base 64, and the iterations.
+    let shown = |world: &mut World, user: &str| {
+        let connection = world.stranger(NODE);
+        world.handshake(connection, SCRAM.name());
+        let challenge = world.authenticate(connection, scram::Client::start(Hash::Sha256, user, "nonce").1).auth_bytes;
+        world.close(connection);
+        let (salt, iterations) =
+            str::from_utf8(&challenge).unwrap().split_once(",s=").unwrap().1.split_once(",i=").unwrap();
+        (salt.len(), iterations.to_owned())
+    };
+    let mut real = BTreeSet::new();
+    for (user, iterations, salt) in [("bob", 8192, vec![0xfe; 64]), ("carol", 5000, vec![0x01; 24])] {
+        let mut request = password_request(user, "secret");
+        for upsertion in &mut request.upsertions {
+            (upsertion.iterations, upsertion.salt) = (iterations, salt.clone().into());
+        }
+        assert_eq!(world.alter_users(&request), ErrorCode::None);
+        real.insert(shown(&mut world, user));
+        let unknown: BTreeSet<_> = (0..20).map(|number| shown(&mut world, &format!("eve-{number}"))).collect();
+        assert_eq!(unknown, real);
+    }
 }
 
 #[test]

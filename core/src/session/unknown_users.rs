@@ -1,0 +1,80 @@
+//! The salt and the iterations that SCRAM shows for a user who does not exist.
+//!
+//! Invariant: they have the form of a stored credential, and depend only on the cluster key, the name and the set of forms.
+//! So all nodes show the same, as they do for a real user. Does not check passwords.
+
+use std::collections::BTreeSet;
+
+use kauri_protocol::sasl::{
+    Mechanism, Secret,
+    scram::{self, Hash},
+};
+
+use crate::metadata::security::{Credential, SecurityState};
+
+/// What a stranger sees of a credential, without the random bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Form {
+    iterations: u32,
+    salt: SaltForm,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SaltForm {
+    /// A number in base 36, as Kafka's Java client and `kauri user add` write it.
+    Printable,
+    /// So many random bytes, as librdkafka and franz-go choose them.
+    Bytes(usize),
+}
+
+/// See the module head.
+#[derive(Default)]
+pub(super) struct UnknownUsers {
+    /// The state that `forms` are of. A stranger's login must not visit every user.
+    state: SecurityState,
+    forms: BTreeSet<(Hash, Form)>,
+}
+
+impl Form {
+    const USUAL: Self = Self { iterations: *scram::ITERATIONS.start(), salt: SaltForm::Printable };
+
+    fn of(credential: &Credential) -> Self {
+        let is_printable = credential.salt.iter().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
+        let salt = if is_printable { SaltForm::Printable } else { SaltForm::Bytes(credential.salt.len()) };
+        Self { iterations: credential.iterations, salt }
+    }
+
+    /// A name gets the form with the highest rank (rendezvous hashing), so a new form changes few names.
+    fn rank(self, of_name: &Secret) -> [u8; 8] {
+        let bytes = if let SaltForm::Bytes(count) = self.salt { count as u64 } else { u64::MAX };
+        let rank = of_name.derive("rank", &[u64::from(self.iterations), bytes].map(u64::to_be_bytes).concat());
+        *rank.expose().first_chunk().expect("a hash is longer")
+    }
+}
+
+impl UnknownUsers {
+    /// The salt and the iterations for this name.
+    pub(super) fn challenge(&mut self, state: &SecurityState, key: &Secret, user: &str, hash: Hash) -> (Vec<u8>, u32) {
+        if state.has_other_users_or_quotas(&self.state) {
+            let credentials = state.users().values().flat_map(|user| user.iter());
+            self.forms = credentials.map(|(hash, credential)| (*hash, Form::of(credential))).collect();
+            self.state = state.clone();
+        }
+        let of_name = key.derive("unknown user", user.as_bytes());
+        let forms = self.forms.iter().filter(|(of, _)| *of == hash).map(|(_, form)| *form);
+        let form = forms.max_by_key(|form| form.rank(&of_name)).unwrap_or(Form::USUAL);
+        let salt = match form.salt {
+            SaltForm::Printable => derived_salt(key, user, hash),
+            SaltForm::Bytes(count) => {
+                let block = |number: u32| of_name.derive(Mechanism::Scram(hash).name(), &number.to_be_bytes());
+                (0..).flat_map(|number| block(number).expose().to_vec()).take(count).collect()
+            }
+        };
+        (salt, form.iterations)
+    }
+}
+
+/// A printable salt that follows from the cluster key and the name.
+pub(super) fn derived_salt(key: &Secret, user: &str, hash: Hash) -> Vec<u8> {
+    scram::printable(key.derive(Mechanism::Scram(hash).name(), user.as_bytes()).expose()).into_bytes()
+}
