@@ -388,8 +388,10 @@ pub const SEGMENT_FULL_RETRY: Duration = Duration::from_secs(1);
 pub const SEGMENT_SYNCS_PER_SECOND: u32 = 5;
 /// Entries of a side file that are worth a write of their own; until then a checkpoint holds them.
 pub const SEGMENT_PROVE_CHUNKS: usize = 64;
-/// While so many segments of a partition are not on disk, only its size ends a segment.
-pub const SEGMENTS_UNSYNCED_MAX: usize = 256;
+/// Segments that a partition may begin for their age before the first of them is on disk, whatever other partitions do.
+pub const SEGMENTS_UNSYNCED_OWN: usize = 4;
+/// Further such segments, for all partitions of a shard together. Beyond them only its size ends a segment.
+pub const SEGMENTS_UNSYNCED_SHARED: usize = 256;
 /// Segment files written at a time.
 pub const SEGMENT_FILES_MAX: usize = 8;
 /// Applied batches that a partition keeps in memory for readers that follow, although they are on disk.

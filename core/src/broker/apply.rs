@@ -18,7 +18,8 @@ use crate::{
 impl Broker {
     pub(super) fn apply(&mut self, now: Now, id: GroupId, entry: &Entry) -> Result<(), PoisonEntry> {
         let Some(replica) = self.replicas.get_mut(&id) else { return Ok(()) };
-        let applied = match replica.machine.apply(now, entry, self.config.poison.as_ref()) {
+        let poison = self.config.poison.as_ref();
+        let applied = match self.logs.appending(replica, |replica| replica.machine.apply(now, entry, poison)) {
             Ok(applied) => applied,
             Err(ApplyFailure::PoisonEntry(poisonous)) => return Err(poisonous),
             Err(ApplyFailure::Exit(exit)) => {

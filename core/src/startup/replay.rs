@@ -94,11 +94,11 @@ impl Replaying {
         self.removed = removed;
         self.build = config.build.clone();
         self.poison = config.poison.clone();
-        for (found, machine) in self.groups.values_mut() {
-            found.judge_quarantine(&self.build);
-            for InlineEntry { index, term, kind, location, payload } in std::mem::take(&mut found.inline) {
+        for group in self.groups.values_mut() {
+            group.0.judge_quarantine(&self.build);
+            for InlineEntry { index, term, kind, location, payload } in std::mem::take(&mut group.0.inline) {
                 let record = EntryRecord {
-                    group: found.creation.group,
+                    group: group.0.creation.group,
                     index,
                     term,
                     kind,
@@ -106,7 +106,7 @@ impl Replaying {
                     data: payload.data,
                 };
                 let build = (self.build.as_str(), self.poison.as_ref());
-                apply(now, build, found, machine, record, location)?;
+                self.writer.appending(group, |(found, machine)| apply(now, build, found, machine, record, location))?;
             }
         }
         Ok(())
@@ -144,12 +144,12 @@ impl Replaying {
             let (WalRecord::Entry(record) | WalRecord::Fill(record)) = recovered.record else { continue };
             let location = recovered.location.expect("recovery locates every entry");
             // A group that was removed later is not there any more.
-            let Some((found, machine)) = self.groups.get_mut(&record.group) else { continue };
+            let Some(group) = self.groups.get_mut(&record.group) else { continue };
             let is_here = recovered.payload == PayloadState::Intact;
-            if is_here && recovered.write > found.write {
+            if is_here && recovered.write > group.0.write {
                 self.writer.wake(record.group);
                 let build = (self.build.as_str(), self.poison.as_ref());
-                apply(now, build, found, machine, record, location)?;
+                self.writer.appending(group, |(found, machine)| apply(now, build, found, machine, record, location))?;
             }
         }
         match progress {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kauri_protocol::{
     error::ErrorCode,
-    messages::{FetchRequest, MetadataRequest, ProduceRequest},
+    messages::{FetchRequest, MetadataRequest, ProduceRequest, create_topics::CreatableTopicConfig},
     records::Batches,
 };
 
@@ -14,7 +14,8 @@ use crate::{
     io::{FileName, SegmentFile},
     limits::{
         CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, ENTRY_CACHE_BYTES, FETCH_BYTES_MAX, RESPONSE_BYTES_MAX,
-        RESPONSE_RESERVE_BYTES, SEGMENT_SYNCS_PER_SECOND, SHARD_PROPOSED_BYTES_MAX, SHARD_TAIL_BYTES_MAX,
+        RESPONSE_RESERVE_BYTES, SEGMENT_SYNCS_PER_SECOND, SEGMENTS_UNSYNCED_OWN, SEGMENTS_UNSYNCED_SHARED,
+        SHARD_PROPOSED_BYTES_MAX, SHARD_TAIL_BYTES_MAX,
     },
 };
 
@@ -114,6 +115,38 @@ fn a_hundred_partitions_that_are_all_written_cost_a_few_syncs_per_second() {
     assert!(begun > 0, "the oldest are written");
     assert!(begun <= (SEGMENT_SYNCS_PER_SECOND + 1) * seconds, "{begun} syncs in {seconds} seconds");
     world.assert_nothing_waits();
+}
+
+#[test]
+fn timestamps_begin_a_bounded_number_of_segments_on_a_node() {
+    const PARTITIONS: usize = 20;
+    const WEEKS_MS: i64 = 2 * 7 * 24 * 3_600_000;
+    for restarts in [false, true] {
+        let mut world = World::formed(1);
+        let node = *world.nodes.keys().next().unwrap();
+        let (connection, mut create) = (world.connect(node), create_request(&[TOPIC], PARTITIONS as i32, 1));
+        create.topics[0].configs = vec![CreatableTopicConfig { name: "retention.ms".into(), value: Some("-1".into()) }];
+        world.call(connection, &create, 7);
+        let are_led = |world: &World| world.groups(node).values().filter(|group| group.serving).count() > PARTITIONS;
+        world.run_until("every partition is led", are_led);
+        for round in 0..60 {
+            let late = batch_of(&["a record"], round * WEEKS_MS, Default::default());
+            let parts = (0..PARTITIONS as i32).map(|partition| (partition, late.clone())).collect();
+            let answer = world.call::<ProduceRequest>(connection, &produce_parts(-1, parts), 9);
+            assert!(answer.responses[0].partition_responses.iter().all(|part| part.error_code == ErrorCode::None));
+        }
+        if restarts {
+            world.kill(node);
+            world.start(node);
+            world.run_until("every partition is led again", are_led);
+        }
+        world.run_for(Duration::from_secs(400));
+        let is_segment = |file: &FileName| matches!(file, FileName::Segment { kind: SegmentFile::Log, .. });
+        let segments = world.nodes[&node].disk.files().filter(is_segment).count();
+        let own = PARTITIONS * SEGMENTS_UNSYNCED_OWN;
+        assert!((own..=own + SEGMENTS_UNSYNCED_SHARED).contains(&segments), "{segments} segments");
+        assert!(restarts || segments == own + SEGMENTS_UNSYNCED_SHARED, "{segments} segments");
+    }
 }
 
 #[test]

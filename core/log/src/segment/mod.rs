@@ -48,7 +48,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LeaderEpoch, Offset, OperationId, ReplicaId},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{BATCH_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENTS_UNSYNCED_MAX},
+    limits::{BATCH_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENTS_UNSYNCED_OWN},
     time::Monotonic,
 };
 use kauri_protocol::records::HEADER_BYTES;
@@ -183,6 +183,8 @@ pub struct PartitionLog {
     missing_segments: usize,
     /// What stands in the last block of what was appended, as long as files go on behind it.
     replayed_edge: Bytes,
+    /// While so many segments are not on disk, only its size ends a segment.
+    unsynced_segments_max: usize,
 }
 
 /// The checksum of everything up to a place between two chunks of a segment.
@@ -252,6 +254,7 @@ impl PartitionLog {
             imaged,
             missing_segments: 0,
             replayed_edge,
+            unsynced_segments_max: SEGMENTS_UNSYNCED_OWN,
         }
     }
 
@@ -317,6 +320,20 @@ impl PartitionLog {
     pub fn limit_segments(&mut self, bytes: u64, milliseconds: i64) {
         self.settings.segment_bytes = bytes.min(SEGMENT_BYTES_MAX);
         self.settings.segment_ms = milliseconds;
+    }
+
+    /// Segments that are not on disk, beyond the [`SEGMENTS_UNSYNCED_OWN`] that every log may have.
+    pub fn extra_unsynced_segments(&self) -> usize {
+        self.unsynced_segments().saturating_sub(SEGMENTS_UNSYNCED_OWN)
+    }
+
+    /// From now on age ends a segment only while [`PartitionLog::extra_unsynced_segments`] stays within `count`; at first 0.
+    pub fn allow_extra_unsynced_segments(&mut self, count: usize) {
+        self.unsynced_segments_max = SEGMENTS_UNSYNCED_OWN + count;
+    }
+
+    fn unsynced_segments(&self) -> usize {
+        self.segments.len() - self.segments.partition_point(|segment| segment.end() <= self.writeback.synced())
     }
 
     pub fn group(&self) -> GroupId {
@@ -416,9 +433,8 @@ impl PartitionLog {
         assert_eq!(batch.base_offset, self.next_offset, "offsets are dense");
         let bytes = batch.header.len() + batch.body.len();
         let last_offset = Offset(batch.base_offset.0 + i64::from(batch.records) - 1);
-        // Producers choose timestamps. A file for each batch would fill the memory that all partitions of the node need.
-        let earlier = self.segments.iter().nth_back(SEGMENTS_UNSYNCED_MAX - 1);
-        let keeps_pace = earlier.is_none_or(|segment| segment.end() <= self.writeback.synced());
+        // Producers choose timestamps. A file for each batch would take the syncs that all partitions of the node need.
+        let keeps_pace = self.unsynced_segments() < self.unsynced_segments_max;
         let timestamp = keeps_pace.then_some(batch.max_timestamp);
         let rolls = |last: &Segment| last.ends_before(bytes as u64, last_offset, timestamp, &self.settings);
         if present == 0 && self.segments.last().is_none_or(rolls) {

@@ -10,9 +10,10 @@ use std::{
     time::Duration,
 };
 
+use super::HasLog;
 use crate::{
     ids::GroupId,
-    limits::{SEGMENT_FULL_RETRY, SHARD_TAIL_BYTES_MAX, STARTUP_TAIL_BYTES_MAX},
+    limits::{SEGMENT_FULL_RETRY, SEGMENTS_UNSYNCED_SHARED, SHARD_TAIL_BYTES_MAX, STARTUP_TAIL_BYTES_MAX},
     log::segment::{PartitionLog, Writes},
     time::Monotonic,
 };
@@ -35,6 +36,8 @@ pub(in crate::broker) struct FlushScheduler {
     /// What all logs may have in memory. More than usual after a start that found more.
     memory_max: usize,
     unsynced: u64,
+    /// What all logs use of [`SEGMENTS_UNSYNCED_SHARED`]. Segments that ended for their size count too, so it may be more.
+    extra_segments: usize,
     writing: usize,
     /// What the last look chose, without what was begun since.
     chosen: VecDeque<GroupId>,
@@ -63,12 +66,13 @@ enum Full {
     Until(Monotonic),
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Live {
     /// When the last batch came.
     appended: Monotonic,
     memory: usize,
     unsynced: u64,
+    extra_segments: usize,
     is_writing: bool,
 }
 
@@ -81,6 +85,7 @@ impl FlushScheduler {
             memory: 0,
             memory_max: STARTUP_TAIL_BYTES_MAX + SHARD_TAIL_BYTES_MAX,
             unsynced: 0,
+            extra_segments: 0,
             writing: 0,
             chosen: VecDeque::new(),
             at_once: 0,
@@ -98,15 +103,29 @@ impl FlushScheduler {
 
     /// Batches were appended.
     pub(super) fn appended(&mut self, group: GroupId, at: Monotonic) {
-        let nothing = Live { appended: at, memory: 0, unsynced: 0, is_writing: false };
-        self.logs.entry(group).or_insert(nothing).appended = at;
+        self.logs.entry(group).or_default().appended = at;
         self.touched.insert(group);
+    }
+
+    /// Runs `append`, in which the log may begin as many segments as the other logs leave to it.
+    pub(super) fn appending<H: HasLog, T>(&mut self, holder: &mut H, append: impl FnOnce(&mut H) -> T) -> T {
+        let Some(log) = holder.log() else { return append(holder) };
+        let (group, before) = (log.group(), log.extra_unsynced_segments());
+        log.allow_extra_unsynced_segments(before + SEGMENTS_UNSYNCED_SHARED.saturating_sub(self.extra_segments));
+        let result = append(holder);
+        // Counted at once, because other logs may append in the same turn.
+        if let Some(after) = holder.log().map(|log| log.extra_unsynced_segments()).filter(|after| *after > before) {
+            let known = self.logs.entry(group).or_default();
+            self.extra_segments = self.extra_segments - known.extra_segments + after;
+            known.extra_segments = after;
+            self.touched.insert(group);
+        }
+        result
     }
 
     /// It has something to do: an operation of its files is over, or bytes of them are to be replaced.
     pub(super) fn wake(&mut self, group: GroupId) {
-        let nothing = Live { appended: Monotonic(0), memory: 0, unsynced: 0, is_writing: false };
-        self.logs.entry(group).or_insert(nothing);
+        self.logs.entry(group).or_default();
         self.touched.insert(group);
         self.look_soon();
     }
@@ -169,6 +188,7 @@ impl FlushScheduler {
         let Some(known) = self.logs.get_mut(&group) else { return };
         self.memory -= known.memory;
         self.unsynced -= known.unsynced;
+        self.extra_segments -= known.extra_segments;
         self.writing -= usize::from(known.is_writing);
         let Some(log) = log else {
             self.logs.remove(&group);
@@ -176,9 +196,11 @@ impl FlushScheduler {
         };
         known.memory = log.memory_bytes();
         known.unsynced = log.unsynced_bytes();
+        known.extra_segments = log.extra_unsynced_segments();
         known.is_writing = log.is_writing();
         self.memory += known.memory;
         self.unsynced += known.unsynced;
+        self.extra_segments += known.extra_segments;
         self.writing += usize::from(known.is_writing);
         // Nothing is left to be written, followed or dropped: it costs nothing until the next batch.
         if known.memory == 0 && known.unsynced == 0 && !known.is_writing && !log.is_mending() {

@@ -230,6 +230,11 @@ impl PartitionLogs {
         self.writer.scheduler.appended(group, now);
     }
 
+    /// See [`LogWriter::appending`].
+    pub(super) fn appending<T>(&mut self, replica: &mut Replica, append: impl FnOnce(&mut Replica) -> T) -> T {
+        self.writer.appending(replica, append)
+    }
+
     /// The log has work to do that is not a new batch.
     pub(super) fn wake(&mut self, group: GroupId) {
         self.writer.scheduler.wake(group);

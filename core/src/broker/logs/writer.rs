@@ -53,6 +53,12 @@ impl LogWriter {
         self.scheduler.wake(group);
     }
 
+    /// Runs `append`, which may add batches to the log. All logs together then have a bounded number of segments that
+    /// began for their age and are not on disk.
+    pub(crate) fn appending<H: HasLog, T>(&mut self, holder: &mut H, append: impl FnOnce(&mut H) -> T) -> T {
+        self.scheduler.appending(holder, append)
+    }
+
     /// Continues the log's work, and starts a write of about `budget` bytes. Returns the bytes of that write.
     pub(crate) fn write(
         &mut self,

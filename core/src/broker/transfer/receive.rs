@@ -181,8 +181,11 @@ impl Broker {
         if is_moving_here(&self.image, replica) {
             self.transfers.move_budget.fetched(now.monotonic, batches.len(), self.config.move_bytes_per_second);
         }
-        let partition = replica.partition_mut().expect("a group without segments asks for no batches");
-        match partition.log.append_ahead(now.monotonic, &batches) {
+        let appended = self.logs.appending(replica, |replica| {
+            let partition = replica.partition_mut().expect("a group without segments asks for no batches");
+            partition.log.append_ahead(now.monotonic, &batches)
+        });
+        match appended {
             Ok(_) => {
                 self.logs.appended(now.monotonic, id);
             }

@@ -309,11 +309,12 @@ fn retention_takes_whole_segments_from_the_front() {
 fn timestamps_do_not_begin_segments_faster_than_the_disk_takes_them() {
     let mut world = World::new(1 << 30, 1);
     world.log.limit_segments(1 << 30, 1_000);
+    world.log.allow_extra_unsynced_segments(200);
     let mut random = rng(1);
     for offset in 0..300 {
         world.append(&batch(Offset(offset), 1, 100, 2_000 * offset, &mut random));
     }
-    assert_eq!(world.log.segments.len(), SEGMENTS_UNSYNCED_MAX);
+    assert_eq!((world.log.segments.len(), world.log.extra_unsynced_segments()), (SEGMENTS_UNSYNCED_OWN + 200, 200));
     assert!(world.log.memory_bytes() < 2 << 20, "{}", world.log.memory_bytes());
     world.flush();
     world.append(&batch(Offset(300), 1, 100, 600_000, &mut random));
