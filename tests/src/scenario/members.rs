@@ -14,6 +14,7 @@ use std::{
 };
 
 use kauri_client::admin::{GroupDescription, GroupOffsets};
+use kauri_protocol::messages::ElectLeadersRequest;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 
@@ -21,7 +22,11 @@ use super::{
     Extent,
     feed::{Feed, runtime, sdk_client},
 };
-use crate::{cluster::Cluster, kafka::Client, patience::until};
+use crate::{
+    cluster::Cluster,
+    kafka::{Client, Connection},
+    patience::until,
+};
 
 const TOPIC: &str = "shared";
 const GROUP: &str = "members";
@@ -64,6 +69,10 @@ pub(super) fn run(extent: Extent, command: &[&str]) -> ExitCode {
             began.elapsed().as_secs_f64()
         );
     }
+    // The Java client commits nothing for a partition while it validates its position with a new leader (KIP-320). So no
+    // leadership may be on its way back to the restarted node when the members leave.
+    observer.elect_preferred_leaders(&cluster);
+    work.until_all_get_on();
     let written = feed.finish();
     until("the end of all partitions", PATIENCE, || (work.records().len() == written).then_some(()));
     members.into_iter().for_each(Member::end);
@@ -94,6 +103,15 @@ impl Observer {
 
     fn committed(&self) -> GroupOffsets {
         self.runtime.block_on(self.admin.group_offsets(GROUP)).expect("a group tells what it has committed")
+    }
+
+    fn elect_preferred_leaders(&self, cluster: &Cluster) {
+        let request = ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 5_000 };
+        until("partitions led by their preferred replicas", PATIENCE, || {
+            Connection::open(&cluster.nodes[0].address).ok()?.call(&request, 2).ok()?;
+            let partitions = self.runtime.block_on(self.admin.describe_topic(TOPIC)).ok()?.partitions;
+            partitions.values().all(|partition| partition.leader.as_ref() == partition.replicas.first()).then_some(())
+        });
     }
 
     /// Waits until so many members have the same number of partitions each.
