@@ -54,6 +54,11 @@ pub(super) fn submit(
             return Err(ErrorCode::ConcurrentTransactions);
         }
     }
+    if let Action::End { producer, is_commit: true, spare: Some(_) } = action
+        && broker.defers_early_commit(partition, id, producer)
+    {
+        return Err(ErrorCode::ConcurrentTransactions);
+    }
     let caller = Caller::Client(Waiter { request: context.id, part: 0 });
     broker.submit_to_transactions(now, partition, TransactionCommand { id: id.into(), action }, caller);
     Ok(())

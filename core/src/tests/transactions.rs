@@ -185,6 +185,18 @@ fn a_partition_that_was_not_added_takes_no_batch() {
 }
 
 #[test]
+fn a_commit_ahead_of_its_batches_may_be_repeated_once() {
+    let mut story = Story::new();
+    for value in ["a", "b"] {
+        assert_eq!(story.end(5, true), ErrorCode::ConcurrentTransactions);
+        assert_eq!((story.write(12, 0, value), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    }
+    let without_batches = [story.end(5, true), story.end(5, true)];
+    assert_eq!(without_batches, [ErrorCode::ConcurrentTransactions, ErrorCode::InvalidTxnState]);
+    assert_eq!(story.committed(), stable(&["a", "b"]));
+}
+
+#[test]
 fn a_late_end_does_not_end_the_next_transaction() {
     for is_commit in [true, false] {
         let mut story = Story::new();

@@ -30,11 +30,16 @@ use crate::{
 /// The Raft group of a coordinator, and an id in it.
 type Key = (GroupId, TransactionalId);
 
+/// A producer that is forgotten repeats its commit once more.
+const EARLY_COMMITS_MAX: usize = 4096;
+
 #[derive(Debug, Default)]
 pub(super) struct Endings {
     by_id: BTreeMap<Key, Ending>,
     /// One for each command that began to wait, in their order.
     deadlines: VecDeque<(Monotonic, Key)>,
+    /// See [`Broker::defers_early_commit`].
+    early_commits: BTreeSet<(i64, i16)>,
     pub(super) completed: (u64, u64),
 }
 
@@ -79,6 +84,22 @@ impl Broker {
             }
             None => self.submit_for::<TransactionsState>(partition, &command, caller),
         }
+    }
+
+    /// Whether a commit of version 2 of transactions comes while none is open, for the first time in this epoch.
+    ///
+    /// The Java client (4.3.1) can send EndTxn ahead of all batches of its transaction, and INVALID_TXN_STATE is fatal to it.
+    /// After a retriable error it sends the batches first, and then the commit.
+    pub(crate) fn defers_early_commit(&mut self, partition: GroupId, id: &str, producer: ProducerIdentity) -> bool {
+        let known = self.coordinator::<TransactionsState>(partition).and_then(|state| state.get(id));
+        if !known.is_some_and(|known| known.producer == producer && known.phase != Phase::Open) {
+            return false;
+        }
+        let (deferred, key) = (&mut self.transactions.endings.early_commits, (producer.id.0, producer.epoch.0));
+        if deferred.len() >= EARLY_COMMITS_MAX && !deferred.contains(&key) {
+            deferred.pop_first();
+        }
+        deferred.insert(key)
     }
 
     pub(super) fn expire_waiting_commands(&mut self, now: Now) {
