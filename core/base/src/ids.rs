@@ -8,6 +8,8 @@ use std::fmt;
 
 pub use kauri_protocol::wire::Uuid;
 
+use crate::codec::{self, CodecError, Decoder, Encode};
+
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
@@ -71,8 +73,10 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// A node can name the node that replaces it.
     pub const SUCCESSORS: Self = Self(2);
+    /// Topics, consumer groups and transactional ids name the user who created them.
+    pub const OWNERS: Self = Self(3);
     /// The highest level that this build reads and writes.
-    pub const NEWEST: Self = Self::SUCCESSORS;
+    pub const NEWEST: Self = Self::OWNERS;
 
     /// The level with this number, if this build supports it.
     pub fn supported(number: u8) -> Option<Self> {
@@ -89,6 +93,29 @@ impl fmt::Display for FeatureLevel {
 impl Default for FeatureLevel {
     fn default() -> Self {
         Self::FIRST
+    }
+}
+
+number!(
+    /// A user who has logged in, as a hash of the name. It tells whose share of a limit something takes, and grants no access.
+    UserId(u64)
+);
+
+impl UserId {
+    /// `name`: the principal without `User:`.
+    pub fn of(name: &str) -> Self {
+        Self(codec::hash(name.as_bytes()))
+    }
+
+    /// Writes an owner in an image. Levels before [`FeatureLevel::OWNERS`] have none.
+    pub fn encode_owner(owner: Option<Self>, level: FeatureLevel, out: &mut Vec<u8>) {
+        if level >= FeatureLevel::OWNERS {
+            out.put_option(owner, |owner, out| out.put_u64(owner.0));
+        }
+    }
+
+    pub fn decode_owner(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Option<Self>, CodecError> {
+        if level >= FeatureLevel::OWNERS { from.option(|from| from.u64().map(Self)) } else { Ok(None) }
     }
 }
 

@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod mutants;
 pub mod rng;
 pub mod security;
+pub mod shares;
 pub mod time;
 
 /// A state that some simulation must reach: see [`marks`]. Nothing in other builds.

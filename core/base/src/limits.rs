@@ -320,6 +320,8 @@ pub const NODE_TEXT_BYTES_MAX: usize = 255;
 pub const CONFIG_VALUE_BYTES_MAX: usize = 4096;
 /// The values that are free text, of all topics together. They are part of the metadata, which has to fit into a snapshot.
 pub const CONFIG_TEXT_BYTES_MAX: usize = 4 << 20;
+/// What users who have logged in share of the metadata for their topics: names, configurations and partitions.
+pub const TOPICS_BYTES_MAX: usize = 24 << 20;
 /// Producer ids handed out in one block.
 pub const PRODUCER_ID_BLOCK_MAX: u32 = 100_000;
 /// Records of one leader gossip message; a digest is split into as many messages as it needs.

@@ -133,7 +133,8 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                     }
                 }
                 let placer = placer.get_or_insert_with(|| Placer::new(broker.image()));
-                let command = broker.plan_topic(placer, &topic.name, &demand, configs)?;
+                let command =
+                    broker.plan_topic(placer, &topic.name, &demand, configs, broker.owner(&context.client))?;
                 let checked = broker.check_topic(&command);
                 if request.validate_only {
                     return checked;

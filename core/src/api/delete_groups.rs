@@ -14,7 +14,6 @@ use crate::{
         names::GroupName,
         state::GroupsState,
     },
-    ids::Waiter,
     time::Now,
 };
 
@@ -29,7 +28,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     let results = request.groups_names.into_iter().zip(0..).map(|(group_id, part)| {
         let error_code = match access(broker, context)
             .group(Operation::Delete, &group_id)
-            .and_then(|()| delete(broker, &group_id, Waiter { request: context.id, part }))
+            .and_then(|()| delete(broker, context, &group_id, part))
         {
             Ok(()) => {
                 open += 1;
@@ -43,10 +42,10 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     respond_if_complete(context, Pending { response, open })
 }
 
-fn delete(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(), ErrorCode> {
+fn delete(broker: &mut Broker, context: &RequestContext, group: &Str, part: u32) -> Result<(), ErrorCode> {
     let group = GroupName::new(group);
     let partition = broker.coordinated::<GroupsState>(group.as_str())?;
-    groups::submit(broker, partition, &group, Action::DeleteGroup(DeleteGroup), waiter);
+    groups::submit(broker, context, partition, &group, Action::DeleteGroup(DeleteGroup), part);
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 use kauri_protocol::{error::ErrorCode, wire::Str};
 
+use super::RequestContext;
 use crate::{
     broker::{Broker, Event},
     coordinator::{
@@ -16,7 +17,6 @@ use crate::{
         },
     },
     ids::{GroupId, Waiter},
-    limits::GROUPS_BYTES_MAX,
     time::Now,
 };
 
@@ -60,8 +60,16 @@ impl TryFrom<Event> for GroupEvent {
 }
 
 /// Proposes a command about a group that this node coordinates. A [`GroupEvent`] follows.
-pub(super) fn submit(broker: &mut Broker, partition: GroupId, group: &GroupName, action: Action, waiter: Waiter) {
-    broker.submit::<GroupsState>(partition, &GroupCommand { group: group.clone(), action }, waiter);
+pub(super) fn submit(
+    broker: &mut Broker,
+    context: &RequestContext,
+    partition: GroupId,
+    group: &GroupName,
+    action: Action,
+    part: u32,
+) {
+    let command = GroupCommand { group: group.clone(), user: broker.owner(&context.client), action };
+    broker.submit::<GroupsState>(partition, &command, Waiter { request: context.id, part });
 }
 
 /// A group as this node has applied it.
@@ -69,9 +77,10 @@ pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName)
     broker.coordinator::<GroupsState>(partition)?.get(group)
 }
 
-/// Whether the groups of a partition are so large that they get no new members and offsets.
-pub(super) fn is_full(broker: &Broker, partition: GroupId) -> bool {
-    broker.coordinator::<GroupsState>(partition).is_some_and(|groups| groups.bytes() >= GROUPS_BYTES_MAX)
+/// Whether the groups of a partition, or those of this one's owner, are so large that it gets no new members and offsets.
+pub(super) fn is_full(broker: &Broker, context: &RequestContext, partition: GroupId, group: &GroupName) -> bool {
+    let groups = broker.coordinator::<GroupsState>(partition);
+    groups.is_some_and(|groups| groups.is_full(group, broker.owner(&context.client)))
 }
 
 pub(super) fn timers(broker: &mut Broker, partition: GroupId) -> Option<&mut Timers> {

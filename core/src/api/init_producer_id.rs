@@ -94,7 +94,10 @@ pub(super) fn start(
         let (id, expected, timeout_ms) = state;
         let epoch = if rare!(FewEpochsLeft) { LAST_EPOCH.0 - 3 } else { 0 };
         match spare.map(|spare| ProducerIdentity::new(spare.0, epoch)) {
-            Ok(spare) => submit(broker, now, context, (id, Action::Init { expected, timeout_ms, spare })),
+            Ok(spare) => {
+                let user = broker.owner(&context.client);
+                submit(broker, now, context, (id, Action::Init { expected, timeout_ms, spare, user }))
+            }
             Err(error) => finish(context, Err(error)),
         }
     })

@@ -18,7 +18,7 @@ use crate::{
         reply::{GroupReply, Joined},
         state::GroupsState,
     },
-    ids::{GroupId, Waiter},
+    ids::GroupId,
     limits::GROUP_PROTOCOLS_MAX,
     time::Now,
 };
@@ -78,7 +78,7 @@ fn join(
     }
     let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
     let instance = groups::instance(request.group_instance_id.as_ref());
-    if request.member_id.is_empty() && groups::is_full(broker, partition) {
+    if request.member_id.is_empty() && groups::is_full(broker, context, partition, &group) {
         // A static member that starts again takes the place that it had.
         let known = groups::get(broker, partition, &group);
         let is_back = instance.is_some()
@@ -100,9 +100,9 @@ fn join(
                 if known.is_some_and(|known| !known.has_room_for(&member, broker.config.group_members_max)) {
                     return Err(ErrorCode::GroupMaxSizeReached.into());
                 }
-                return if groups::timers(broker, partition)
-                    .is_some_and(|timers| timers.give_id(now.monotonic, &group, member.clone(), session))
-                {
+                return if groups::timers(broker, partition).is_some_and(|timers| {
+                    timers.give_id(now.monotonic, context.client.user_id(), &group, member.clone(), session)
+                }) {
                     Err(Refused { error: ErrorCode::MemberIdRequired, member: Some(member) })
                 } else {
                     Err(ErrorCode::GroupMaxSizeReached.into())
@@ -131,7 +131,7 @@ fn join(
     let protocol_type = request.protocol_type.as_str().into();
     let given = is_new.then(|| (partition, group.clone(), member.clone()));
     let join = Join { member, is_new, members_max: broker.config.group_members_max, protocol_type, profile };
-    groups::submit(broker, partition, &group, Action::Join(join), Waiter { request: context.id, part: 0 });
+    groups::submit(broker, context, partition, &group, Action::Join(join), 0);
     Ok(given)
 }
 

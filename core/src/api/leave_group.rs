@@ -16,7 +16,6 @@ use crate::{
         reply::{GroupReply, Refusal},
         state::GroupsState,
     },
-    ids::Waiter,
     time::Now,
 };
 
@@ -64,7 +63,7 @@ fn leave(
     }
     if !leaving.is_empty() {
         let leave = Action::Leave(Leave { members: leaving });
-        groups::submit(broker, partition, &group, leave, Waiter { request: context.id, part: 0 });
+        groups::submit(broker, context, partition, &group, leave, 0);
     }
     Ok(Pending { members })
 }

@@ -20,7 +20,7 @@ use crate::{
         offsets::{Position, Positions},
         state::GroupsState,
     },
-    ids::{GroupId, LeaderEpoch, Offset, PartitionIndex, Waiter},
+    ids::{GroupId, LeaderEpoch, Offset, PartitionIndex},
     limits::OFFSET_METADATA_BYTES_MAX,
     metadata::Topic,
     time::Now,
@@ -94,25 +94,26 @@ fn commit(
     topics: Positions,
 ) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
-    let partition = coordinated_with_room(broker, &group, &topics)?;
+    let partition = coordinated_with_room(broker, context, &group, &topics)?;
     let member = groups::member(&request.member_id);
     if let Some(member) = &member {
         groups::heard(broker, now, partition, &group, member);
     }
     let instance = groups::instance(request.group_instance_id.as_ref());
     let commit = CommitOffsets { generation: request.generation_id_or_member_epoch, member, instance, topics };
-    groups::submit(broker, partition, &group, Action::CommitOffsets(commit), Waiter { request: context.id, part: 0 });
+    groups::submit(broker, context, partition, &group, Action::CommitOffsets(commit), 0);
     Ok(())
 }
 
 /// The partition that holds the group, if this node coordinates it and has room for these offsets.
 pub(super) fn coordinated_with_room(
     broker: &Broker,
+    context: &RequestContext,
     group: &GroupName,
     topics: &Positions,
 ) -> Result<GroupId, ErrorCode> {
     let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
-    if groups::is_full(broker, partition) {
+    if groups::is_full(broker, context, partition, group) {
         let known = groups::get(broker, partition, group).map(|group| group.offsets());
         let is_known = |topic: &str, index| known.is_some_and(|offsets| offsets.get(topic, index).is_some());
         if !topics.iter().all(|(topic, partitions)| partitions.iter().all(|(index, _)| is_known(topic, *index))) {

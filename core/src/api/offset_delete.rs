@@ -17,7 +17,7 @@ use crate::{
         reply::{GroupReply, Refusal},
         state::GroupsState,
     },
-    ids::{PartitionIndex, Waiter},
+    ids::PartitionIndex,
     time::Now,
 };
 
@@ -54,7 +54,7 @@ fn delete(
         response.topics.push(OffsetDeleteResponseTopic { name: topic.name, partitions });
     }
     let delete = Action::DeleteOffsets(DeleteOffsets { topics });
-    groups::submit(broker, partition, &group, delete, Waiter { request: context.id, part: 0 });
+    groups::submit(broker, context, partition, &group, delete, 0);
     Ok(response)
 }
 

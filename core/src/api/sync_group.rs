@@ -14,7 +14,6 @@ use crate::{
         reply::{Assigned, GroupReply},
         state::GroupsState,
     },
-    ids::Waiter,
     time::Now,
 };
 
@@ -46,7 +45,7 @@ fn sync(broker: &mut Broker, now: Now, context: &RequestContext, request: &SyncG
         protocol: text(&request.protocol_name),
         assignments,
     };
-    groups::submit(broker, partition, &group, Action::Sync(sync), Waiter { request: context.id, part: 0 });
+    groups::submit(broker, context, partition, &group, Action::Sync(sync), 0);
     Ok(())
 }
 

@@ -77,7 +77,7 @@ fn commit(
     topics: Positions,
 ) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
-    let partition = offset_commit::coordinated_with_room(broker, &group, &topics)?;
+    let partition = offset_commit::coordinated_with_room(broker, context, &group, &topics)?;
     // In every version: a late copy within the same transaction would move offsets back.
     let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
     let attempt = (context.id.connection, fingerprint(&topics));
@@ -91,7 +91,7 @@ fn commit(
         now,
         id,
         (partition, producer),
-        (group, commit),
+        (broker.owner(&context.client), group, commit),
         Waiter { request: context.id, part: 0 },
     );
     Ok(())

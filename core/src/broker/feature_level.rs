@@ -7,7 +7,12 @@
 use slog::info;
 
 use super::Broker;
-use crate::{ids::FeatureLevel, io::Exit, metadata::Refusal};
+use crate::{
+    ids::{FeatureLevel, UserId},
+    io::Exit,
+    metadata::Refusal,
+    session::Client,
+};
 
 impl Broker {
     /// The cluster has finalized this level, as the metadata or a frame shows. False if this node has to end for that.
@@ -25,6 +30,11 @@ impl Broker {
             self.peers.raise_level(level);
         }
         true
+    }
+
+    /// The user as commands and messages name it: nobody while the cluster may have nodes that cannot read that.
+    pub(crate) fn owner(&self, client: &Client) -> Option<UserId> {
+        client.user_id().filter(|_| self.image.level() >= FeatureLevel::OWNERS)
     }
 
     pub(super) fn entry_level(&self) -> FeatureLevel {

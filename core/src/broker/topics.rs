@@ -5,7 +5,7 @@ use kauri_protocol::error::ErrorCode;
 use super::{Broker, Machine, controller_client::ControllerError};
 use crate::{
     coordinator::{REGISTRY, kind_for_topic},
-    ids::{GroupId, NodeId, Term, TopicId, Waiter},
+    ids::{GroupId, MachineKind, NodeId, Term, TopicId, UserId, Waiter},
     metadata::{
         MetadataCommand, Topic, TopicName,
         commands::{AddPartitions, CreateTopic, DeleteTopic},
@@ -23,6 +23,7 @@ impl Broker {
         name: &str,
         demand: &Demand,
         configs: Vec<(String, String)>,
+        owner: Option<UserId>,
     ) -> Result<CreateTopic, ControllerError> {
         // The name comes before the placement, as in Kafka: a topic that exists is the more useful answer.
         let key = TopicName::new(name)?.collision_key();
@@ -35,14 +36,9 @@ impl Broker {
         }
         let partitions = placer.place(demand, self.mint.next_u64())?;
         let topic = TopicId(self.random_uuid());
-        Ok(CreateTopic {
-            name: name.to_owned(),
-            topic,
-            machine: kind_for_topic(name),
-            partitions,
-            chosen: demand.chosen(),
-            configs,
-        })
+        let machine = kind_for_topic(name);
+        let owner = owner.filter(|_| machine == MachineKind::PARTITION);
+        Ok(CreateTopic { name: name.to_owned(), topic, machine, partitions, chosen: demand.chosen(), configs, owner })
     }
 
     /// Whether the topic could be created, as far as this node knows.
@@ -116,7 +112,7 @@ impl Broker {
         waiter: Waiter,
     ) -> Result<(), ControllerError> {
         let demand = Demand::default_factor(partitions, self.config.replication_factor());
-        let command = self.plan_topic(&mut Placer::new(&self.image), name, &demand, Vec::new())?;
+        let command = self.plan_topic(&mut Placer::new(&self.image), name, &demand, Vec::new(), None)?;
         self.create_topic(now, command, waiter)
     }
 
@@ -126,10 +122,11 @@ impl Broker {
         now: Now,
         placer: &mut Placer,
         name: &str,
+        owner: Option<UserId>,
         waiter: Waiter,
     ) -> Result<(), ControllerError> {
         let demand = Demand::default_factor(self.config.default_partitions, self.config.replication_factor());
-        let command = self.plan_topic(placer, name, &demand, Vec::new())?;
+        let command = self.plan_topic(placer, name, &demand, Vec::new(), owner)?;
         self.create_topic(now, command, waiter)
     }
 

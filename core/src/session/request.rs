@@ -6,7 +6,11 @@ use std::{sync::Arc, time::Duration};
 use kauri_protocol::{api::ApiKey, wire::Reader};
 
 use super::Login;
-use crate::{ids::RequestId, security::ANONYMOUS, time::Monotonic};
+use crate::{
+    ids::{RequestId, UserId},
+    security::ANONYMOUS,
+    time::Monotonic,
+};
 
 /// A request whose header was understood.
 #[derive(Debug)]
@@ -48,6 +52,11 @@ impl Client {
     /// Its principal without `User:`.
     pub fn user(&self) -> &str {
         self.login.session.as_ref().map_or(ANONYMOUS, |session| &session.user)
+    }
+
+    /// `None` without a login.
+    pub fn user_id(&self) -> Option<UserId> {
+        self.login.session.as_ref().map(|session| UserId::of(&session.user))
     }
 }
 

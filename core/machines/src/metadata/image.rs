@@ -10,9 +10,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_base::ids::{
     AssignmentNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId,
-    TopicId,
+    TopicId, UserId,
 };
-use kauri_base::{limits::CONFIG_TEXT_BYTES_MAX, time::Wall};
+use kauri_base::{
+    limits::{CONFIG_TEXT_BYTES_MAX, TOPICS_BYTES_MAX},
+    shares::Shares,
+    time::Wall,
+};
 
 use super::{
     creation::{GroupCreation, GroupMember},
@@ -22,6 +26,7 @@ use super::{
     refusal::Refusal,
     security::SecurityState,
     topic::{Topic, TopicName},
+    topic_config::TopicConfigs,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,8 +58,34 @@ pub(super) struct Topics {
     /// The first group of each [`Run`].
     pub(super) runs: BTreeMap<GroupId, (TopicId, PartitionIndex)>,
     pub(super) partition_count: usize,
-    /// Of all configurations that are free text.
-    pub(super) text_bytes: usize,
+    /// The sums of each [`Footprint`].
+    bytes: Shares,
+    text_bytes: Shares,
+}
+
+/// What a topic takes of the metadata.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Footprint {
+    /// About its size in an image. Moves do not change it.
+    bytes: usize,
+    /// Of its configurations that are free text.
+    text_bytes: usize,
+}
+
+impl Footprint {
+    /// With three replicas.
+    const PARTITION_BYTES: usize = 128;
+
+    pub(super) fn new(name: &TopicName, configs: &TopicConfigs, partitions: usize) -> Self {
+        let mut encoded = Vec::new();
+        configs.encode(&mut encoded);
+        let bytes = name.as_str().len() + encoded.len() + partitions * Self::PARTITION_BYTES;
+        Self { bytes, text_bytes: configs.text_bytes() }
+    }
+
+    pub(super) fn of(topic: &Topic) -> Self {
+        Self::new(&topic.name, &topic.configs, topic.partitions.len())
+    }
 }
 
 /// Partitions of a topic that came together: their groups follow each other.
@@ -258,7 +289,7 @@ impl Topics {
     pub(super) fn insert(&mut self, topic: Arc<Topic>) {
         assert!(!topic.partitions.is_empty(), "a topic has at least one partition");
         self.partition_count += topic.partitions.len();
-        self.text_bytes += topic.configs.text_bytes();
+        self.resize(topic.owner, Footprint::default(), Footprint::of(&topic));
         let mut replaced = self.by_name.insert(topic.name.clone(), topic.id).is_some()
             | self.by_collision_key.insert(topic.name.collision_key(), topic.id).is_some();
         for run in topic.runs() {
@@ -268,17 +299,29 @@ impl Topics {
         assert!(!replaced, "a new topic shares nothing with one that exists");
     }
 
-    /// What `text_bytes` becomes when a topic's part of it changes, if there is room for that.
-    pub(super) fn text_bytes_after(&self, before: usize, after: usize) -> Result<usize, Refusal> {
-        let total = self.text_bytes - before + after;
-        if after > before && total > CONFIG_TEXT_BYTES_MAX { Err(Refusal::ConfigsFull) } else { Ok(total) }
+    fn resize(&mut self, owner: Option<UserId>, before: Footprint, after: Footprint) {
+        self.bytes.resize(owner, before.bytes, after.bytes);
+        self.text_bytes.resize(owner, before.text_bytes, after.text_bytes);
+    }
+
+    /// Whether a topic of this owner may change its size.
+    pub(super) fn check_room(&self, owner: Option<UserId>, before: Footprint, after: Footprint) -> Result<(), Refusal> {
+        let text = after.text_bytes.saturating_sub(before.text_bytes);
+        if text > 0 && !self.text_bytes.has_room(owner, text, CONFIG_TEXT_BYTES_MAX) {
+            return Err(Refusal::ConfigsFull);
+        }
+        let bytes = after.bytes.saturating_sub(before.bytes);
+        if bytes > 0 && owner.is_some() && !self.bytes.has_room(owner, bytes, TOPICS_BYTES_MAX) {
+            return Err(Refusal::ShareFull);
+        }
+        Ok(())
     }
 
     /// Removes a topic that exists.
     pub(super) fn remove(&mut self, id: TopicId) -> Arc<Topic> {
         let topic = self.by_id.remove(&id).expect("the caller looked the topic up");
         self.partition_count -= topic.partitions.len();
-        self.text_bytes -= topic.configs.text_bytes();
+        self.resize(topic.owner, Footprint::of(&topic), Footprint::default());
         let mut removed = self.by_name.remove(&topic.name).is_some()
             & self.by_collision_key.remove(&topic.name.collision_key()).is_some();
         for run in topic.runs() {

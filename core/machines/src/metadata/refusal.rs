@@ -62,6 +62,10 @@ pub enum Refusal {
     #[error("a cluster has at most {} partitions", kauri_base::limits::CLUSTER_PARTITIONS_MAX)]
     TooManyPartitions,
     #[error(
+        "the topics of this user take their whole share of the metadata: delete some, or create the topic as another user"
+    )]
+    ShareFull,
+    #[error(
         "a replication factor of {asked} is not possible: {live} nodes are up, and at most {} replicas are allowed",
         kauri_base::limits::REPLICAS_MAX
     )]
@@ -134,7 +138,7 @@ pub enum Refusal {
     #[error("node {0} cannot be the successor: choose another node, which replaces no other one")]
     InvalidSuccessor(NodeId),
     #[error(
-        "the lists of throttled replicas and message.format.version of all topics take at most {} MiB: they have no effect, so delete them",
+        "the lists of throttled replicas and message.format.version of all topics take at most {} MiB, and those of one user half of it: they have no effect, so delete them",
         kauri_base::limits::CONFIG_TEXT_BYTES_MAX >> 20
     )]
     ConfigsFull,
@@ -190,7 +194,9 @@ impl Refusal {
             // Admin clients retry after this one.
             Self::OutdatedPlan => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
-            Self::NeedsLevel(_) | Self::InvalidSuccessor(_) | Self::ConfigsFull => ErrorCode::PolicyViolation,
+            Self::NeedsLevel(_) | Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::ShareFull => {
+                ErrorCode::PolicyViolation
+            }
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -300,6 +306,7 @@ impl Refusal {
             Self::NeedsLevel(level) => out.put(&[44, level.0]),
             Self::InvalidSuccessor(node) => put_node(out, 45, *node),
             Self::ConfigsFull => out.put_u8(46),
+            Self::ShareFull => out.put_u8(47),
             Self::NodeLacksLevel { node, level } => {
                 put_node(out, 43, *node);
                 out.put_u8(level.0);
@@ -371,6 +378,7 @@ impl Refusal {
             44 => Self::NeedsLevel(FeatureLevel(from.u8()?)),
             45 => Self::InvalidSuccessor(NodeId(from.i32()?)),
             46 => Self::ConfigsFull,
+            47 => Self::ShareFull,
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -433,6 +441,7 @@ mod tests {
             Refusal::NeedsLevel(FeatureLevel(2)),
             Refusal::InvalidSuccessor(node),
             Refusal::ConfigsFull,
+            Refusal::ShareFull,
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let mut bytes = Vec::new();

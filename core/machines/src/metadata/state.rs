@@ -298,7 +298,7 @@ impl StateMachine for MetadataState {
         self.image.security.encode(out);
         out.put_count(self.image.topics.by_id.len());
         for topic in self.image.topics.by_id.values() {
-            topic.encode(out);
+            topic.encode(self.image.level, out);
         }
         out.put_count(self.image.deleted.0.len());
         for (first, last) in &self.image.deleted.0 {
@@ -325,7 +325,7 @@ impl StateMachine for MetadataState {
         let defaults = dynamic_configs.topic_defaults();
         let mut topics = Topics::default();
         for _ in 0..from.count(34)? {
-            let mut topic = Topic::decode(from)?;
+            let mut topic = Topic::decode(from, level)?;
             topic.configs.inherit(&defaults);
             let ascends = topic.partitions.is_sorted_by(|one, next| one.group < next.group);
             let taken = topics.by_id.contains_key(&topic.id)

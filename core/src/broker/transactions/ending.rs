@@ -197,7 +197,8 @@ impl Broker {
         } else {
             self.coordinator_leader::<GroupsState>(group).ok_or(ErrorCode::NotCoordinator)?;
             self.check_coordinator_room(group)?;
-            let command = GroupCommand { group: GroupName::new(""), action: GroupAction::EndTransaction(marker) };
+            let command =
+                GroupCommand { group: GroupName::new(""), user: None, action: GroupAction::EndTransaction(marker) };
             self.submit_for::<GroupsState>(group, &command, caller);
         }
         Ok(())

@@ -20,7 +20,7 @@ use crate::{
         partition_for,
         transaction::{Action, Reply, TransactionCommand, TransactionalId, TransactionsState},
     },
-    ids::{GroupId, Term, Waiter},
+    ids::{GroupId, Term, UserId, Waiter},
     limits::{TRANSACTION_WAIT, TRANSACTION_WAITING_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX},
     participant::ProducerIdentity,
     time::{Monotonic, Now},
@@ -30,7 +30,7 @@ use crate::{
 #[derive(Debug)]
 pub(in crate::broker) enum Write {
     Batch(Proposal),
-    Offsets { group: GroupName, commit: CommitOffsets, waiter: Waiter },
+    Offsets { user: Option<UserId>, group: GroupName, commit: CommitOffsets, waiter: Waiter },
 }
 
 /// A participant and a producer.
@@ -92,10 +92,10 @@ impl Broker {
         now: Now,
         (id, version): (&str, u8),
         writer: Writer,
-        (group, commit): (GroupName, CommitOffsets),
+        (user, group, commit): (Option<UserId>, GroupName, CommitOffsets),
         waiter: Waiter,
     ) {
-        self.write_in_transaction(now, (id, version), writer, Write::Offsets { group, commit, waiter });
+        self.write_in_transaction(now, (id, version), writer, Write::Offsets { user, group, commit, waiter });
     }
 
     /// A leader begins to serve. It asks the coordinator before it adds to a transaction that is open already.
@@ -196,9 +196,9 @@ impl Broker {
     fn propose_write(&mut self, (group, producer): Writer, tag: TransactionTag, write: Write) {
         match write {
             Write::Batch(proposal) => self.queue_proposal(group, Proposal { transaction: Some(tag), ..proposal }),
-            Write::Offsets { group: name, commit, waiter } if self.coordinators.leads(group) => {
+            Write::Offsets { user, group: name, commit, waiter } if self.coordinators.leads(group) => {
                 let action = GroupAction::CommitInTransaction(CommitInTransaction { producer, tag, commit });
-                self.submit::<GroupsState>(group, &GroupCommand { group: name, action }, waiter);
+                self.submit::<GroupsState>(group, &GroupCommand { group: name, user, action }, waiter);
             }
             write @ Write::Offsets { .. } => self.fail_write(write, ErrorCode::NotLeaderOrFollower),
         }

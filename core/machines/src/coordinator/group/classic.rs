@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::PartitionIndex,
+    ids::{FeatureLevel, PartitionIndex, UserId},
     time::Wall,
 };
 
@@ -33,6 +33,8 @@ pub struct ClassicGroup {
     pub(super) offsets: Offsets,
     /// Since when it has had no members; the beginning of time if it never had any.
     pub(super) empty_since: Wall,
+    /// The first user who joined it or committed for it. It counts for that user's share of the coordinator.
+    pub(super) owner: Option<UserId>,
 }
 
 impl Default for ClassicGroup {
@@ -46,6 +48,7 @@ impl Default for ClassicGroup {
             members: BTreeMap::new(),
             offsets: Offsets::default(),
             empty_since: Wall(0),
+            owner: None,
         }
     }
 }
@@ -392,7 +395,7 @@ impl ClassicGroup {
     pub(super) fn bytes_beside_offsets(&self) -> usize {
         let mut out = Vec::new();
         self.encode_members(&mut out);
-        out.len() + 4 + 8
+        out.len() + 4 + 8 + self.owner.map_or(0, |_| 9)
     }
 
     /// Everything before the offsets.
@@ -409,13 +412,14 @@ impl ClassicGroup {
         }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
         self.encode_members(out);
         self.offsets.encode(out);
         out.put_i64(self.empty_since.0);
+        UserId::encode_owner(self.owner, level, out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let group = Self {
             phase: Phase::decode(from)?,
             generation: from.i32()?,
@@ -428,6 +432,7 @@ impl ClassicGroup {
                 .collect(),
             offsets: Offsets::decode(from)?,
             empty_since: Wall(from.i64()?),
+            owner: UserId::decode_owner(from, level)?,
         };
         group.check().map_err(CodecError::Value)?;
         Ok(group)

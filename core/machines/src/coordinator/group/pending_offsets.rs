@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    limits::{GROUPS_BYTES_MAX, PRODUCER_ID_EXPIRATION},
+    ids::{FeatureLevel, UserId},
+    limits::{GROUPS_BYTES_MAX, OPEN_TRANSACTIONS_MAX, PRODUCER_ID_EXPIRATION},
+    shares::Shares,
     time::Wall,
 };
 use kauri_protocol::ErrorCode;
@@ -14,23 +16,42 @@ use kauri_protocol::ErrorCode;
 use super::{names::GroupName, offsets::Offsets, reply::Refusal};
 use crate::participant::{Marker, OpenTransaction, Participant, Transactions};
 
-type ByGroup = BTreeMap<GroupName, Offsets>;
+/// What all pending offsets may take in an image.
+const BYTES_MAX: usize = GROUPS_BYTES_MAX / 4;
+/// What an open transaction counts for beside its offsets, so that one user cannot open all that a coordinator takes.
+const TRANSACTION_WEIGHT: usize = BYTES_MAX / OPEN_TRANSACTIONS_MAX;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingOffsets {
-    transactions: Transactions<ByGroup>,
+    transactions: Transactions<Sent>,
     /// What the offsets take in an image.
     bytes: usize,
+    /// The same with [`TRANSACTION_WEIGHT`].
+    weights: Shares,
 }
 
-fn size_of(groups: &ByGroup) -> usize {
-    groups.iter().map(|(name, offsets)| 6 + name.as_str().len() + offsets.bytes()).sum()
+/// The offsets of one transaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sent {
+    /// Who sent the first of them.
+    pub(super) owner: Option<UserId>,
+    pub(super) groups: BTreeMap<GroupName, Offsets>,
+}
+
+impl Sent {
+    fn bytes(&self) -> usize {
+        self.groups.iter().map(|(name, offsets)| 6 + name.as_str().len() + offsets.bytes()).sum()
+    }
+
+    fn weight(&self) -> usize {
+        TRANSACTION_WEIGHT + self.bytes()
+    }
 }
 
 impl PendingOffsets {
     /// What each open transaction has sent for a consumer group.
     pub fn of<'a>(&'a self, group: &GroupName) -> Vec<&'a Offsets> {
-        self.transactions.iter().filter_map(|open| open.written.get(group)).collect()
+        self.transactions.iter().filter_map(|open| open.written.groups.get(group)).collect()
     }
 
     pub fn bytes(&self) -> usize {
@@ -41,11 +62,11 @@ impl PendingOffsets {
         &self.transactions
     }
 
-    pub(super) fn check(&self, transaction: &OpenTransaction<()>) -> Result<(), Refusal> {
+    pub(super) fn check(&self, transaction: &OpenTransaction<()>, user: Option<UserId>) -> Result<(), Refusal> {
         if self.transactions.is_fenced(transaction.producer) {
             return Err(Refusal::Transaction(ErrorCode::InvalidProducerEpoch));
         }
-        if self.bytes() >= GROUPS_BYTES_MAX / 4 {
+        if self.bytes >= BYTES_MAX || user.is_some() && !self.weights.has_room(user, 0, BYTES_MAX) {
             return Err(Refusal::Transaction(ErrorCode::CoordinatorLoadInProgress));
         }
         self.transactions.admit(transaction.producer.id, transaction.tag.number).map_err(Refusal::Transaction)
@@ -55,47 +76,58 @@ impl PendingOffsets {
     pub(super) fn write(
         &mut self,
         transaction: &OpenTransaction<()>,
+        user: Option<UserId>,
         group: &GroupName,
         write: impl FnOnce(&mut Offsets),
     ) {
         let OpenTransaction { producer, tag, since, .. } = *transaction;
-        let groups = self.transactions.write(OpenTransaction { producer, tag, since, written: ByGroup::new() });
-        self.bytes -= size_of(groups);
-        write(groups.entry(group.clone()).or_default());
-        self.bytes += size_of(groups);
+        let weight = self.transactions.get(producer.id).map_or(0, |open| open.written.weight());
+        let written = Sent { owner: user, ..Sent::default() };
+        let sent = self.transactions.write(OpenTransaction { producer, tag, since, written });
+        self.bytes -= sent.bytes();
+        write(sent.groups.entry(group.clone()).or_default());
+        self.bytes += sent.bytes();
+        self.weights.resize(sent.owner, weight, sent.weight());
     }
 
     /// Returns the offsets that the marker commits.
-    pub(super) fn end(&mut self, marker: Marker, now: Wall) -> ByGroup {
+    pub(super) fn end(&mut self, marker: Marker, now: Wall) -> Sent {
         self.transactions.forget_markers(Wall(now.0.saturating_sub(PRODUCER_ID_EXPIRATION.as_millis() as i64)));
-        let groups = self.transactions.end(marker, now).unwrap_or_default();
-        self.bytes -= size_of(&groups);
-        if marker.is_commit || planted!(AbortCommitsOffsets) { groups } else { ByGroup::new() }
+        let Some(sent) = self.transactions.end(marker, now) else { return Sent::default() };
+        self.bytes -= sent.bytes();
+        self.weights.resize(sent.owner, sent.weight(), 0);
+        if marker.is_commit || planted!(AbortCommitsOffsets) { sent } else { Sent::default() }
     }
 
     pub(super) fn forget_group(&mut self, group: &GroupName) {
-        for groups in self.transactions.written_mut() {
-            self.bytes -= size_of(groups);
-            groups.remove(group);
-            self.bytes += size_of(groups);
+        for sent in self.transactions.written_mut() {
+            let before = sent.bytes();
+            sent.groups.remove(group);
+            self.bytes -= before - sent.bytes();
+            self.weights.resize(sent.owner, before, sent.bytes());
         }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.transactions.encode(out, |groups, out| {
-            out.put_count(groups.len());
-            for (name, offsets) in groups {
+    pub(super) fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
+        self.transactions.encode(out, |sent, out| {
+            out.put_count(sent.groups.len());
+            for (name, offsets) in &sent.groups {
                 name.encode(out);
                 offsets.encode(out);
             }
+            UserId::encode_owner(sent.owner, level, out);
         });
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let transactions = Transactions::decode(from, |from| {
             let groups = from.list(6, |from| Ok((GroupName::decode(from)?, Offsets::decode(from)?)))?;
-            Ok(ByGroup::from_iter(groups))
+            Ok(Sent { groups: groups.into_iter().collect(), owner: UserId::decode_owner(from, level)? })
         })?;
-        Ok(Self { bytes: transactions.iter().map(|open| size_of(&open.written)).sum(), transactions })
+        Ok(Self {
+            bytes: transactions.iter().map(|open| open.written.bytes()).sum(),
+            weights: transactions.iter().map(|open| (open.written.owner, open.written.weight())).collect(),
+            transactions,
+        })
     }
 }

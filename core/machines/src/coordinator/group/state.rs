@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, GroupId, PartitionIndex},
+    ids::{FeatureLevel, GroupId, PartitionIndex, UserId},
+    limits::{GROUPS_BYTES_HARD_MAX, GROUPS_BYTES_MAX},
+    shares::Shares,
     time::Wall,
 };
 use kauri_replication::command::{Entry, StateMachine};
@@ -30,7 +32,7 @@ pub struct GroupsState {
     /// members commit must not look old to the next one. A fast clock only makes offsets stay longer.
     time: Wall,
     /// What the groups take in an image.
-    bytes: usize,
+    bytes: Shares,
     pub(super) pending: PendingOffsets,
 }
 
@@ -40,6 +42,8 @@ pub struct WatchGroup(pub GroupName);
 
 /// Offsets that one command takes out: each names its topic, and an entry has a limit.
 const EXPIRED_AT_ONCE: usize = 1000;
+/// Known members and offsets may grow until their owner holds this many times the free room: three quarters of it all.
+const GROWTH_FACTOR: usize = 3;
 
 impl GroupsState {
     pub fn get(&self, name: &GroupName) -> Option<&ClassicGroup> {
@@ -48,25 +52,46 @@ impl GroupsState {
 
     /// What all groups take in an image, which has to fit into a transfer.
     pub fn bytes(&self) -> usize {
-        self.bytes + self.pending.bytes()
+        self.bytes.total() + self.pending.bytes()
+    }
+
+    /// Whether a group gets no new members and offsets from this user. The leader asks before it proposes.
+    pub fn is_full(&self, name: &GroupName, user: Option<UserId>) -> bool {
+        match self.owner(name, user) {
+            None => self.bytes() >= GROUPS_BYTES_MAX,
+            owner => !self.bytes.has_room(owner, 0, self.capacity()),
+        }
+    }
+
+    /// Whether a group may grow at apply. The leader's check does not see the commands in flight, and a state that is too large
+    /// for a snapshot cannot be replicated any more.
+    pub(super) fn may_grow(&self, name: &GroupName, user: Option<UserId>, bytes: usize) -> bool {
+        self.bytes.has_room_times(GROWTH_FACTOR, self.owner(name, user), bytes, self.capacity())
+    }
+
+    fn capacity(&self) -> usize {
+        GROUPS_BYTES_HARD_MAX.saturating_sub(self.pending.bytes())
+    }
+
+    /// Who owns the group after this user has written to it.
+    pub(super) fn owner(&self, name: &GroupName, user: Option<UserId>) -> Option<UserId> {
+        self.groups.get(name).and_then(|group| group.owner).or(user)
     }
 
     pub fn pending(&self) -> &PendingOffsets {
         &self.pending
     }
 
-    /// What a group takes in an image, or only its offsets.
-    pub(super) fn size_of(&self, name: &GroupName, only_offsets: bool) -> usize {
-        let Some(group) = self.groups.get(name) else { return 0 };
-        if only_offsets {
-            return group.offsets.bytes();
-        }
-        2 + name.as_str().len() + group.bytes_beside_offsets() + group.offsets.bytes()
+    /// The owner of a group, and what the group takes in an image, or only its offsets.
+    pub(super) fn size_of(&self, name: &GroupName, only_offsets: bool) -> (Option<UserId>, usize) {
+        let Some(group) = self.groups.get(name) else { return (None, 0) };
+        let beside = if only_offsets { 0 } else { 2 + name.as_str().len() + group.bytes_beside_offsets() };
+        (group.owner, beside + group.offsets.bytes())
     }
 
-    /// A group that took `before` takes `now`.
-    pub(super) fn resized(&mut self, before: usize, now: usize) {
-        self.bytes = self.bytes - before + now;
+    /// Takes two results of [`GroupsState::size_of`].
+    pub(super) fn resized(&mut self, before: (Option<UserId>, usize), now: (Option<UserId>, usize)) {
+        self.bytes.replace(before, now);
     }
 
     /// By name.
@@ -81,7 +106,7 @@ impl GroupsState {
         for (name, group) in &self.groups {
             let mut expire = |seen: &[Seen], unless_changed: Option<Unchanged>| {
                 let action = Action::ExpireOffsets(ExpireOffsets { seen: seen.to_vec(), unless_changed });
-                commands.push(GroupCommand { group: name.clone(), action });
+                commands.push(GroupCommand { group: name.clone(), user: None, action });
             };
             let seen = |(topic, partition, committed): (&str, PartitionIndex, &Committed)| Seen {
                 topic: topic.into(),
@@ -105,8 +130,10 @@ impl GroupsState {
         self.groups.get_mut(name)
     }
 
-    pub(super) fn group_or_new(&mut self, name: &GroupName) -> &mut ClassicGroup {
-        self.groups.entry(name.clone()).or_default()
+    pub(super) fn group_or_new(&mut self, name: &GroupName, user: Option<UserId>) -> &mut ClassicGroup {
+        let group = self.groups.entry(name.clone()).or_default();
+        group.owner = group.owner.or(user);
+        group
     }
 
     pub(super) fn remove(&mut self, name: &GroupName) {
@@ -133,7 +160,8 @@ impl StateMachine for GroupsState {
         self.time = self.time.max(entry.header.stamp);
         for (token, command) in batch::commands::<GroupCommand>(entry) {
             let waiter = Waiter { origin: entry.header.origin, term: entry.term, token };
-            command.apply(self, ApplyContext { index: entry.index, now: self.time, waiter }, out);
+            let at = ApplyContext { index: entry.index, now: self.time, waiter, user: command.user };
+            command.apply(self, at, out);
         }
     }
 
@@ -145,24 +173,25 @@ impl StateMachine for GroupsState {
         out.put_count(self.groups.len());
         for (name, group) in &self.groups {
             name.encode(out);
-            group.encode(out);
+            group.encode(self.level, out);
         }
         out.put_i64(self.time.0);
-        self.pending.encode(out);
+        self.pending.encode(self.level, out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let groups =
-            from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
+        let groups = from.list(2 + ClassicGroup::BYTES_MIN, |from| {
+            Ok((GroupName::decode(from)?, ClassicGroup::decode(from, level)?))
+        })?;
         let time = Wall(from.i64()?);
         let mut state = Self {
             level,
             groups: groups.into_iter().collect(),
             time,
-            bytes: 0,
-            pending: PendingOffsets::decode(from)?,
+            bytes: Shares::default(),
+            pending: PendingOffsets::decode(from, level)?,
         };
-        state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).sum();
+        state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).collect();
         Ok(state)
     }
 }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use kauri_base::{
+    ids::UserId,
     limits::GROUP_IDS_GIVEN_MAX,
     time::{Monotonic, earliest},
 };
@@ -25,6 +26,8 @@ use super::{
 
 /// A command that was asked for and is not applied is asked for again after this.
 const REPEAT: Duration = Duration::from_secs(1);
+/// An id that was given out counts once more for so many bytes of its group's name, which it keeps in memory.
+const NAME_BYTES_PER_ID: usize = 256;
 
 #[derive(Debug)]
 pub struct Timers {
@@ -48,6 +51,8 @@ struct Timer {
     waited: BTreeSet<MemberId>,
     /// Ids that were given out and not used, until when they are good (KIP-394). A generation waits for them.
     given: BTreeMap<MemberId, Monotonic>,
+    /// Who got the last of them.
+    given_to: Option<UserId>,
 }
 
 impl Timers {
@@ -67,19 +72,45 @@ impl Timers {
     }
 
     /// A client shall join with this id, and has `time` for it. `false`: too many have one and do not join.
-    pub fn give_id(&mut self, now: Monotonic, group: &GroupName, member: MemberId, time: Duration) -> bool {
-        if self.groups.values().map(|timer| timer.given.len()).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
-            // The group that holds most loses one, so that it keeps no other group out. Its client asks for another id.
-            let own = self.groups.get(group).map_or(0, |timer| timer.given.len());
-            let largest = self.groups.values_mut().max_by_key(|timer| timer.given.len());
-            if largest.filter(|timer| timer.given.len() > own).and_then(|timer| timer.given.pop_first()).is_none() {
-                return false;
-            }
+    pub fn give_id(
+        &mut self,
+        now: Monotonic,
+        user: Option<UserId>,
+        group: &GroupName,
+        member: MemberId,
+        time: Duration,
+    ) -> bool {
+        while self.given().map(|(.., weight)| weight).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
+            let Some(loser) = self.holds_most(user, group) else { return false };
+            // Its client asks for another id.
+            let mut timer = self.take(&loser).expect("it holds ids");
+            timer.given.pop_first();
+            self.set(&loser, now, timer);
         }
         let mut timer = self.take(group).unwrap_or_default();
         timer.given.insert(member, now + time);
+        timer.given_to = user;
         self.set(group, now, timer);
         true
+    }
+
+    /// The groups that hold ids, who got those, and how much they count.
+    fn given(&self) -> impl Iterator<Item = (&GroupName, Option<UserId>, usize)> {
+        let holding = self.groups.iter().filter(|(_, timer)| !timer.given.is_empty());
+        holding.map(|(name, timer)| {
+            (name, timer.given_to, timer.given.len() * (1 + name.as_str().len() / NAME_BYTES_PER_ID))
+        })
+    }
+
+    /// Of the user who holds most ids, the group that holds most; `None` if that is the one that asks. So neither a user nor a
+    /// group keeps others out.
+    fn holds_most(&self, user: Option<UserId>, group: &GroupName) -> Option<GroupName> {
+        let mut by_user = BTreeMap::new();
+        self.given().for_each(|(_, user, weight)| *by_user.entry(user).or_insert(0) += weight);
+        let (most, _) = by_user.into_iter().max_by_key(|(other, weight)| (*weight, *other == user))?;
+        let of_user = self.given().filter(|(_, user, _)| *user == most);
+        let (name, ..) = of_user.max_by_key(|(name, _, weight)| (*weight, *name == group))?;
+        (name != group).then(|| name.clone())
     }
 
     /// Whether the id was given out, and nobody has joined with it.
@@ -109,7 +140,7 @@ impl Timers {
             timer.given.retain(|_, until| *until > now);
             let due = match state.get(&name) {
                 Some(group) => timer.look(now, self.initial_delay, group, |action| {
-                    out.push(GroupCommand { group: name.clone(), action });
+                    out.push(GroupCommand { group: name.clone(), user: None, action });
                 }),
                 // It has no member yet, or none any more.
                 None => timer.given.values().min().copied(),

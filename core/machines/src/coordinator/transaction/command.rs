@@ -2,7 +2,7 @@
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, LogIndex, ProducerId},
+    ids::{GroupId, LogIndex, ProducerId, UserId},
 };
 use kauri_protocol::ErrorCode;
 
@@ -20,8 +20,8 @@ pub struct TransactionCommand {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// A producer starts, or continues from `expected` after an error. It aborts an open transaction. A new id starts with
-    /// `spare`, whose epoch is 0 except in simulations.
-    Init { expected: Option<ProducerIdentity>, timeout_ms: u32, spare: ProducerIdentity },
+    /// `spare`, whose epoch is 0 except in simulations. The first `user` becomes the id's owner.
+    Init { expected: Option<ProducerIdentity>, timeout_ms: u32, spare: ProducerIdentity, user: Option<UserId> },
     /// Opens a transaction if there is none, and adds participants to it. Without `adds` it only checks that they are in it.
     Join { producer: ProducerIdentity, participants: Vec<GroupId>, adds: bool },
     /// With `spare` it also raises the epoch (version 2 of transactions).
@@ -59,7 +59,7 @@ pub enum Refusal {
     Ending,
     #[error("the transaction is not open, lacks the partition, or ended the other way")]
     InvalidState,
-    #[error("the coordinator holds as many transactional ids as it may")]
+    #[error("the coordinator holds as many transactional ids as it may, in all or of this user")]
     Full,
 }
 
@@ -79,11 +79,12 @@ impl Command for TransactionCommand {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_text(&self.id);
         match &self.action {
-            Action::Init { expected, timeout_ms, spare } => {
-                out.put_u8(1);
+            Action::Init { expected, timeout_ms, spare, user } => {
+                out.put_u8(if user.is_some() { 8 } else { 1 });
                 out.put_option(expected.as_ref(), ProducerIdentity::encode);
                 out.put_u32(*timeout_ms);
                 spare.encode(out);
+                user.iter().for_each(|user| out.put_u64(user.0));
             }
             Action::Join { producer, participants, adds } => {
                 out.put_u8(2);
@@ -122,10 +123,11 @@ impl Command for TransactionCommand {
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let id = from.text()?.into();
         let action = match from.u8()? {
-            1 => Action::Init {
+            kind @ (1 | 8) => Action::Init {
                 expected: from.option(ProducerIdentity::decode)?,
                 timeout_ms: from.u32()?,
                 spare: ProducerIdentity::decode(from)?,
+                user: if kind == 8 { Some(UserId(from.u64()?)) } else { None },
             },
             2 => Action::Join {
                 producer: ProducerIdentity::decode(from)?,

@@ -1,13 +1,15 @@
 //! The transactional ids of one partition of `__transaction_state`.
 //!
 //! Invariant: the image stays within [`TRANSACTIONS_BYTES_MAX`], and new ids cannot use up the room that known ones need.
+//! Neither can one user use up the room of the others: see [`Shares`].
 
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, LeaderEpoch, ProducerId},
+    ids::{FeatureLevel, LeaderEpoch, ProducerId, UserId},
     limits::TRANSACTIONS_BYTES_MAX,
+    shares::Shares,
     time::Wall,
 };
 use kauri_replication::command::{ApplyOutput, Entry, Response, StateMachine, WaiterToken};
@@ -21,7 +23,7 @@ pub struct TransactionsState {
     ids: BTreeMap<TransactionalId, Transaction>,
     /// The latest stamp of any entry. A leader with a slow clock must not make ids look old to the next one.
     time: Wall,
-    bytes: usize,
+    bytes: Shares,
 }
 
 /// What the leader has to do for an id.
@@ -59,23 +61,30 @@ impl TransactionsState {
         self.iter().find(|(_, known)| known.has_producer(producer)).map(|(id, _)| id.clone())
     }
 
-    fn size_of(&self, id: &str) -> usize {
-        self.get(id).map_or(0, |known| id.len() + Transaction::BYTES + 8 * known.participants.len())
+    fn size_of(&self, id: &str) -> (Option<UserId>, usize) {
+        let Some(known) = self.get(id) else { return (None, 0) };
+        (known.owner, id.len() + Transaction::BYTES + known.owner.map_or(0, |_| 9) + 8 * known.participants.len())
     }
 
     fn decide(&mut self, id: &TransactionalId, action: Action, entry: &Entry) -> Result<Reply, Refusal> {
         let term = LeaderEpoch::from_term(entry.term).0;
         let Some(known) = self.ids.get_mut(id) else {
-            let Action::Init { timeout_ms, spare, .. } = action else { return Err(Refusal::UnknownProducer) };
-            if self.bytes >= TRANSACTIONS_BYTES_MAX / 3 * 2 {
+            let Action::Init { timeout_ms, spare, user, .. } = action else { return Err(Refusal::UnknownProducer) };
+            if !self.bytes.has_room(user, 1, TRANSACTIONS_BYTES_MAX / 3 * 2) {
                 return Err(Refusal::Full);
             }
             let new = self.ids.entry(id.clone()).or_insert(Transaction::new(spare, timeout_ms));
+            new.owner = user;
             return Ok(Reply::Producer(new.producer));
         };
         match action {
-            Action::Init { expected, timeout_ms, spare } => return known.init(expected, timeout_ms, spare.id, term),
-            Action::Join { adds: true, .. } if self.bytes >= TRANSACTIONS_BYTES_MAX => return Err(Refusal::Full),
+            Action::Init { expected, timeout_ms, spare, user } => {
+                known.owner = known.owner.or(user);
+                return known.init(expected, timeout_ms, spare.id, term);
+            }
+            Action::Join { adds: true, .. } if !self.bytes.has_room(known.owner, 1, TRANSACTIONS_BYTES_MAX) => {
+                return Err(Refusal::Full);
+            }
             Action::Join { producer, participants, adds } => {
                 return known.join(producer, &participants, adds, entry.header.stamp);
             }
@@ -112,7 +121,7 @@ impl TransactionsState {
         };
         let (bytes, phase) = (self.size_of(&id), self.get(&id).map(|known| known.phase));
         let result = self.decide(&id, command.action, entry);
-        self.bytes = self.bytes - bytes + self.size_of(&id);
+        self.bytes.replace(bytes, self.size_of(&id));
         if let Some(known) = self.ids.get_mut(&id) {
             let has_moved = phase != Some(known.phase);
             if has_moved || result.is_ok() {
@@ -161,15 +170,16 @@ impl StateMachine for TransactionsState {
         out.put_count(self.ids.len());
         for (id, known) in &self.ids {
             out.put_text(id);
-            known.encode(out);
+            known.encode(self.level, out);
         }
         out.put_i64(self.time.0);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let ids = from.list(62, |from| Ok((from.text()?.into(), Transaction::decode(from)?)))?;
-        let mut state = Self { level, ids: ids.into_iter().collect(), time: Wall(from.i64()?), bytes: 0 };
-        state.bytes = state.ids.keys().map(|id| state.size_of(id)).sum();
+        let ids = from.list(62, |from| Ok((from.text()?.into(), Transaction::decode(from, level)?)))?;
+        let mut state =
+            Self { level, ids: ids.into_iter().collect(), time: Wall(from.i64()?), bytes: Shares::default() };
+        state.bytes = state.ids.keys().map(|id| state.size_of(id)).collect();
         Ok(state)
     }
 }

@@ -54,7 +54,12 @@ impl Log {
     }
 
     fn init(&mut self, expected: Option<ProducerIdentity>) -> Result<Reply, Refusal> {
-        self.apply(Action::Init { expected, timeout_ms: 1000, spare: ProducerIdentity::new(self.spare().0, 0) })
+        self.apply(Action::Init {
+            expected,
+            timeout_ms: 1000,
+            spare: ProducerIdentity::new(self.spare().0, 0),
+            user: None,
+        })
     }
 
     fn join(&mut self, producer: ProducerIdentity) -> Result<Reply, Refusal> {

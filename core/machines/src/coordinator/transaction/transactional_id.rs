@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, LogIndex, ProducerEpoch, ProducerId},
+    ids::{FeatureLevel, GroupId, LogIndex, ProducerEpoch, ProducerId, UserId},
     time::Wall,
 };
 
@@ -44,6 +44,8 @@ pub struct Transaction {
     pub started: Wall,
     /// The last command that changed the id.
     pub(super) changed: (LogIndex, Wall),
+    /// The id counts for this user's share of the coordinator.
+    pub(super) owner: Option<UserId>,
 }
 
 impl Phase {
@@ -73,7 +75,7 @@ impl Phase {
 }
 
 impl Transaction {
-    /// In an image, at most, without the id's text and the participants.
+    /// In an image, at most, without the id's text, its owner and the participants.
     pub(super) const BYTES: usize = 96;
 
     pub(super) fn new(producer: ProducerIdentity, timeout_ms: u32) -> Self {
@@ -87,6 +89,7 @@ impl Transaction {
             participants: BTreeSet::new(),
             started: Wall(0),
             changed: Default::default(),
+            owner: None,
         }
     }
 
@@ -256,7 +259,7 @@ impl Transaction {
         Reply::Producer(self.producer)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
         self.producer.encode(out);
         out.put_option(self.previous.as_ref(), ProducerIdentity::encode);
         out.put_u32(self.timeout_ms);
@@ -276,9 +279,10 @@ impl Transaction {
         out.put_i64(self.started.0);
         out.put_u64(self.changed.0.0);
         out.put_i64(self.changed.1.0);
+        UserId::encode_owner(self.owner, level, out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         Ok(Self {
             producer: ProducerIdentity::decode(from)?,
             previous: from.option(ProducerIdentity::decode)?,
@@ -295,6 +299,7 @@ impl Transaction {
             participants: from.list(8, |from| from.u64().map(GroupId))?.into_iter().collect(),
             started: Wall(from.i64()?),
             changed: (LogIndex(from.u64()?), Wall(from.i64()?)),
+            owner: UserId::decode_owner(from, level)?,
         })
     }
 }

@@ -81,6 +81,7 @@ impl Cluster {
             partitions: place(self.image(), demand, number.into()).unwrap(),
             chosen: demand.chosen(),
             configs: Vec::new(),
+            owner: None,
         };
         self.apply(MetadataCommand::CreateTopic(command)).unwrap();
     }

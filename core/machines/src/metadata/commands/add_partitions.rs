@@ -12,7 +12,7 @@ use super::{
     MetadataOutcome,
     create_topic::{decode_nodes, encode_nodes},
 };
-use crate::metadata::{refusal::Refusal, state::MetadataState};
+use crate::metadata::{image::Footprint, refusal::Refusal, state::MetadataState};
 
 /// By id, as in [`super::DeleteTopic`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +60,8 @@ impl AddPartitions {
         if image.topics.partition_count + self.partitions.len() > CLUSTER_PARTITIONS_MAX {
             return Err(Refusal::TooManyPartitions);
         }
+        let grown = Footprint::new(&topic.name, &topic.configs, count + self.partitions.len());
+        image.topics.check_room(topic.owner, Footprint::of(topic), grown)?;
         state.check_nodes(&self.partitions, topic.partitions[0].replicas.len(), self.are_pinned)
     }
 

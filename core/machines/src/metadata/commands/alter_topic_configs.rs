@@ -9,7 +9,7 @@ use kauri_base::{
 
 use super::MetadataOutcome;
 use crate::metadata::{
-    config_change::ConfigChange, refusal::Refusal, state::MetadataState, topic_config::TopicConfigs,
+    config_change::ConfigChange, image::Footprint, refusal::Refusal, state::MetadataState, topic_config::TopicConfigs,
 };
 
 /// By id, as in [`super::DeleteTopic`].
@@ -42,13 +42,13 @@ impl AlterTopicConfigs {
         let known = state.image.topic(self.topic).ok_or(Refusal::UnknownTopic(self.topic))?;
         let configs = self.outcome(&known.configs)?;
         if configs != known.configs {
-            let text_bytes = state.image.topics.text_bytes_after(known.configs.text_bytes(), configs.text_bytes())?;
+            let changed = Footprint::new(&known.name, &configs, known.partitions.len());
+            state.image.topics.check_room(known.owner, Footprint::of(known), changed)?;
             let topics = Arc::make_mut(&mut state.image.topics);
-            topics.text_bytes = text_bytes;
-            let topic = topics.by_id.get_mut(&self.topic).expect("it was just looked up");
-            let topic = Arc::make_mut(topic);
-            topic.configs = configs;
-            topic.configs_version = version;
+            let mut topic = topics.remove(self.topic);
+            let own = Arc::make_mut(&mut topic);
+            (own.configs, own.configs_version) = (configs, version);
+            topics.insert(topic);
             state.image.version = version;
         }
         Ok(MetadataOutcome::ConfigsAltered)

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, MachineKind, NodeId, TopicId},
+    ids::{ImageVersion, MachineKind, NodeId, TopicId, UserId},
     limits::{CLUSTER_PARTITIONS_MAX, TOPIC_PARTITIONS_MAX},
 };
 
 use super::MetadataOutcome;
 use crate::metadata::{
+    image::Footprint,
     partition::{decode_node_ids, encode_node_ids},
     refusal::Refusal,
     state::MetadataState,
@@ -28,6 +29,8 @@ pub struct CreateTopic {
     pub partitions: Vec<Vec<NodeId>>,
     pub chosen: Chosen,
     pub configs: Vec<(String, String)>,
+    /// From [`kauri_base::ids::FeatureLevel::OWNERS`] on. The command has another kind then.
+    pub owner: Option<UserId>,
 }
 
 /// What the creator of a topic said about its replicas.
@@ -50,9 +53,10 @@ impl CreateTopic {
             out.put_text(name);
             out.put_text(value);
         }
+        self.owner.iter().for_each(|owner| out.put_u64(owner.0));
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>, has_owner: bool) -> Result<Self, CodecError> {
         let name = from.text()?.to_owned();
         let topic = TopicId(from.uuid()?);
         let machine = MachineKind(from.u8()?);
@@ -60,7 +64,8 @@ impl CreateTopic {
         let chosen = [Chosen::Nothing, Chosen::Factor, Chosen::Nodes].get(usize::from(from.u8()?)).copied();
         let chosen = chosen.ok_or(CodecError::Value("the choice of replicas"))?;
         let configs = from.list(4, |from| Ok((from.text()?.to_owned(), from.text()?.to_owned())))?;
-        Ok(Self { name, topic, machine, partitions, chosen, configs })
+        let owner = if has_owner { Some(UserId(from.u64()?)) } else { None };
+        Ok(Self { name, topic, machine, partitions, chosen, configs, owner })
     }
 
     /// Everything that the state of the cluster says about this command, in Kafka's order: the name, then the
@@ -89,7 +94,8 @@ impl CreateTopic {
         state.check_nodes(&self.partitions, self.partitions[0].len(), self.chosen == Chosen::Nodes)?;
         let configs = self.configs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let configs = TopicConfigs::new(configs)?;
-        image.topics.text_bytes_after(0, configs.text_bytes())?;
+        let footprint = Footprint::new(&name, &configs, self.partitions.len());
+        image.topics.check_room(self.owner, Footprint::default(), footprint)?;
         Ok((name, configs))
     }
 
@@ -106,6 +112,7 @@ impl CreateTopic {
             configs,
             has_default_factor,
             partitions,
+            owner: self.owner,
         };
         state.insert_topic(Arc::new(topic));
         state.image.version = version;

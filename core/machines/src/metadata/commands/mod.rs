@@ -132,6 +132,7 @@ mod kind {
     pub(super) const REPORT_MOVES: u8 = 17;
     pub(super) const FINALIZE_LEVEL: u8 = 18;
     pub(super) const SET_SUCCESSOR: u8 = 19;
+    pub(super) const CREATE_OWNED_TOPIC: u8 = 20;
 }
 
 impl MetadataCommand {
@@ -140,7 +141,8 @@ impl MetadataCommand {
         match self {
             Self::FormCluster(_) => kind::FORM_CLUSTER,
             Self::RegisterNode(_) => kind::REGISTER_NODE,
-            Self::CreateTopic(_) => kind::CREATE_TOPIC,
+            Self::CreateTopic(CreateTopic { owner: None, .. }) => kind::CREATE_TOPIC,
+            Self::CreateTopic(_) => kind::CREATE_OWNED_TOPIC,
             Self::DeleteTopic(_) => kind::DELETE_TOPIC,
             Self::AllocateProducerIds(_) => kind::ALLOCATE_PRODUCER_IDS,
             Self::SetNodeLiveness(_) => kind::SET_NODE_LIVENESS,
@@ -194,7 +196,8 @@ impl MetadataCommand {
         let command = match kind {
             kind::FORM_CLUSTER => Self::FormCluster(FormCluster::decode(&mut from)?),
             kind::REGISTER_NODE => Self::RegisterNode(RegisterNode::decode(&mut from)?),
-            kind::CREATE_TOPIC => Self::CreateTopic(CreateTopic::decode(&mut from)?),
+            kind::CREATE_TOPIC => Self::CreateTopic(CreateTopic::decode(&mut from, false)?),
+            kind::CREATE_OWNED_TOPIC => Self::CreateTopic(CreateTopic::decode(&mut from, true)?),
             kind::DELETE_TOPIC => Self::DeleteTopic(DeleteTopic::decode(&mut from)?),
             kind::ALLOCATE_PRODUCER_IDS => Self::AllocateProducerIds(AllocateProducerIds::decode(&mut from)?),
             kind::SET_NODE_LIVENESS => Self::SetNodeLiveness(SetNodeLiveness::decode(&mut from)?),

@@ -74,6 +74,7 @@ fn golden_bytes() {
             partitions: vec![vec![NodeId(2), NodeId(1)]],
             chosen: Chosen::Nodes,
             configs: vec![("retention.ms".to_owned(), "-1".to_owned())],
+            owner: None,
         }),
         3,
         &[

@@ -63,6 +63,7 @@ fn create(name: &str, id: u8, partitions: &[&[i32]]) -> MetadataCommand {
         partitions: partitions.iter().map(|nodes| nodes.iter().map(|node| NodeId(*node)).collect()).collect(),
         chosen: Chosen::Factor,
         configs: Vec::new(),
+        owner: None,
     })
 }
 

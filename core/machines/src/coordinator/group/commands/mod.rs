@@ -25,8 +25,8 @@ pub use expire_sync::ExpireSync;
 pub use join::Join;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::LogIndex,
-    limits::{GROUP_MEMBERS_BYTES_MAX, GROUPS_BYTES_HARD_MAX, SMALL_FRAME_BYTES_MAX},
+    ids::{LogIndex, UserId},
+    limits::{GROUP_MEMBERS_BYTES_MAX, SMALL_FRAME_BYTES_MAX},
     time::Wall,
 };
 pub use leave::{Leave, Leaving};
@@ -44,6 +44,8 @@ use crate::{coordinator::batch::Command, participant::Marker};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCommand {
     pub group: GroupName,
+    /// Who sent it, from [`kauri_base::ids::FeatureLevel::OWNERS`] on.
+    pub user: Option<UserId>,
     pub action: Action,
 }
 
@@ -71,6 +73,7 @@ pub(super) struct ApplyContext {
     pub(super) now: Wall,
     /// Who is to be answered.
     pub(super) waiter: Waiter,
+    pub(super) user: Option<UserId>,
 }
 
 /// What is said at once; `None` if a later command answers.
@@ -89,11 +92,17 @@ mod kind {
     pub(super) const DELETE_GROUP: u8 = 10;
     pub(super) const COMMIT_IN_TRANSACTION: u8 = 11;
     pub(super) const END_TRANSACTION: u8 = 12;
+    /// The user follows, and then the kind of the command.
+    pub(super) const OF_USER: u8 = 13;
 }
 
 impl Command for GroupCommand {
     fn encode(&self, out: &mut Vec<u8>) {
         self.group.encode(out);
+        if let Some(user) = self.user {
+            out.put_u8(kind::OF_USER);
+            out.put_u64(user.0);
+        }
         match &self.action {
             Action::Join(action) => {
                 out.put_u8(kind::JOIN);
@@ -145,7 +154,11 @@ impl Command for GroupCommand {
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let group = GroupName::decode(from)?;
-        let action = match from.u8()? {
+        let (user, kind) = match from.u8()? {
+            kind::OF_USER => (Some(UserId(from.u64()?)), from.u8()?),
+            kind => (None, kind),
+        };
+        let action = match kind {
             kind::JOIN => Action::Join(Join::decode(from)?),
             kind::COMPLETE_JOIN => Action::CompleteJoin(CompleteJoin::decode(from)?),
             kind::SYNC => Action::Sync(Sync::decode(from)?),
@@ -160,7 +173,7 @@ impl Command for GroupCommand {
             kind::END_TRANSACTION => Action::EndTransaction(Marker::decode(from)?),
             _ => return Err(CodecError::Value("the kind of a command of a group")),
         };
-        Ok(Self { group, action })
+        Ok(Self { group, user, action })
     }
 }
 
@@ -173,19 +186,21 @@ impl GroupCommand {
         }
         let is_expiry = matches!(self.action, Action::ExpireOffsets(_));
         // A commit, the most frequent command by far, leaves everything else of a group as large as it was.
-        let stays = |group: &ClassicGroup| !(group.members.is_empty() && group.offsets.is_empty());
+        let stays = |group: &ClassicGroup| {
+            !(group.members.is_empty() && group.offsets.is_empty()) && (group.owner.is_some() || at.user.is_none())
+        };
         let only_offsets = matches!(self.action, Action::CommitOffsets(_)) && state.get(&group).is_some_and(stays);
         let bytes = state.size_of(&group, only_offsets);
         let had_members = state.get(&group).is_some_and(|group| !group.members.is_empty());
         let verdict = match self.action {
             Action::CommitOffsets(ref commit) | Action::CommitInTransaction(CommitInTransaction { ref commit, .. })
-                if state.bytes() >= GROUPS_BYTES_HARD_MAX && commit.enlarges(state.get(&group)) =>
+                if !state.may_grow(&group, at.user, 1) && commit.enlarges(state.get(&group)) =>
             {
                 Err(Refusal::OffsetsFull)
             }
-            ref action if !has_room(state, &group, action) => Err(Refusal::GroupFull),
-            Action::Join(action) => action.apply(state.group_or_new(&group), at, out),
-            Action::CommitOffsets(action) => action.apply(state.group_or_new(&group), at),
+            ref action if !has_room(state, &group, at.user, action) => Err(Refusal::GroupFull),
+            Action::Join(action) => action.apply(state.group_or_new(&group, at.user), at, out),
+            Action::CommitOffsets(action) => action.apply(state.group_or_new(&group, at.user), at),
             Action::CommitInTransaction(action) => action.apply(state, &group, at),
             Action::EndTransaction(marker) => {
                 transaction::end(state, marker, at.now);
@@ -219,9 +234,8 @@ impl GroupCommand {
     }
 }
 
-/// Whether the state may grow by what members say. The leader's check before it proposes does not see the commands in flight,
-/// and a state that is too large for a snapshot cannot be replicated any more.
-fn has_room(state: &GroupsState, name: &GroupName, action: &Action) -> bool {
+/// Whether the state may grow by what members say.
+fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action: &Action) -> bool {
     let (growth, group_max) = match action {
         Action::Join(join) => (join.growth(state.get(name)), GROUP_MEMBERS_BYTES_MAX),
         // A group that is as large as it may be still gets its assignments, which fit into one request.
@@ -232,7 +246,7 @@ fn has_room(state: &GroupsState, name: &GroupName, action: &Action) -> bool {
         _ => return true,
     };
     growth == 0
-        || state.bytes() + growth <= GROUPS_BYTES_HARD_MAX
+        || state.may_grow(name, user, growth)
             && state.get(name).map_or(0, ClassicGroup::bytes_beside_offsets) + growth <= group_max
 }
 

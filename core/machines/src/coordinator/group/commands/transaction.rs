@@ -10,6 +10,7 @@ use super::{ApplyContext, CommitOffsets, Verdict};
 use crate::{
     coordinator::group::{
         names::GroupName,
+        pending_offsets::Sent,
         reply::{GroupReply, Refusal},
         state::GroupsState,
     },
@@ -38,8 +39,8 @@ impl CommitInTransaction {
     pub(super) fn apply(self, state: &mut GroupsState, name: &GroupName, at: ApplyContext) -> Verdict {
         let Self { producer, tag, commit } = self;
         let transaction = OpenTransaction { producer, tag, since: at.now, written: () };
-        state.pending.check(&transaction)?;
-        let group = state.group_or_new(name);
+        state.pending.check(&transaction, at.user)?;
+        let group = state.group_or_new(name, at.user);
         // Before KIP-447 clients name no member: only the transactional id fences them.
         match &commit.member {
             _ if commit.generation < 0 && group.members.is_empty() => {}
@@ -47,15 +48,16 @@ impl CommitInTransaction {
             None if commit.generation >= 0 => return Err(Refusal::UnknownMember),
             None => {}
         }
-        state.pending.write(&transaction, name, |offsets| commit.store(offsets, at));
+        state.pending.write(&transaction, at.user, name, |offsets| commit.store(offsets, at));
         Ok(Some(GroupReply::Done))
     }
 }
 
 pub(super) fn end(state: &mut GroupsState, marker: Marker, now: Wall) {
-    for (name, pending) in state.pending.end(marker, now) {
+    let Sent { owner, groups } = state.pending.end(marker, now);
+    for (name, pending) in groups {
         let before = state.size_of(&name, false);
-        let offsets = &mut state.group_or_new(&name).offsets;
+        let offsets = &mut state.group_or_new(&name, owner).offsets;
         for (topic, partition, sent) in pending.iter() {
             if offsets.get(topic, partition).is_none_or(|known| known.committed <= sent.committed) {
                 offsets.commit(topic.into(), partition, sent.clone());

@@ -42,7 +42,7 @@ impl Coordinator {
     fn ask(&mut self, action: Action) -> u64 {
         self.index += 1;
         let mut batch = Batch::default();
-        batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), action });
+        batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), user: None, action });
         let header = CommandHeader {
             kind: ENTRY_KIND,
             origin: ReplicaId(1),
@@ -450,7 +450,10 @@ fn what_nobody_needs_goes() {
 fn the_encoding_of_version_1_is_this_for_ever() {
     let mut batch = Batch::default();
     let expire = ExpireMember { member: id("m"), active: LogIndex(9) };
-    batch.push(WaiterToken(5), &GroupCommand { group: GroupName::new("g"), action: Action::ExpireMember(expire) });
+    batch.push(
+        WaiterToken(5),
+        &GroupCommand { group: GroupName::new("g"), user: None, action: Action::ExpireMember(expire) },
+    );
     #[rustfmt::skip]
     let golden = [
         &[0, 0, 0, 1][..], &[0, 0, 0, 0, 0, 0, 0, 5],

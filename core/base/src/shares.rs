@@ -1,0 +1,94 @@
+//! How much of a bounded resource each user holds.
+//!
+//! A user gets more only while it holds no more than what stays free. So one user takes at most half, a second one half of the
+//! rest, and a user who holds little still finds room. Nobody has to configure a limit for each user. Network switches divide
+//! their buffers this way (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+//!
+//! Invariant: the total is the sum of all shares and of what has no owner. Does not know the capacity: callers name it.
+
+use std::collections::BTreeMap;
+
+use crate::ids::UserId;
+
+/// See the module head. An owner is `None` where nobody has logged in; only the capacity limits it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Shares {
+    total: usize,
+    by_owner: BTreeMap<UserId, usize>,
+}
+
+impl Shares {
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    /// 0 for `None`.
+    pub fn of(&self, owner: Option<UserId>) -> usize {
+        owner.and_then(|owner| self.by_owner.get(&owner)).copied().unwrap_or(0)
+    }
+
+    /// The largest share of any user.
+    pub fn largest(&self) -> usize {
+        self.by_owner.values().copied().max().unwrap_or(0)
+    }
+
+    /// Something of this owner that took `before` takes `after` now.
+    pub fn resize(&mut self, owner: Option<UserId>, before: usize, after: usize) {
+        self.total = self.total - before + after;
+        let Some(user) = owner.filter(|_| before != after) else { return };
+        match self.of(owner) - before + after {
+            0 => self.by_owner.remove(&user),
+            share => self.by_owner.insert(user, share),
+        };
+    }
+
+    /// The same for something whose owner may have changed.
+    pub fn replace(&mut self, before: (Option<UserId>, usize), after: (Option<UserId>, usize)) {
+        self.resize(before.0, before.1, 0);
+        self.resize(after.0, 0, after.1);
+    }
+
+    /// Whether the owner may take `growth` more.
+    pub fn has_room(&self, owner: Option<UserId>, growth: usize, capacity: usize) -> bool {
+        self.has_room_times(1, owner, growth, capacity)
+    }
+
+    /// The same if a user may hold `factor` times what stays free.
+    pub fn has_room_times(&self, factor: usize, owner: Option<UserId>, growth: usize, capacity: usize) -> bool {
+        let free = capacity.checked_sub(self.total + growth);
+        free.is_some_and(|free| owner.is_none() || self.of(owner) + growth <= factor * free)
+    }
+}
+
+impl FromIterator<(Option<UserId>, usize)> for Shares {
+    fn from_iter<I: IntoIterator<Item = (Option<UserId>, usize)>>(parts: I) -> Self {
+        let mut shares = Self::default();
+        parts.into_iter().for_each(|(owner, amount)| shares.resize(owner, 0, amount));
+        shares
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_user_takes_at_most_half_of_what_the_others_leave() {
+        let mut shares = Shares::default();
+        let taken = [Some(UserId(1)), Some(UserId(2)), Some(UserId(3)), None].map(|owner| {
+            let before = shares.total();
+            while shares.has_room(owner, 1, 800) {
+                shares.resize(owner, 0, 1);
+            }
+            shares.total() - before
+        });
+        assert_eq!((taken, shares.largest()), ([400, 200, 100, 100], 400));
+    }
+
+    #[test]
+    fn a_user_who_holds_nothing_is_not_remembered() {
+        let mut shares = Shares::from_iter([(Some(UserId(1)), 7)]);
+        shares.replace((Some(UserId(1)), 7), (None, 3));
+        assert_eq!(shares, Shares::from_iter([(None, 3)]));
+    }
+}
