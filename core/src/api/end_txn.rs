@@ -25,7 +25,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         return finish(context, Err(refused));
     }
     if context.version >= RAISES_EPOCH_FROM && request.producer_epoch >= LAST_EPOCH.0 {
-        return with_producer_id(broker, now, context, request, end);
+        return with_producer_id(broker, now, context, true, request, end);
     }
     // No earlier epoch runs out, so the spare id is never used.
     end(broker, now, context, request, Ok(ProducerId::NONE))

@@ -15,7 +15,7 @@ use super::{
     Operation, Progress, RequestContext, access, done, transactions, transactions::TransactionEvent, wait, waits_for,
 };
 use crate::{
-    broker::Broker,
+    broker::{Broker, security::producer_tags::Holder},
     coordinator::transaction::{Action, LAST_EPOCH, Reply},
     ids::ProducerId,
     limits::TRANSACTION_WAIT,
@@ -40,18 +40,21 @@ pub(super) fn with_producer_id<S: Send + 'static>(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
+    is_transactional: bool,
     state: S,
     next: Next<S>,
 ) -> Progress {
     if let Some(id) = broker.controller_client.take_producer_id(context.id) {
         // `next` waits for other events.
         broker.stop_waiting(context.id);
-        return next(broker, now, context, state, Ok(id));
+        let holder = context.client.user_id().map(|user| Holder::new(user, is_transactional));
+        let id = holder.map_or(Some(id), |holder| holder.tagged(id)).ok_or(ErrorCode::UnknownServerError);
+        return next(broker, now, context, state, id);
     }
     broker.set_deadline(context.id, context.started + WAIT_MAX);
-    wait((state, next), |broker, now, context, (state, next), event| match event {
+    wait((is_transactional, state, next), |broker, now, context, (is_transactional, state, next), event| match event {
         Event::ProducerIds if now.monotonic < context.started + WAIT_MAX => {
-            with_producer_id(broker, now, context, state, next)
+            with_producer_id(broker, now, context, is_transactional, state, next)
         }
         Event::ProducerIds | Event::Deadline => {
             next(broker, now, context, state, Err(ErrorCode::CoordinatorNotAvailable))
@@ -73,7 +76,7 @@ pub(super) fn start(
         return finish(context, Err(refused));
     }
     let Some(id) = request.transactional_id else {
-        return with_producer_id(broker, now, context, (), |_, _, context, (), id| {
+        return with_producer_id(broker, now, context, false, (), |_, _, context, (), id| {
             finish(context, id.map(|id| ProducerIdentity::new(id.0, 0)))
         });
     };
@@ -90,7 +93,7 @@ pub(super) fn start(
     if let Err(error) = transactions::coordinated(broker, &id) {
         return finish(context, Err(error));
     }
-    with_producer_id(broker, now, context, (id, expected, timeout_ms), |broker, now, context, state, spare| {
+    with_producer_id(broker, now, context, true, (id, expected, timeout_ms), |broker, now, context, state, spare| {
         let (id, expected, timeout_ms) = state;
         let epoch = if rare!(FewEpochsLeft) { LAST_EPOCH.0 - 3 } else { 0 };
         match spare.map(|spare| ProducerIdentity::new(spare.0, epoch)) {

@@ -3,9 +3,16 @@
 use bytes::Bytes;
 use kauri_protocol::{error::ErrorCode, messages::produce::BatchIndexAndErrorMessage, records::BatchHeader};
 
-use super::{Broker, Replica, proposals::Proposal, replica::ProposalOrigin, transactions::Write, views::Leader};
+use super::{
+    Broker, Replica,
+    proposals::Proposal,
+    replica::ProposalOrigin,
+    security::{audit::Outcome, producer_tags::Holder},
+    transactions::Write,
+    views::Leader,
+};
 use crate::{
-    ids::{GroupId, LeaderEpoch, RequestId, Waiter},
+    ids::{GroupId, LeaderEpoch, ProducerId, RequestId, Waiter},
     limits::BATCH_SHARED_BYTES_MIN,
     participant::ProducerIdentity,
     partition::{Invalid, PartitionCommand, Rules, Valid, validate},
@@ -90,6 +97,7 @@ impl Broker {
         let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
         let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
         let header = BatchHeader::parse(&batch).expect("it was just validated");
+        self.check_producer_id(context, &header)?;
         let command = PartitionCommand::Append(batch);
         let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
         let proposal = Proposal { correction: max_timestamp, ..proposal };
@@ -110,6 +118,19 @@ impl Broker {
         }
         self.write_in_transaction(now, (id, version), (group, producer), Write::Batch(proposal));
         Ok(())
+    }
+
+    /// Refuses the producer id of another user, with Kafka's error for an idempotent write that is not allowed (KIP-98).
+    fn check_producer_id(&self, context: &RequestContext, header: &BatchHeader) -> Result<(), Refusal> {
+        let id = ProducerId(header.producer.id);
+        let holder = context.client.user_id().map(|user| Holder::new(user, header.attributes.is_transactional()));
+        if holder.is_none_or(|holder| holder.may_use(id)) {
+            return Ok(());
+        }
+        let reason = "another user or another kind of producer got this producer id";
+        self.security.audit.record(context, Outcome::Refused, "IdempotentWrite", &format!("ProducerId:{id}"), reason);
+        let message = Some(format!("{reason}: start a new producer"));
+        Err(Refusal { message, ..ErrorCode::ClusterAuthorizationFailed.into() })
     }
 
     /// Queues a command for a group that this node leads.

@@ -4,6 +4,7 @@
 
 pub(crate) mod audit;
 mod barrier;
+pub(crate) mod producer_tags;
 mod throttles;
 mod verifications;
 
