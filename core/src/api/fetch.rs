@@ -32,7 +32,7 @@ use crate::{
         fetch_sessions::{Failure, Session, Target, TopicKey},
         logs::{ReadOutcome, ReadStart},
     },
-    ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, Waiter},
+    ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, UserId, Waiter},
     limits::{FETCH_BYTES_MAX, FETCH_UNREADABLE_MAX, NODE_TEXT_BYTES_MAX},
     log::segment::Read,
     metadata::security::QuotaKey,
@@ -203,8 +203,8 @@ fn authorize(broker: &Broker, context: &RequestContext, topic: &TopicKey) -> Res
     access(broker, context).topic(Operation::Read, name)
 }
 
-fn position(group: GroupId, target: &Target) -> Position {
-    Position { group, epoch: LeaderEpoch(target.leader_epoch), offset: Offset(target.offset) }
+fn position(user: Option<UserId>, group: GroupId, target: &Target) -> Position {
+    Position { group, epoch: LeaderEpoch(target.leader_epoch), offset: Offset(target.offset), user }
 }
 
 /// The sum of one evaluation.
@@ -296,7 +296,7 @@ impl Pending {
         self.routes.clear();
         self.aborted = AbortedTransactions::default();
         self.held_bytes = 0;
-        let mut last_topic = None;
+        let (user, mut last_topic) = (broker.owner(&context.client), None);
         for (part, target) in self.targets.iter_mut().enumerate() {
             // In every evaluation, so that a revocation holds for a fetch that waits.
             let authorized = match &last_topic {
@@ -310,7 +310,8 @@ impl Pending {
             let mut answer =
                 FetchPartitionData { partition_index: target.place.1, high_watermark: -1, ..Default::default() };
             let group = authorized.and_then(|()| target.group(broker.image())).map_err(Refusal::from);
-            let routed = group.and_then(|group| broker.route_fetch(now, position(group, target), self.rack.as_deref()));
+            let routed =
+                group.and_then(|group| broker.route_fetch(now, position(user, group, target), self.rack.as_deref()));
             self.routes.push(routed.as_ref().ok().map(|(_, route)| *route));
             match routed {
                 Err(refusal) => {
@@ -464,7 +465,8 @@ impl Pending {
             }
             if answer.error_code == ErrorCode::NotLeaderOrFollower
                 && let (Some(rack), Ok(group)) = (&self.rack, target.group(broker.image()))
-                && let Some(leader) = broker.send_back(now, position(group, &target), rack)
+                && let Some(leader) =
+                    broker.send_back(now, position(broker.owner(&context.client), group, &target), rack)
             {
                 answer.preferred_read_replica = leader.0;
             }

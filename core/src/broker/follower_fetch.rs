@@ -2,7 +2,8 @@
 //!
 //! The leader redirects the consumer to an in-sync follower in that rack. The follower serves what it has applied. If it is
 //! not current or not intact, it sends the consumer back. Followers report both cases to their leader, which then sends
-//! commits at once, or stops redirecting to that follower for a while.
+//! commits at once, or stops redirecting to that follower for a while. A consumer can cause that by the offset it
+//! asks for, so it concerns only the consumers of the same user.
 //!
 //! Invariant: a follower serves only applied records, and calls an offset out of range only below its log start. Clocks and
 //! reports bound only how stale it is. State exists only for partitions that were fetched with a rack lately.
@@ -16,7 +17,7 @@ use slog::warn;
 use super::{Broker, Partition, Refusal, Replica, View, leadership::in_sync};
 use crate::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset},
+    ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, UserId},
     limits::{HEARTBEAT_TICKS, RAFT_LANE_PAYLOAD_BYTES_MAX, TICK},
     metrics::{Family, Kind::Counter},
     replication::peer::ControlKind,
@@ -28,9 +29,10 @@ pub(super) const REPORTS: ControlKind = ControlKind(56);
 const ALL_GROUPS: GroupId = GroupId::METADATA;
 /// Version of the messages.
 const VERSION: u8 = 1;
-const REPORT_BYTES: usize = 9;
+const REPORT_BYTES_MIN: usize = 9;
+const REPORT_BYTES_MAX: usize = REPORT_BYTES_MIN + 8;
 /// So many reports keep a message out of the bulk lane.
-const REPORTS_MAX: usize = RAFT_LANE_PAYLOAD_BYTES_MAX / REPORT_BYTES - 1;
+const REPORTS_MAX: usize = RAFT_LANE_PAYLOAD_BYTES_MAX / REPORT_BYTES_MAX - 1;
 
 /// A follower sends consumers back when it has missed its leader, a committed entry or a requested offset for this long.
 const STALE_AFTER: Duration = Duration::from_secs(3);
@@ -42,7 +44,7 @@ const AVOIDED_FOR: Duration = Duration::from_secs(30);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// A follower forgets a partition that nobody has fetched for this long.
 const UNUSED_AFTER: Duration = Duration::from_secs(60);
-/// Different offsets beyond a follower's end that consumers of one partition may wait for.
+/// Different offsets beyond a follower's end that the consumers of one user and partition may wait for.
 const AWAITED_MAX: usize = 16;
 
 const _: () = assert!(TICK.as_nanos() * 2 * (HEARTBEAT_TICKS as u128) < STALE_AFTER.as_nanos(), "one may be lost");
@@ -54,6 +56,8 @@ pub(crate) struct Position {
     /// Of the leader that the consumer knows.
     pub(crate) epoch: LeaderEpoch,
     pub(crate) offset: Offset,
+    /// See [`Broker::owner`].
+    pub(crate) user: Option<UserId>,
 }
 
 /// What this node does with a fetch of one partition.
@@ -70,10 +74,11 @@ pub(crate) enum Route {
 }
 
 /// What a follower tells its leader about a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Report {
     Serving,
-    SentBack,
+    /// Without a user it concerns all.
+    SentBack(Option<UserId>),
 }
 
 impl Report {
@@ -81,7 +86,7 @@ impl Report {
     fn interval(self) -> Duration {
         match self {
             Self::Serving => PROMPT_FOR / 3,
-            Self::SentBack => Duration::from_millis(250),
+            Self::SentBack(_) => Duration::from_millis(250),
         }
     }
 }
@@ -94,8 +99,8 @@ pub(super) struct FollowerFetch {
     reports: BTreeMap<NodeId, Vec<(GroupId, Report)>>,
     /// Groups led here that send commits at once, and until when.
     prompt: BTreeMap<GroupId, Monotonic>,
-    /// Followers of groups led here that get no consumers, and until when.
-    avoided: BTreeMap<(GroupId, NodeId), Monotonic>,
+    /// Followers of groups led here that get no consumers of a user, or of any, and until when.
+    avoided: BTreeMap<(GroupId, NodeId, Option<UserId>), Monotonic>,
     sweep_at: Monotonic,
     served_bytes: u64,
     redirects: u64,
@@ -109,9 +114,9 @@ struct Followed {
     /// A commit index of the leader that is not applied here, and since when it is known.
     lacking: Option<(LogIndex, Monotonic)>,
     /// Requested offsets beyond the end, and since when. A consumer's wait spans several requests.
-    awaited: Vec<(Offset, Monotonic)>,
+    awaited: BTreeMap<Option<UserId>, Vec<(Offset, Monotonic)>>,
     /// To which leader and when each [`Report`] was last sent.
-    reported: [Option<(LeaderEpoch, Monotonic)>; 2],
+    reported: BTreeMap<Report, (LeaderEpoch, Monotonic)>,
 }
 
 impl Followed {
@@ -121,16 +126,25 @@ impl Followed {
     }
 
     /// Whether a consumer may go on waiting for an offset beyond `end`.
-    fn may_wait(&mut self, now: Monotonic, offset: Offset, end: Offset) -> bool {
-        let is_recent = |since: Monotonic| now.since(since) < STALE_AFTER;
-        if let Some((_, since)) = self.awaited.iter().find(|(awaited, _)| *awaited == offset) {
+    fn may_wait(&mut self, now: Monotonic, user: Option<UserId>, offset: Offset, end: Offset) -> bool {
+        let (own, is_recent) =
+            (self.awaited.entry(user).or_default(), |since: Monotonic| now.since(since) < STALE_AFTER);
+        if let Some((_, since)) = own.iter().find(|(awaited, _)| *awaited == offset) {
             return is_recent(*since);
         }
-        let is_full = self.awaited.len() == AWAITED_MAX;
-        self.awaited.retain(|(awaited, since)| *awaited > end && (!is_full || is_recent(*since)));
-        let has_room = self.awaited.len() < AWAITED_MAX;
-        self.awaited.extend(has_room.then_some((offset, now)));
+        let is_full = own.len() == AWAITED_MAX;
+        own.retain(|(awaited, since)| *awaited > end && (!is_full || is_recent(*since)));
+        let has_room = own.len() < AWAITED_MAX;
+        own.extend(has_room.then_some((offset, now)));
         has_room
+    }
+
+    /// Forgets the users who are gone. Returns whether the partition is still fetched.
+    fn sweep(&mut self, now: Monotonic) -> bool {
+        let is_used = |at: Monotonic| now.since(at) < UNUSED_AFTER;
+        self.awaited.retain(|_, own| own.iter().any(|(_, since)| is_used(*since)));
+        self.reported.retain(|_, (_, at)| is_used(*at));
+        is_used(self.used)
     }
 }
 
@@ -142,9 +156,9 @@ impl FollowerFetch {
     }
 
     fn report(&mut self, now: Monotonic, group: GroupId, (leader, epoch): (NodeId, LeaderEpoch), report: Report) {
-        let last = &mut self.followed(now, group).reported[report as usize];
-        if last.is_none_or(|(to, at)| to != epoch || now.since(at) >= report.interval()) {
-            *last = Some((epoch, now));
+        let reported = &mut self.followed(now, group).reported;
+        if reported.get(&report).is_none_or(|&(to, at)| to != epoch || now.since(at) >= report.interval()) {
+            reported.insert(report, (epoch, now));
             self.reports.entry(leader).or_default().push((group, report));
         }
     }
@@ -186,7 +200,7 @@ impl Broker {
             (Ok(view), false) => {
                 // Only the leader judges an offset that is out of range.
                 let exists = (view.log_start..=view.high_watermark).contains(&position.offset);
-                let follower = exists.then(|| self.follower_in(now, position.group, rack)).flatten();
+                let follower = exists.then(|| self.follower_in(now, position, rack)).flatten();
                 Ok((view, follower.map_or(Route::Leader, Route::Redirect)))
             }
             (Err(refusal), true) if refusal.error == ErrorCode::NotLeaderOrFollower => {
@@ -204,7 +218,8 @@ impl Broker {
         if (is_known || position.epoch == LeaderEpoch::UNKNOWN) && self.config.rack.as_deref() == Some(rack) {
             sometimes!(ConsumerSentBack);
             self.follower_fetch.sent_back += 1;
-            self.follower_fetch.report(now.monotonic, position.group, (leader.node, leader.epoch), Report::SentBack);
+            let report = Report::SentBack(position.user);
+            self.follower_fetch.report(now.monotonic, position.group, (leader.node, leader.epoch), report);
         }
         is_known.then_some(leader.node)
     }
@@ -223,17 +238,15 @@ impl Broker {
         }
     }
 
-    /// An in-sync follower in the rack that has responded to this leader, and has sent nobody back lately.
-    fn follower_in(&self, now: Now, group: GroupId, rack: &str) -> Option<NodeId> {
+    /// An in-sync follower in the rack that has responded to this leader, and has not sent this user back lately.
+    fn follower_in(&self, now: Now, Position { group, user, .. }: Position, rack: &str) -> Option<NodeId> {
         let replica = self.replicas.get(&group).filter(|replica| replica.partition().is_some())?;
-        let is_avoided =
-            |group, node| self.follower_fetch.avoided.get(&(group, node)).is_some_and(|until| now.monotonic < *until);
+        let is_avoided = |key| self.follower_fetch.avoided.get(&key).is_some_and(|until| now.monotonic < *until);
         let found = replica.places.ranked().find(|&(member, node)| {
             node != self.config.node
                 && self.image.node(node).is_some_and(|node| node.rack() == Some(rack))
                 && self.is_live(node)
-                && !is_avoided(group, node)
-                && !is_avoided(ALL_GROUPS, node)
+                && ![(group, node, user), (group, node, None), (ALL_GROUPS, node, None)].into_iter().any(is_avoided)
                 && replica.group.progress_of(member).is_some_and(|progress| progress.matched > LogIndex(0))
                 && in_sync(&self.peers, replica, now).contains(&node)
         });
@@ -241,7 +254,7 @@ impl Broker {
     }
 
     fn route_as_follower(&mut self, now: Monotonic, position: Position) -> Option<(View, Route)> {
-        let Position { group, epoch, offset } = position;
+        let Position { group, epoch, offset, user } = position;
         let replica = self.replicas.get(&group)?;
         let any_node = || self.other_nodes().find(|_| planted!(RemovedReplicaServes));
         let (partition, leader) = (replica.partition()?, self.current_leader(group, replica).or_else(any_node)?);
@@ -253,7 +266,7 @@ impl Broker {
         let followed = self.follower_fetch.followed(now, group);
         let is_behind = offset > view.high_watermark;
         if !followed.keeps_up(now, replica.group.applied(), replica.group.leader_commit())
-            || is_behind && !followed.may_wait(now, offset, view.high_watermark)
+            || is_behind && !followed.may_wait(now, user, offset, view.high_watermark)
         {
             return None;
         }
@@ -294,7 +307,7 @@ impl Broker {
         if self.config.rack.is_some() {
             self.waits.wake_all();
             for node in self.other_nodes().collect::<Vec<_>>() {
-                self.follower_fetch.reports.entry(node).or_default().push((ALL_GROUPS, Report::SentBack));
+                self.follower_fetch.reports.entry(node).or_default().push((ALL_GROUPS, Report::SentBack(None)));
             }
         }
     }
@@ -307,10 +320,10 @@ impl Broker {
         for (id, report) in reports {
             let is_led = |replica: &&mut Replica| replica.group.is_leader() && replica.partition().is_some();
             match (report, self.replicas.get_mut(&id).filter(is_led)) {
-                (Report::SentBack, replica) if replica.is_some() || id == ALL_GROUPS => {
-                    self.follower_fetch.avoided.insert((id, from), now.monotonic + AVOIDED_FOR);
+                (Report::SentBack(user), replica) if replica.is_some() || id == ALL_GROUPS => {
+                    self.follower_fetch.avoided.insert((id, from, user), now.monotonic + AVOIDED_FOR);
                 }
-                (Report::SentBack, _) | (Report::Serving, None) => {}
+                (Report::SentBack(_), _) | (Report::Serving, None) => {}
                 (Report::Serving, Some(replica)) => {
                     replica.group.send_commits_at_once(true);
                     let is_first = self.follower_fetch.prompt.insert(id, now.monotonic + PROMPT_FOR).is_none();
@@ -337,7 +350,7 @@ impl Broker {
             return;
         }
         *sweep_at = now.monotonic + SWEEP_INTERVAL;
-        followed.retain(|_, followed| now.monotonic.since(followed.used) < UNUSED_AFTER);
+        followed.retain(|_, followed| followed.sweep(now.monotonic));
         avoided.retain(|_, until| now.monotonic < *until);
         prompt.retain(|group, until| {
             let has_expired = *until <= now.monotonic;
@@ -373,7 +386,14 @@ fn encode(reports: &[(GroupId, Report)]) -> Bytes {
     out.put_count(reports.len());
     for (group, report) in reports {
         out.put_u64(group.0);
-        out.put_u8(u8::from(*report == Report::SentBack));
+        match report {
+            Report::Serving => out.put_u8(0),
+            Report::SentBack(None) => out.put_u8(1),
+            Report::SentBack(Some(user)) => {
+                out.put_u8(2);
+                out.put_u64(user.0);
+            }
+        }
     }
     out.into()
 }
@@ -381,8 +401,15 @@ fn encode(reports: &[(GroupId, Report)]) -> Bytes {
 fn decode(bytes: &[u8]) -> Result<Vec<(GroupId, Report)>, CodecError> {
     let mut from = Decoder::new(bytes);
     from.version("a follower report", VERSION)?;
-    let reports = from.list(REPORT_BYTES, |from| {
-        Ok((GroupId(from.u64()?), if from.bool()? { Report::SentBack } else { Report::Serving }))
+    let reports = from.list(REPORT_BYTES_MIN, |from| {
+        let group = GroupId(from.u64()?);
+        let report = match from.u8()? {
+            0 => Report::Serving,
+            1 => Report::SentBack(None),
+            2 => Report::SentBack(Some(UserId(from.u64()?))),
+            _ => return Err(CodecError::Value("the kind of a follower report")),
+        };
+        Ok((group, report))
     })?;
     from.finish()?;
     Ok(reports)
@@ -396,12 +423,14 @@ mod tests {
 
     #[test]
     fn reports_keep_their_encoding() {
-        let reports = [(GroupId(258), Report::Serving), (GroupId(3), Report::SentBack)];
+        let reports = [(GroupId(258), Report::Serving), (GroupId(3), Report::SentBack(None))];
         let bytes = encode(&reports);
         assert_eq!(bytes[..], [1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 0, 3, 1]);
         assert_eq!(decode(&bytes), Ok(reports.to_vec()));
         assert!((0..bytes.len()).all(|end| decode(&bytes[..end]).is_err()));
-        assert!(encode(&vec![reports[0]; REPORTS_MAX]).len() <= RAFT_LANE_PAYLOAD_BYTES_MAX);
+        let longest = vec![(GroupId(3), Report::SentBack(Some(UserId(7)))); REPORTS_MAX];
+        assert!(encode(&longest).len() <= RAFT_LANE_PAYLOAD_BYTES_MAX);
+        assert_eq!(decode(&encode(&longest)), Ok(longest));
     }
 
     #[test]
@@ -416,11 +445,12 @@ mod tests {
     #[test]
     fn each_awaited_offset_has_its_own_time_and_their_number_is_bounded() {
         let (mut followed, later) = (Followed::default(), START + STALE_AFTER);
-        assert!(followed.may_wait(START, Offset(1000), Offset(0)));
-        assert!(followed.may_wait(later, Offset(1), Offset(0)));
-        assert!(!followed.may_wait(later, Offset(1000), Offset(0)));
-        let waiting = (2..100).filter(|offset| followed.may_wait(later, Offset(*offset), Offset(0))).count();
-        assert_eq!((waiting, followed.awaited.len()), (AWAITED_MAX - 1, AWAITED_MAX));
-        assert!(followed.may_wait(later, Offset(100), Offset(99)), "applied offsets make room");
+        assert!(followed.may_wait(START, None, Offset(1000), Offset(0)));
+        assert!(followed.may_wait(later, None, Offset(1), Offset(0)));
+        assert!(!followed.may_wait(later, None, Offset(1000), Offset(0)));
+        let waiting = (2..100).filter(|offset| followed.may_wait(later, None, Offset(*offset), Offset(0))).count();
+        assert_eq!((waiting, followed.awaited[&None].len()), (AWAITED_MAX - 1, AWAITED_MAX));
+        assert!(followed.may_wait(later, Some(UserId(1)), Offset(1000), Offset(0)), "another user has its own");
+        assert!(followed.may_wait(later, None, Offset(100), Offset(99)), "applied offsets make room");
     }
 }

@@ -5,16 +5,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use kauri_protocol::{
     ErrorCode,
+    acl::{Operation, Resource},
     messages::{FetchRequest, FindCoordinatorRequest, fetch::FetchPartitionData},
     records::{BatchBuilder, Compression, Producer},
 };
 
-use super::{client::*, transactions, world::World};
+use super::{access::allow, client::*, logins::secure, transactions, world::World};
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, LeaderEpoch, NodeId, Offset},
     io::{FileName, Input, SegmentFile},
     metrics::Value,
+    security::Transport,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -41,7 +43,10 @@ impl Story {
     }
 
     fn empty(change_config: fn(&mut NodeConfig), configs: &[(&str, &str)]) -> Self {
-        let mut world = World::formed_with(3, change_config);
+        Self::empty_in(World::formed_with(3, change_config), configs)
+    }
+
+    fn empty_in(mut world: World, configs: &[(&str, &str)]) -> Self {
         let leader = world.create_topic_with(configs);
         Self { world, leader, follower: NodeId(if leader == NodeId(3) { 2 } else { 3 }) }
     }
@@ -201,6 +206,24 @@ fn a_follower_waits_for_an_offset_and_leaves_it_to_the_leader_to_deny() {
     assert!(story.is_redirected());
     let data = story.fetch(story.leader, 9);
     assert_eq!((data.error_code, data.preferred_read_replica), (ErrorCode::OffsetOutOfRange, -1));
+}
+
+#[test]
+fn a_user_who_asks_for_a_false_offset_sends_no_other_user_back() {
+    let mut story = Story::empty_in(
+        World::secured(3, |config| {
+            racks(config);
+            secure(config);
+        }),
+        &[],
+    );
+    story.produce(batch(&["a"]));
+    story.world.grant(&[allow("eve", Operation::Read, Resource::Topic, TOPIC)]);
+    let administrator = std::mem::replace(&mut story.world.transport, Transport::Tls { user: Some("eve".to_owned()) });
+    let data = story.call(story.follower, &story.request(9, 5000));
+    story.assert_sent_back(&data);
+    story.world.transport = administrator;
+    assert!(story.is_redirected());
 }
 
 #[test]
