@@ -215,12 +215,13 @@ impl Shard {
                     forget(&mut self.requests, broker, connection);
                 }
             }
-            broker.set_unsent(self.sessions.held_bytes());
+            broker.wake_starved(self.sessions.unsent());
             while let Some((request, event)) = broker.next_event() {
                 moved = true;
-                broker.set_unsent(self.sessions.held_bytes());
+                broker.wake_starved(self.sessions.unsent());
                 // Answered meanwhile, or its connection is gone.
                 let Some(Started { context, pending }) = self.requests.remove(&request) else { continue };
+                broker.serve(&context.client, self.sessions.unsent());
                 let progress = pending(broker, now, &context, event);
                 self.requests.extend(settle(&mut self.sessions, &mut self.measured, broker, now, context, progress));
             }
@@ -232,9 +233,10 @@ impl Shard {
                     self.sessions.throttle(request, until);
                     continue;
                 }
-                broker.set_unsent(self.sessions.held_bytes());
+                broker.wake_starved(self.sessions.unsent());
                 // Its timeouts do not include the time that it was throttled.
                 request.context.started = now.monotonic;
+                broker.serve(&request.context.client, self.sessions.unsent());
                 let progress = api::start(broker, now, &mut request);
                 self.requests.extend(settle(
                     &mut self.sessions,
@@ -331,7 +333,7 @@ impl Shard {
                     Gauge,
                     "kauri_unsent_bytes",
                     "Memory of answers that clients have yet to take.",
-                    self.sessions.held_bytes() as f64,
+                    self.sessions.unsent().total() as f64,
                 ),
             ]);
         }
@@ -396,6 +398,7 @@ fn settle(
     context: RequestContext,
     progress: Progress,
 ) -> Option<(RequestId, Started)> {
+    sessions.add_work(now, &context.client, broker.take_work());
     let reply = match progress {
         Progress::Waiting(pending) => return Some((context.id, Started { context, pending })),
         Progress::Done(reply) => reply,
@@ -406,6 +409,7 @@ fn settle(
     };
     broker.forget(context.id);
     measured.answered(context.api, now.monotonic.since(context.started), context.frame_bytes, reply.bytes());
+    sessions.add_work(now, &context.client, api::work::of_response(context.api, reply.bytes()));
     sessions.reply(context.id, reply);
     None
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::{
     ids::{
         BootNumber, CheckpointNumber, ConnectionId, FileSequence, GroupId, LinkId, NodeId, Offset, OperationId,
-        ReplicaId, RequestId,
+        ReplicaId, RequestId, UserId,
     },
     security::{Transport, Verification, Verified},
 };
@@ -87,8 +87,8 @@ pub struct Effects {
     /// Connections to close at once: what was sent to them and not written is dropped.
     pub client_aborts: Vec<ConnectionId>,
     /// Connections that have logged in, carried out before `client_sends`. Where a login is required, a driver reads only
-    /// [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then.
-    pub client_logins: Vec<ConnectionId>,
+    /// [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then. Afterwards it counts what it reads for the user.
+    pub client_logins: Vec<(ConnectionId, UserId)>,
     pub verifications: Vec<Verification>,
     pub peer_dials: Vec<PeerDial>,
     pub peer_sends: Vec<PeerSend>,

@@ -43,6 +43,8 @@ pub const SECURITY_ENTRIES_MAX: usize = 50_000;
 pub const SECURITY_BYTES_MAX: usize = 16 << 20;
 /// The name of a user, a resource in an ACL, a client id in a quota, or a salt.
 pub const SECURITY_NAME_BYTES_MAX: usize = 1024;
+/// The estimated work that one turn starts for a user who has logged in. Then other users, peers and the disk get their turn.
+pub const USER_TURN: Duration = Duration::from_millis(5);
 /// Requests of one connection in flight.
 pub const CLIENT_REQUESTS_MAX: usize = 1024;
 

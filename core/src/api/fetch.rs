@@ -255,6 +255,7 @@ impl Pending {
     fn wait(&mut self, broker: &mut Broker, context: &RequestContext, sum: &Evaluated) {
         if sum.reads > 0 {
             broker.keep_part(context.id, self.held_bytes);
+            broker.expect_response(context.id, self.held_bytes + sum.read_bytes);
             self.phase = Phase::Reading(sum.reads);
             return;
         }
@@ -279,6 +280,7 @@ impl Pending {
     /// Looks at every partition in order, within the byte limits. The first that has records gives at least one
     /// batch, however large (KIP-74).
     fn evaluate(&mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Evaluated {
+        broker.add_work(super::work::of_partitions(self.targets.len()));
         let room = broker.response_room();
         let limit = self.bytes_max.min(room.bytes);
         let mut sum = Evaluated {

@@ -59,6 +59,7 @@ mod txn_offset_commit;
 mod update_features;
 mod users;
 mod wait;
+pub(crate) mod work;
 mod write_txn_markers;
 
 use std::time::Duration;
@@ -97,7 +98,9 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
     if request.unknown_version {
         return Progress::Done(api_versions::unsupported(&request.context));
     }
-    (table::row(request.context.api).handler)(broker, now, request)
+    let progress = (table::row(request.context.api).handler)(broker, now, request);
+    broker.add_work(work::of_request(&request.context, request.body.elements()));
+    progress
 }
 
 /// Responds for a node that has no metadata yet: with its API versions, and to nothing else.

@@ -63,6 +63,7 @@ mod views;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 pub(crate) use append::Produced;
 pub use append::Refusal;
@@ -136,7 +137,7 @@ use crate::{
         peer::{PeerEvent, Peers},
     },
     rng::Stream,
-    session::{CloseReason, Crowd},
+    session::{Client, CloseReason, Crowd, UnsentBytes},
     time::{Monotonic, Now, Wall, earliest},
 };
 
@@ -207,6 +208,8 @@ pub struct Broker {
     unsupported_requests: UnsupportedRequests,
     mint: Stream,
     response_budget: ResponseBudget,
+    /// See [`Broker::add_work`].
+    work: Duration,
     proposed_bytes: ProposedBytes,
     decompression: DecompressionBudget,
     notices: Vec<Notice>,
@@ -306,6 +309,7 @@ impl Broker {
             unsupported_requests: UnsupportedRequests::default(),
             mint: stream("mint"),
             response_budget: ResponseBudget::default(),
+            work: Duration::ZERO,
             proposed_bytes: ProposedBytes::default(),
             decompression: DecompressionBudget::default(),
             notices: vec![Notice::Recovered],
@@ -504,14 +508,33 @@ impl Broker {
         self.withdraw_if_crowded(request);
     }
 
-    /// How much answers hold that sockets have not taken.
-    pub(crate) fn set_unsent(&mut self, bytes: usize) {
-        self.response_budget.set_unsent(bytes);
-        if self.response_room().at_least_one {
-            for request in self.response_budget.take_starved() {
-                self.waits.notify(request, Event::Woken);
-            }
+    /// Wakes the requests whose answers have room now.
+    pub(crate) fn wake_starved(&mut self, unsent: &UnsentBytes) {
+        let read_bytes = self.logs.reads().fetch_bytes();
+        for request in self.response_budget.take_starved(read_bytes, |user| unsent.counted_for(user)) {
+            self.waits.notify(request, Event::Woken);
         }
+    }
+
+    /// A request of this client starts or goes on. [`Broker::take_work`] follows.
+    pub(crate) fn serve(&mut self, client: &Client, unsent: &UnsentBytes) {
+        let user = client.user_id();
+        self.response_budget.serve(user, unsent.counted_for(user));
+        self.work = Duration::ZERO;
+    }
+
+    /// The request that is being handled takes about so much of the thread.
+    pub(crate) fn add_work(&mut self, time: Duration) {
+        self.work += time;
+    }
+
+    pub(crate) fn take_work(&mut self) -> Duration {
+        std::mem::take(&mut self.work)
+    }
+
+    /// The request waits for the disk, and its answer will hold so much.
+    pub(crate) fn expect_response(&mut self, request: RequestId, held_bytes: usize) {
+        self.response_budget.expect(request, held_bytes);
     }
 
     /// Whether a request waits for room for its answer.

@@ -4,25 +4,33 @@
 //! others. When nothing is free there is a reserve for answers of small batches; whoever wants more waits, and is woken
 //! when something was freed. Clients that read nothing meanwhile are closed (see [`crate::session`]).
 //!
+//! A user's own answers count twice against it, so that it leaves half of the memory to other users.
+//!
 //! Invariant: what is counted here reaches the limit plus the reserve, plus one batch: the first batch of an answer may
 //! be larger than what is free.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    ids::RequestId,
+    ids::{RequestId, UserId},
     limits::{RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES, RESPONSE_SMALL_BYTES},
+    shares::Shares,
 };
 
 #[derive(Debug, Default)]
 pub(super) struct ResponseBudget {
-    /// Complete answers that sockets have not taken.
+    /// Whose request is being handled.
+    user: Option<UserId>,
+    /// Complete answers that sockets have not taken, as they count for that user.
     unsent_bytes: usize,
+    /// What the answers that wait for the disk will hold.
+    expected: BTreeMap<RequestId, (Option<UserId>, usize)>,
+    expected_bytes: Shares,
     /// Parts of answers that wait for other parts.
     parts: BTreeMap<RequestId, usize>,
     parts_bytes: usize,
     /// Fetches that found too little room.
-    starved: BTreeSet<RequestId>,
+    starved: BTreeMap<Option<UserId>, BTreeSet<RequestId>>,
 }
 
 /// What an answer may have now.
@@ -37,13 +45,26 @@ pub(crate) struct Room {
 }
 
 impl ResponseBudget {
-    pub(super) fn set_unsent(&mut self, bytes: usize) {
-        self.unsent_bytes = bytes;
+    /// The following calls are about a request of this user.
+    pub(super) fn serve(&mut self, user: Option<UserId>, unsent_bytes: usize) {
+        (self.user, self.unsent_bytes) = (user, unsent_bytes);
+    }
+
+    /// The request waits for the disk, and its answer will hold so much.
+    pub(super) fn expect(&mut self, request: RequestId, bytes: usize) {
+        let before = self.expected.insert(request, (self.user, bytes)).unwrap_or_default();
+        self.expected_bytes.replace(before, (self.user, bytes));
+    }
+
+    fn forget_expected(&mut self, request: RequestId) {
+        if let Some((user, bytes)) = self.expected.remove(&request) {
+            self.expected_bytes.resize(user, bytes, 0);
+        }
     }
 
     /// `read_bytes` are on their way from the disk.
     pub(super) fn room(&self, read_bytes: usize) -> Room {
-        let used = self.unsent_bytes + self.parts_bytes + read_bytes;
+        let used = self.unsent_bytes + self.parts_bytes + read_bytes + self.expected_bytes.of(self.user);
         match RESPONSE_BYTES_MAX.saturating_sub(used) {
             0 if used < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES => {
                 Room { bytes: RESPONSE_SMALL_BYTES, held_bytes: RESPONSE_SMALL_BYTES, at_least_one: false }
@@ -63,7 +84,8 @@ impl ResponseBudget {
 
     /// The request would have more if there were room.
     pub(super) fn starve(&mut self, request: RequestId) {
-        self.starved.insert(request);
+        self.forget_expected(request);
+        self.starved.entry(self.user).or_default().insert(request);
     }
 
     /// Whether somebody waits for room.
@@ -71,15 +93,30 @@ impl ResponseBudget {
         !self.starved.is_empty()
     }
 
-    /// Whom to wake once there is room again.
-    pub(super) fn take_starved(&mut self) -> BTreeSet<RequestId> {
-        std::mem::take(&mut self.starved)
+    /// The requests that have waited for room, and have it now. [`ResponseBudget::serve`] has to follow.
+    pub(super) fn take_starved(
+        &mut self,
+        read_bytes: usize,
+        unsent_for: impl Fn(Option<UserId>) -> usize,
+    ) -> Vec<RequestId> {
+        let mut woken = Vec::new();
+        for user in self.starved.keys().copied().collect::<Vec<_>>() {
+            self.serve(user, unsent_for(user));
+            if self.room(read_bytes).at_least_one {
+                woken.extend(self.starved.remove(&user).unwrap_or_default());
+            }
+        }
+        woken
     }
 
     /// The request is answered, or nobody wants its answer any more.
     pub(super) fn remove(&mut self, request: RequestId) {
         self.parts_bytes -= self.parts.remove(&request).unwrap_or(0);
-        self.starved.remove(&request);
+        self.forget_expected(request);
+        self.starved.retain(|_, requests| {
+            requests.remove(&request);
+            !requests.is_empty()
+        });
     }
 }
 
@@ -97,12 +134,12 @@ mod tests {
         answers.keep(request(1), 1000);
         answers.keep(request(1), 200);
         answers.keep(request(2), RESPONSE_BYTES_MAX / 2);
-        answers.set_unsent(RESPONSE_BYTES_MAX / 2);
+        answers.serve(None, RESPONSE_BYTES_MAX / 2);
         assert_eq!((answers.room(0).bytes, answers.room(0).at_least_one), (RESPONSE_SMALL_BYTES, false));
         assert_eq!(answers.room(RESPONSE_RESERVE_BYTES).bytes, 0);
         answers.remove(request(1));
         answers.remove(request(2));
-        answers.set_unsent(0);
+        answers.serve(None, 0);
         assert_eq!(answers.room(0), free);
     }
 
@@ -113,7 +150,7 @@ mod tests {
         answers.starve(request(1));
         answers.starve(request(2));
         answers.remove(request(1));
-        assert_eq!(answers.take_starved(), BTreeSet::from([request(2)]));
-        assert!(answers.take_starved().is_empty());
+        assert_eq!(answers.take_starved(0, |_| 0), [request(2)]);
+        assert!(answers.take_starved(0, |_| 0).is_empty());
     }
 }

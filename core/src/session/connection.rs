@@ -13,7 +13,7 @@ use kauri_protocol::{
 use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Unsent};
 use crate::{
     config::NodeConfig,
-    ids::{ConnectionId, RequestId},
+    ids::{ConnectionId, RequestId, UserId},
     limits::{CLIENT_BACKLOG_BYTES_MAX, CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX, REQUEST_ARRAYS_BYTES_MAX},
     security::Transport,
     time::Monotonic,
@@ -164,6 +164,10 @@ impl Connection {
 
     pub(super) fn session(&self) -> Option<&Session> {
         self.client.login.session.as_ref()
+    }
+
+    pub(super) fn user(&self) -> Option<UserId> {
+        self.client.user_id()
     }
 
     /// Applies to the requests that start from now on.

@@ -14,6 +14,7 @@ mod request;
 mod stalls;
 mod unknown_users;
 mod unsent;
+mod users;
 
 use core::net::IpAddr;
 use std::{
@@ -31,13 +32,15 @@ use kauri_protocol::api::ApiKey;
 pub use login::{Login, Session, is_user_name};
 pub use request::{Budget, Client, Request, RequestContext};
 use stalls::Stalls;
+pub use users::UnsentBytes;
+use users::{Queues, Work};
 
 use crate::{
-    ids::{ConnectionId, RequestId},
+    ids::{ConnectionId, RequestId, UserId},
     io::{ClientSend, Effects},
     limits::{
         CLIENT_BACKLOG_MAX, CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX,
-        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES,
+        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, RESPONSE_BYTES_MAX,
     },
     metadata::security::SecurityState,
     security::Transport,
@@ -57,8 +60,12 @@ pub struct Sessions {
     surplus: BTreeSet<ConnectionId>,
     /// No connection of the address that has most becomes idle before this time.
     none_idle_until: Monotonic,
-    /// Memory of answers of all connections that sockets have not taken.
-    held_bytes: usize,
+    unsent: UnsentBytes,
+    work: Work,
+    /// Connections whose user has had its share of a turn.
+    await_turn: Queues,
+    /// When the last turn was.
+    turn: Monotonic,
     /// Connections that may have requests to start.
     ready: BTreeSet<ConnectionId>,
     /// Whose request was started last: connections take turns, or the first would have all the room when there is little.
@@ -66,7 +73,7 @@ pub struct Sessions {
     /// Connections whose next request waits for room for what it brings.
     await_proposal_room: BTreeSet<ConnectionId>,
     /// Connections whose next request waits for room for its answer.
-    await_answer_room: BTreeSet<ConnectionId>,
+    await_answer_room: Queues,
     /// Connections that may have answers to send or credit to return.
     touched: BTreeSet<ConnectionId>,
     stalls: Stalls,
@@ -77,7 +84,7 @@ pub struct Sessions {
     /// them, so the first is the oldest.
     strangers: BTreeMap<ConnectionId, Monotonic>,
     /// Connections that have logged in during this turn.
-    logins: Vec<ConnectionId>,
+    logins: Vec<(ConnectionId, UserId)>,
     /// Requests that wait for a quota: until when, and since when, so that the oldest goes first.
     throttled: BTreeMap<(Monotonic, Monotonic, ConnectionId), Request>,
 }
@@ -91,11 +98,14 @@ impl Sessions {
             quotas: ConnectionQuotas::new(per_address),
             surplus: BTreeSet::new(),
             none_idle_until: Monotonic::default(),
-            held_bytes: 0,
+            unsent: UnsentBytes::default(),
+            work: Work::default(),
+            await_turn: Queues::default(),
+            turn: Monotonic::default(),
             ready: BTreeSet::new(),
             last: ConnectionId::default(),
             await_proposal_room: BTreeSet::new(),
-            await_answer_room: BTreeSet::new(),
+            await_answer_room: Queues::default(),
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
             backlogs: Stalls::default(),
@@ -198,7 +208,7 @@ impl Sessions {
 
     fn forget(&mut self, id: ConnectionId) -> Option<Connection> {
         let connection = self.connections.remove(&id)?;
-        self.held_bytes -= connection.held_bytes();
+        self.unsent.resize(connection.user(), connection.held_bytes(), 0);
         self.stalls.remove(id);
         self.backlogs.remove(id);
         self.strangers.remove(&id);
@@ -213,10 +223,11 @@ impl Sessions {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         match login {
             Ok(login) => {
-                if login.session.is_some() && self.strangers.remove(&id).is_some() {
-                    self.logins.push(id);
-                }
+                self.unsent.resize(connection.user(), connection.held_bytes(), 0);
                 connection.set_login(login);
+                self.unsent.resize(connection.user(), 0, connection.held_bytes());
+                self.logins
+                    .extend(connection.user().filter(|_| self.strangers.remove(&id).is_some()).map(|user| (id, user)));
             }
             Err(reason) => connection.close_behind(0, reason),
         }
@@ -251,10 +262,11 @@ impl Sessions {
         self.throttled = all.map(|((_, since, id), request)| ((Monotonic(0), since, id), request)).collect();
     }
 
-    fn next_unthrottled(&mut self, now: Monotonic, has_room: bool) -> Option<Request> {
+    fn next_unthrottled(&mut self, now: Monotonic, has_proposal_room: bool) -> Option<Request> {
         loop {
             let ((_, since, id), request) = self.throttled.first_entry().filter(|it| it.key().0 <= now)?.remove_entry();
-            if has_room {
+            let user = request.context.client.user_id();
+            if has_proposal_room && self.unsent.has_room(user) && self.work.waits_until(now, user).is_none() {
                 self.connections.get_mut(&id).expect("its requests go with a connection").is_throttled = false;
                 self.ready.insert(id);
                 return Some(request);
@@ -263,15 +275,21 @@ impl Sessions {
         }
     }
 
-    /// Memory of answers that sockets have not taken.
-    pub fn held_bytes(&self) -> usize {
-        self.held_bytes
+    pub fn unsent(&self) -> &UnsentBytes {
+        &self.unsent
+    }
+
+    /// A request of this client has taken about so much of the node's thread.
+    pub fn add_work(&mut self, now: Now, client: &Client, time: Duration) {
+        if let Some(user) = client.user_id() {
+            self.work.add(now.monotonic, user, time);
+        }
     }
 
     /// Whether some request may wait until a socket has taken answers: no connection alone, nor all together, hold as
     /// much as they may before that.
     pub fn may_wait_for_sockets(&self) -> bool {
-        self.held_bytes >= CLIENT_UNSENT_BYTES_MAX.min(RESPONSE_BYTES_MAX)
+        self.unsent.total() >= CLIENT_UNSENT_BYTES_MAX.min(RESPONSE_BYTES_MAX / 2)
     }
 
     pub fn frame(&mut self, now: Now, id: ConnectionId, frame: Bytes) {
@@ -289,11 +307,11 @@ impl Sessions {
         if let Some(connection) = self.connections.get_mut(&id) {
             let before = connection.held_bytes();
             connection.written(bytes);
-            self.held_bytes -= before - connection.held_bytes();
+            self.unsent.resize(connection.user(), before, connection.held_bytes());
             if connection.is_taken() {
                 self.stalls.remove(id);
-            } else if self.await_answer_room.is_empty() {
-                // While no request of others can start, a client cannot keep its responses by taking a byte now and then.
+            } else if self.await_answer_room.users().next().is_none() {
+                // While requests wait for room, a client cannot keep its responses by taking a byte now and then.
                 self.stalls.took(id, now.monotonic);
             }
             self.ready.insert(id);
@@ -305,7 +323,7 @@ impl Sessions {
         if let Some(connection) = self.connections.get_mut(&id.connection) {
             let before = connection.held_bytes();
             connection.reply(id.sequence, reply);
-            self.held_bytes += connection.held_bytes() - before;
+            self.unsent.resize(connection.user(), before, connection.held_bytes());
             self.ready.insert(id.connection);
             self.touched.insert(id.connection);
         }
@@ -323,42 +341,30 @@ impl Sessions {
         self.connections.is_empty()
     }
 
-    /// Whether others wait for the memory that answers hold.
-    fn is_crowded(&self) -> bool {
-        self.held_bytes >= RESPONSE_BYTES_MAX
-    }
-
-    /// Whether there is room for one more answer.
-    fn has_answer_room(&self) -> bool {
-        self.held_bytes < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES
-    }
-
     /// The next request that may start, if any; one that brings records only if there is room for them. To be called
     /// until it returns `None`; answering in between may make room for more.
     pub fn next_request(&mut self, now: Now, has_proposal_room: bool) -> Option<Request> {
         if has_proposal_room {
             self.ready.append(&mut self.await_proposal_room);
         }
-        let has_answer_room = self.has_answer_room();
-        if has_answer_room {
-            self.ready.append(&mut self.await_answer_room);
-        }
-        if let Some(request) = self.next_unthrottled(now.monotonic, has_proposal_room && has_answer_room) {
+        if let Some(request) = self.next_unthrottled(now.monotonic, has_proposal_room) {
             return Some(request);
         }
-        let crowded = self.is_crowded();
-        while let Some(id) = self.next_ready() {
+        while let Some(id) = self.next_waiting(now.monotonic).or_else(|| self.next_ready()) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
-            if crowded && connection.held_bytes() > 0 {
+            let user = connection.user();
+            if connection.held_bytes() > 0 && self.unsent.counted_for(user) >= RESPONSE_BYTES_MAX {
                 continue;
             }
             match connection.next_budget() {
                 None => {}
+                Some(_) if self.work.waits_until(now.monotonic, user).is_some() => self.await_turn.push(user, id),
+                Some(Budget::Proposals) if self.unsent.has_all(user) => self.await_answer_room.push(user, id),
                 Some(Budget::Proposals) if !has_proposal_room => {
                     self.await_proposal_room.insert(id);
                 }
-                Some(Budget::Responses | Budget::Records | Budget::Login) if !has_answer_room => {
-                    self.await_answer_room.insert(id);
+                Some(Budget::Responses | Budget::Records | Budget::Login) if !self.unsent.has_room(user) => {
+                    self.await_answer_room.push(user, id);
                 }
                 Some(_) => match connection.start_next(now.monotonic) {
                     Some(request) => {
@@ -376,6 +382,11 @@ impl Sessions {
         None
     }
 
+    fn next_waiting(&mut self, now: Monotonic) -> Option<ConnectionId> {
+        let has_room = self.await_answer_room.pop(|user| self.unsent.has_room(user));
+        has_room.or_else(|| self.await_turn.pop(|user| self.work.waits_until(now, user).is_none()))
+    }
+
     fn next_ready(&mut self) -> Option<ConnectionId> {
         let behind = self.ready.range((Bound::Excluded(self.last), Bound::Unbounded)).next();
         let id = *behind.or_else(|| self.ready.first())?;
@@ -387,13 +398,14 @@ impl Sessions {
     /// they asked after the request that closed them is not answered. They count until the driver says that they are
     /// gone, for their last answers may take long.
     pub fn flush(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
+        self.turn = now.monotonic;
         effects.client_logins.append(&mut self.logins);
         let mut closed = Vec::new();
         for id in std::mem::take(&mut self.touched) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             let before = connection.held_bytes();
             let out = connection.flush();
-            self.held_bytes -= before - connection.held_bytes();
+            self.unsent.resize(connection.user(), before, connection.held_bytes());
             if !out.slices.is_empty() {
                 self.stalls.given(id, now.monotonic);
                 effects.client_sends.push(ClientSend { connection: id, slices: out.slices });
@@ -409,7 +421,9 @@ impl Sessions {
             if let Some(reason) = out.close {
                 effects.client_closes.push(id);
                 closed.push((id, reason));
-            } else if connection.can_start() && (connection.held_bytes() == 0 || self.held_bytes < RESPONSE_BYTES_MAX) {
+            } else if connection.can_start()
+                && (connection.held_bytes() == 0 || self.unsent.counted_for(connection.user()) < RESPONSE_BYTES_MAX)
+            {
                 // Answers that left made room.
                 self.ready.insert(id);
             }
@@ -441,21 +455,23 @@ impl Sessions {
     }
 
     fn stall_deadline(&self) -> Option<Monotonic> {
-        let patience = if self.is_crowded() { CLIENT_STALL_CROWDED_MAX } else { CLIENT_STALL_MAX };
+        let patience = if self.unsent.is_crowded() { CLIENT_STALL_CROWDED_MAX } else { CLIENT_STALL_MAX };
         self.stalls.first().map(|(since, _)| since + patience)
     }
 
-    /// When [`Sessions::close_stalled`] has something to do, or a throttled request is due.
+    /// When [`Sessions::close_stalled`] has something to do, or a request is due that waits for a quota or for its user's turn.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let backlog = self.backlogs.first().map(|(since, _)| since + CLIENT_BACKLOG_MAX);
         let login = earliest(backlog, self.strangers.values().next().copied());
-        earliest(self.stall_deadline(), earliest(login, self.throttled.keys().next().map(|(until, ..)| *until)))
+        let throttled = self.throttled.keys().next().map(|(until, ..)| *until);
+        let turn = self.await_turn.users().filter_map(|user| self.work.waits_until(self.turn, user)).min();
+        [self.stall_deadline(), login, throttled, turn].into_iter().flatten().min()
     }
 
     /// Whether [`Sessions::next_request`] may have something.
     pub fn may_start(&self, has_proposal_room: bool) -> bool {
         !self.ready.is_empty()
             || has_proposal_room && !self.await_proposal_room.is_empty()
-            || self.has_answer_room() && !self.await_answer_room.is_empty()
+            || self.await_answer_room.users().any(|user| self.unsent.has_room(user))
     }
 }

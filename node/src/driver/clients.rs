@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_core::{
-    ids::ConnectionId,
+    ids::{ConnectionId, UserId},
     io::Input,
     limits,
     security::{Mode, Transport},
@@ -93,7 +93,8 @@ impl Client {
         self.window.credit(bytes);
     }
 
-    pub(crate) fn logged_in(&self) {
+    pub(crate) fn logged_in(&self, user: UserId) {
+        self.window.count_for(user);
         self.is_known.store(true, SeqCst);
     }
 
@@ -186,6 +187,9 @@ impl Listener {
 async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, listener: &Listener, logger: &Logger) {
     let (Accepted { mut socket, transport, until }, events) = (accepted, &listener.events);
     let window = Arc::new(Window::new(Arc::clone(&listener.budget)));
+    if let Transport::Tls { user: Some(user) } = &transport {
+        window.count_for(UserId::of(user));
+    }
     let (sends, mut outgoing) = mpsc::unbounded_channel();
     let aborted = Arc::new(Notify::new());
     let is_known =

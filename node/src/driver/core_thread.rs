@@ -157,9 +157,9 @@ impl World {
                 return Some(NodeEnd::Panicked { thread: "disk".to_owned() });
             }
         }
-        for connection in effects.client_logins.drain(..) {
+        for (connection, user) in effects.client_logins.drain(..) {
             if let Some(client) = self.clients.get(&connection) {
-                client.logged_in();
+                client.logged_in(user);
             }
         }
         for verification in effects.verifications.drain(..) {

@@ -5,12 +5,15 @@
 //!
 //! Invariant: beyond a small allowance per connection, every byte read from a client and not yet answered is paid for
 //! from the [`Budget`] that all connections of the node share. While somebody waits for it, those who hold parts of it are
-//! told.
+//! told. The connections of one user leave a part of the budget to the others.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+};
 
-use kauri_core::limits;
-use tokio::sync::{Notify, Semaphore, watch};
+use kauri_core::{ids::UserId, limits};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
 /// What a connection may hold without asking the budget, so that small requests never wait for large ones.
 pub(crate) const ALLOWANCE_BYTES: usize = 64 << 10;
@@ -22,6 +25,8 @@ const PREFIX_BYTES: usize = 4;
 #[derive(Debug)]
 pub(crate) struct Budget {
     permits: Semaphore,
+    /// What each user who has a connection may still take of them.
+    shares: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
     /// How many connections wait for permits. A change is announced when the first begins and the last ends to wait.
     waiting: watch::Sender<usize>,
 }
@@ -33,11 +38,16 @@ pub(crate) const BUDGET_BYTES: usize = 128 << 20;
 /// What a connection asks for at a time when the budget is used up.
 const SCARCE_BYTES: u32 = 64 << 10;
 
-const _: () = assert!(BUDGET_BYTES > limits::PRODUCE_FRAME_BYTES_MAX + limits::CLIENT_WINDOW_BYTES);
+/// What one user may take of the budget: the largest frame behind a full window.
+const SHARE_BYTES: usize = limits::PRODUCE_FRAME_BYTES_MAX + limits::CLIENT_WINDOW_BYTES + (1 << 20);
+
+const _: () = assert!(BUDGET_BYTES > SHARE_BYTES + 2 * limits::CLIENT_WINDOW_BYTES);
 
 #[derive(Debug)]
 pub(crate) struct Window {
     budget: Arc<Budget>,
+    /// Of its user. Whatever is paid from the budget is paid from this too.
+    share: OnceLock<Arc<Semaphore>>,
     account: Mutex<Account>,
     credited: Notify,
 }
@@ -55,7 +65,17 @@ struct Account {
 
 impl Budget {
     pub(crate) fn new(bytes: usize) -> Self {
-        Self { permits: Semaphore::new(bytes), waiting: watch::Sender::new(0) }
+        Self { permits: Semaphore::new(bytes), shares: Mutex::default(), waiting: watch::Sender::new(0) }
+    }
+
+    fn share_of(&self, user: UserId) -> Arc<Semaphore> {
+        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        shares.get(&user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            shares.retain(|_, share| share.strong_count() > 0);
+            let share = Arc::new(Semaphore::new(SHARE_BYTES));
+            shares.insert(user, Arc::downgrade(&share));
+            share
+        })
     }
 
     fn wait(&self) -> Waiting<'_> {
@@ -84,7 +104,26 @@ impl Drop for Waiting<'_> {
 impl Window {
     pub(crate) fn new(budget: Arc<Budget>) -> Self {
         let credit = i64::try_from(limits::CLIENT_WINDOW_BYTES).expect("a window is far below 2^63 bytes");
-        Self { budget, account: Mutex::new(Account { credit, held: 0, reserved: 0, paid: 0 }), credited: Notify::new() }
+        Self {
+            budget,
+            share: OnceLock::new(),
+            account: Mutex::new(Account { credit, held: 0, reserved: 0, paid: 0 }),
+            credited: Notify::new(),
+        }
+    }
+
+    /// The connection has logged in. It has read no more than its allowance so far.
+    pub(crate) fn count_for(&self, user: UserId) {
+        self.share.get_or_init(|| self.budget.share_of(user));
+    }
+
+    /// The user's share comes first: a user who waits for it must not hold up the budget's queue.
+    fn pools(&self) -> impl Iterator<Item = &Semaphore> {
+        self.share.get().map(Arc::as_ref).into_iter().chain([&self.budget.permits])
+    }
+
+    fn give_back(&self, bytes: usize) {
+        self.pools().for_each(|pool| pool.add_permits(bytes));
     }
 
     /// How many connections wait for the budget; changes when the first begins and the last ends to.
@@ -123,23 +162,25 @@ impl Window {
         if missing == 0 {
             return free;
         }
-        let permit = match self.budget.permits.try_acquire_many(missing) {
-            Ok(permit) => permit,
+        let permits = match self.pools().map(|pool| pool.try_acquire_many(missing)).collect::<Result<Vec<_>, _>>() {
+            Ok(permits) => permits,
             Err(_) if free > 0 => return free,
             Err(_) => {
-                let _waiting = self.budget.wait();
-                // Little is asked for, so that many who wait get something each.
-                let permit = self.budget.permits.acquire_many(missing.min(SCARCE_BYTES)).await;
-                permit.expect("the budget is never closed")
+                let (_waiting, mut permits) = (self.budget.wait(), Vec::new());
+                for pool in self.pools() {
+                    // Little is asked for, so that many who wait get something each.
+                    permits.push(pool.acquire_many(missing.min(SCARCE_BYTES)).await.expect("no pool is closed"));
+                }
+                permits
             }
         };
-        let paid = permit.num_permits();
-        permit.forget();
+        let paid = permits[0].num_permits();
+        permits.into_iter().for_each(SemaphorePermit::forget);
         let mut account = self.account();
         account.reserved += paid;
         account.paid += paid;
         // Credit may have come meanwhile, and made part of the payment unnecessary.
-        account.settle(&self.budget);
+        self.give_back(account.settle());
         account.reserved
     }
 
@@ -149,13 +190,13 @@ impl Window {
         assert!(bytes <= account.reserved, "no more is read than there was room for");
         account.held += bytes;
         account.reserved = 0;
-        account.settle(&self.budget);
+        self.give_back(account.settle());
     }
 
     fn release(&self, bytes: usize) {
         let mut account = self.account();
         account.held = account.held.saturating_sub(bytes);
-        account.settle(&self.budget);
+        self.give_back(account.settle());
     }
 
     /// The core answered frames of so many bytes.
@@ -172,19 +213,19 @@ impl Window {
 }
 
 impl Account {
-    /// Gives back what was paid for and is not needed any more.
-    fn settle(&mut self, budget: &Budget) {
+    /// Returns what was paid for and is not needed any more.
+    fn settle(&mut self) -> usize {
         let needed = (self.held + self.reserved).saturating_sub(ALLOWANCE_BYTES);
         let surplus = self.paid.checked_sub(needed).expect("what is held and reserved is paid for");
         self.paid = needed;
-        budget.permits.add_permits(surplus);
+        surplus
     }
 }
 
 impl Drop for Window {
     fn drop(&mut self) {
         let paid = self.account().paid;
-        self.budget.permits.add_permits(paid);
+        self.give_back(paid);
     }
 }
 
@@ -300,5 +341,29 @@ mod tests {
         drop(one);
         drop(other);
         assert_eq!(budget.available(), 1000, "whatever a connection held ends with it");
+    }
+
+    #[test]
+    fn the_connections_of_one_user_leave_room_for_a_window_of_another() {
+        let budget = Arc::new(Budget::new(BUDGET_BYTES));
+        let [first, second, other] = [1, 1, 2].map(|user| {
+            let window = Window::new(Arc::clone(&budget));
+            window.count_for(UserId(user));
+            window
+        });
+        let fill = |window: &Window, most: usize| {
+            let mut taken = 0;
+            while let Some(room) = now(window.room(1 << 20)).filter(|_| taken < most) {
+                window.hold(room);
+                taken += room;
+            }
+            window.hold(0);
+            taken
+        };
+        assert!(fill(&first, limits::PRODUCE_FRAME_BYTES_MAX) >= limits::PRODUCE_FRAME_BYTES_MAX);
+        assert!(fill(&second, usize::MAX) < 10 << 20);
+        assert!(fill(&other, usize::MAX) > limits::CLIENT_WINDOW_BYTES);
+        drop((first, other));
+        assert!(fill(&second, usize::MAX) > 90 << 20);
     }
 }

@@ -41,6 +41,12 @@ impl Reader {
         Self { frame, position: 0, end, budget: budget_bytes, budget_bytes, elements: 0, longest_string: 0 }
     }
 
+    /// The elements of all arrays that were read.
+    #[must_use]
+    pub fn elements(&self) -> usize {
+        self.elements
+    }
+
     /// The bytes that it takes to compare the longest string that was read once for each element of each array.
     #[must_use]
     pub fn comparison_bytes(&self) -> usize {

@@ -1,0 +1,44 @@
+//! Estimates how much of the node's thread a request takes, so that the session layer can let users take turns.
+//!
+//! The core measures no time. The estimates for Produce, Fetch and the other frequent requests are below their real cost, so they
+//! end a turn and do not limit throughput.
+
+use std::time::Duration;
+
+use kauri_protocol::api::ApiKey;
+
+use crate::session::RequestContext;
+
+const REQUEST: Duration = Duration::from_micros(2);
+/// A short request that may read all topics, groups or users.
+const SEARCH: Duration = Duration::from_micros(200);
+const ELEMENT_NANOS: u64 = 1000;
+/// A fetch looks at a partition that has nothing new.
+const PARTITION_NANOS: u64 = 100;
+/// Records are checked and copied. Other bytes are encoded field by field.
+const RECORD_BYTES_PER_NANO: u64 = 4;
+const RESPONSE_BYTE_NANOS: u64 = 4;
+
+/// Decoding and starting a request with so many array elements.
+pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration {
+    use ApiKey::{
+        AddOffsetsToTxn, AddPartitionsToTxn, ApiVersions, EndTxn, Fetch, FindCoordinator, Heartbeat, ListOffsets,
+        OffsetCommit, Produce, TxnOffsetCommit,
+    };
+    let base = match context.api {
+        Produce | Fetch | ListOffsets | Heartbeat | OffsetCommit | FindCoordinator | ApiVersions
+        | AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn => REQUEST,
+        _ => SEARCH,
+    };
+    base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)
+}
+
+/// One look of a fetch at its partitions. Those of a fetch session are not in the request.
+pub(super) fn of_partitions(count: usize) -> Duration {
+    Duration::from_nanos(count as u64 * PARTITION_NANOS)
+}
+
+/// Encoding a response. A fetch shares its records, and does not copy them.
+pub(crate) fn of_response(api: ApiKey, bytes: usize) -> Duration {
+    if api == ApiKey::Fetch { Duration::ZERO } else { Duration::from_nanos(bytes as u64 * RESPONSE_BYTE_NANOS) }
+}

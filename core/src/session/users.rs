@@ -1,0 +1,110 @@
+//! What the connections of one user may take of the node's thread, and of the memory for responses.
+//!
+//! Invariant: a turn starts about [`USER_TURN`] of work for one user, and one request more. A user's unsent responses leave
+//! room for those of others. The connections of a user who has to wait go on in the order in which they stopped.
+//!
+//! Measures no time: requests report an estimate. Clients without a login have no user, and only the node's limits.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use crate::{
+    ids::{ConnectionId, UserId},
+    limits::{RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES, USER_TURN},
+    shares::Shares,
+    time::Monotonic,
+};
+
+/// The memory of responses that sockets have not taken.
+#[derive(Debug, Default)]
+pub struct UnsentBytes(Shares);
+
+impl UnsentBytes {
+    pub fn total(&self) -> usize {
+        self.0.total()
+    }
+
+    /// What the limits on responses are compared with for this user. Its own bytes count twice, so it gets half of the memory.
+    /// One response can exceed that half, and the excess of the largest user does not count for the others.
+    pub fn counted_for(&self, user: Option<UserId>) -> usize {
+        const HALF: usize = RESPONSE_BYTES_MAX / 2;
+        let own = self.0.of(user);
+        let largest = if self.total() - own > HALF { self.0.largest() } else { 0 };
+        self.total() + own - if largest > own { largest.saturating_sub(HALF) } else { 0 }
+    }
+
+    /// Whether there is room for one more response.
+    pub(super) fn has_room(&self, user: Option<UserId>) -> bool {
+        self.counted_for(user) < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES
+    }
+
+    /// Whether the user alone holds all the memory. Then not even its Produce requests start: their responses can be large too.
+    pub(super) fn has_all(&self, user: Option<UserId>) -> bool {
+        self.0.of(user) >= RESPONSE_BYTES_MAX
+    }
+
+    /// Whether some user gets only small responses.
+    pub(super) fn is_crowded(&self) -> bool {
+        2 * self.total() >= RESPONSE_BYTES_MAX && self.total() + self.0.largest() >= RESPONSE_BYTES_MAX
+    }
+
+    pub(super) fn resize(&mut self, user: Option<UserId>, before: usize, after: usize) {
+        self.0.resize(user, before, after);
+    }
+}
+
+/// Until when the work of each user is estimated to last.
+#[derive(Debug, Default)]
+pub(super) struct Work {
+    busy_until: BTreeMap<UserId, Monotonic>,
+    sweep_at: Monotonic,
+}
+
+impl Work {
+    pub(super) fn add(&mut self, now: Monotonic, user: UserId, time: Duration) {
+        if self.sweep_at <= now {
+            self.sweep_at = now + Duration::from_secs(10);
+            self.busy_until.retain(|_, until| *until > now);
+        }
+        let until = self.busy_until.entry(user).or_default();
+        *until = now.max(*until) + time;
+    }
+
+    /// When the user's next request may start, if that is later.
+    pub(super) fn waits_until(&self, now: Monotonic, user: Option<UserId>) -> Option<Monotonic> {
+        self.busy_until.get(&user?).filter(|until| **until > now + USER_TURN).map(|until| *until - USER_TURN)
+    }
+}
+
+/// Connections that wait for something that their user lacks, in the order of their arrival.
+#[derive(Debug, Default)]
+pub(super) struct Queues {
+    by_user: BTreeMap<Option<UserId>, VecDeque<ConnectionId>>,
+    queued: BTreeSet<ConnectionId>,
+}
+
+impl Queues {
+    pub(super) fn push(&mut self, user: Option<UserId>, id: ConnectionId) {
+        if self.queued.insert(id) {
+            self.by_user.entry(user).or_default().push_back(id);
+        }
+    }
+
+    /// The first connection of a user who may go on.
+    pub(super) fn pop(&mut self, may_go_on: impl Fn(Option<UserId>) -> bool) -> Option<ConnectionId> {
+        let user = self.users().find(|user| may_go_on(*user))?;
+        let queue = self.by_user.get_mut(&user).expect("it was just listed");
+        let id = queue.pop_front().expect("no queue is empty");
+        if queue.is_empty() {
+            self.by_user.remove(&user);
+        }
+        self.queued.remove(&id);
+        Some(id)
+    }
+
+    pub(super) fn users(&self) -> impl Iterator<Item = Option<UserId>> {
+        self.by_user.keys().copied()
+    }
+}
