@@ -1,4 +1,4 @@
-//! `kauri key` and `kauri ca`: makes a cluster key, and prints the certificate authority that clients have to trust.
+//! `kauri key` and `kauri ca`: makes a cluster key, and prints what clients and Prometheus need of it.
 
 use std::{
     fs::File,
@@ -16,9 +16,9 @@ use super::{
 };
 use crate::security::ClusterKey;
 
-/// Makes the key that switches security on
+/// Makes the key that switches security on, and prints its token for metrics
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  kauri key new /etc/kauri/cluster.key")]
+#[command(after_help = "Examples:\n  kauri key new /etc/kauri/cluster.key\n  kauri key metrics-token")]
 pub(super) struct Key {
     #[command(subcommand)]
     action: Action,
@@ -36,6 +36,15 @@ enum Action {
     New {
         /// A file that does not exist yet [default: standard output]
         file: Option<PathBuf>,
+    },
+    /// Prints the bearer token with which /metrics also shows topics and consumer groups
+    #[command(
+        after_help = "The token grants nothing else.\n\nExamples:\n  (umask 077; kauri key metrics-token > kauri.token)"
+    )]
+    MetricsToken {
+        /// The key [default: that of this machine's node]
+        #[arg(long, value_name = "FILE")]
+        cluster_key: Option<PathBuf>,
     },
 }
 
@@ -55,15 +64,21 @@ impl Key {
         match self.action {
             Action::New { file: Some(path) } => create(&path),
             Action::New { file: None } => say_bytes(ClusterKey::new_line().expose()),
+            Action::MetricsToken { cluster_key } => {
+                say_bytes(&[read(cluster_key)?.metrics_tokens()[0].expose(), b"\n"].concat())
+            }
         }
     }
 }
 
 impl Ca {
     pub(super) fn run(self) -> Result<(), Failure> {
-        let path = self.cluster_key.or_else(find_cluster_key).ok_or(AccessFlagError::NoKey)?;
-        say(&ClusterKey::read(&path)?.ca_pem())
+        say(&read(self.cluster_key)?.ca_pem())
     }
+}
+
+fn read(path: Option<PathBuf>) -> Result<ClusterKey, Failure> {
+    Ok(ClusterKey::read(&path.or_else(find_cluster_key).ok_or(AccessFlagError::NoKey)?)?)
 }
 
 /// Writes a new key that only its owner can read.

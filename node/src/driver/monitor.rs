@@ -2,14 +2,21 @@
 //!
 //! Invariant: the core is asked, and answers between two turns. Whoever asks cannot hold it up: it measures at most once
 //! per [`FRESH`], whoever wants to know. Nor can anybody keep others from asking: the oldest of too many connections ends.
+//! With security on, only a request with a token gets the samples that name topics or consumer groups.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
 use http_body_util::Full;
 use hyper::{
-    Method, Request, Response, StatusCode, body::Bytes, header::CONTENT_TYPE, server::conn::http1, service::service_fn,
+    Method, Request, Response, StatusCode,
+    body::Bytes,
+    header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE},
+    server::conn::http1,
+    service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kauri_core::metrics::Family;
+use kauri_protocol::sasl::Secret;
 use slog::{Logger, debug, warn};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -31,6 +38,8 @@ const RESPONSE_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// What was measured is told for so long.
 const FRESH: Duration = Duration::from_secs(1);
+const HIDDEN: &str =
+    "# Samples that name topics or groups need the bearer token that `kauri key metrics-token` prints.\n";
 
 /// What answers are made from.
 #[derive(Clone)]
@@ -38,7 +47,17 @@ pub(super) struct Monitor {
     events: Events,
     logger: Logger,
     /// Who wants to know while somebody else asks gets the same answer.
-    measured: Arc<Mutex<Option<(Instant, Bytes)>>>,
+    measured: Arc<Mutex<Option<Measured>>>,
+    /// `None`: no token is needed.
+    tokens: Option<Arc<[Secret]>>,
+}
+
+#[derive(Clone)]
+struct Measured {
+    at: Instant,
+    all: Bytes,
+    /// For requests without a token.
+    public: Bytes,
 }
 
 /// Answers for ever.
@@ -66,14 +85,18 @@ pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
 }
 
 impl Monitor {
-    pub(super) fn new(events: Events, logger: Logger) -> Self {
-        Self { events, logger, measured: Arc::default() }
+    pub(super) fn new(events: Events, tokens: Option<Vec<Secret>>, logger: Logger) -> Self {
+        Self { events, logger, measured: Arc::default(), tokens: tokens.map(Arc::from) }
     }
 
     async fn converse(self, stream: TcpStream) {
         let answer = service_fn(|request: Request<_>| {
             let monitor = self.clone();
-            async move { Ok::<_, Infallible>(monitor.answer(request.method(), request.uri().path()).await) }
+            async move {
+                Ok::<_, Infallible>(
+                    monitor.answer(request.method(), request.uri().path(), request.headers().get(AUTHORIZATION)).await,
+                )
+            }
         });
         let mut http = http1::Builder::new();
         let connection = http
@@ -85,14 +108,20 @@ impl Monitor {
         }
     }
 
-    async fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    async fn answer(&self, method: &Method, path: &str, authorization: Option<&HeaderValue>) -> Response<Full<Bytes>> {
         if !matches!(*method, Method::GET | Method::HEAD) {
             return say(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
         }
         match path {
+            "/metrics" if authorization.is_some_and(|value| !self.accepts(value)) => {
+                let text = "the token is wrong: `kauri key metrics-token` prints the right one\n";
+                let mut response = say(StatusCode::UNAUTHORIZED, text);
+                response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+                response
+            }
             "/metrics" => match self.metrics().await {
-                Some(text) => {
-                    let mut response = say(StatusCode::OK, text);
+                Some(Measured { all, public, .. }) => {
+                    let mut response = say(StatusCode::OK, if authorization.is_some() { all } else { public });
                     let kind = exposition::CONTENT_TYPE.parse().expect("it is a header's value");
                     response.headers_mut().insert(CONTENT_TYPE, kind);
                     response
@@ -117,18 +146,28 @@ impl Monitor {
         }
     }
 
-    async fn metrics(&self) -> Option<Bytes> {
+    fn accepts(&self, authorization: &HeaderValue) -> bool {
+        let given = authorization.as_bytes().split_at_checked("Bearer ".len());
+        let given =
+            given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"Bearer ")).map(|(_, token)| Secret::new(token));
+        self.tokens.as_ref().is_none_or(|tokens| given.is_some_and(|given| tokens.contains(&given)))
+    }
+
+    async fn metrics(&self) -> Option<Measured> {
         let mut measured = self.measured.lock().await;
-        if let Some((at, text)) = &*measured
-            && at.elapsed() < FRESH
-        {
-            return Some(text.clone());
+        if let Some(fresh) = measured.as_ref().filter(|measured| measured.at.elapsed() < FRESH) {
+            return Some(fresh.clone());
         }
         let mut families = self.ask(Event::Measure).await?;
         process::measure(&mut families);
-        let text = Bytes::from(exposition::write(&families));
-        *measured = Some((Instant::now(), text.clone()));
-        Some(text)
+        let all = Bytes::from(exposition::write(&families));
+        let public = if self.tokens.is_some() {
+            families.iter_mut().for_each(Family::hide_names);
+            Bytes::from(format!("{HIDDEN}{}", exposition::write(&families)))
+        } else {
+            all.clone()
+        };
+        Some(measured.insert(Measured { at: Instant::now(), all, public }).clone())
     }
 
     async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {

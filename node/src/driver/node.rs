@@ -130,7 +130,8 @@ impl Node {
             listeners.push(clients_runtime.spawn(clients));
             listeners.push(clients_runtime.spawn(disk_space::report(path, watched.clone(), events.clone())));
             if let Some(listener) = metrics_listener {
-                let monitor = Monitor::new(events.clone(), logger.clone());
+                let tokens = crypto.as_ref().and_then(|crypto| crypto.security.metrics_tokens());
+                let monitor = Monitor::new(events.clone(), tokens, logger.clone());
                 listeners.push(clients_runtime.spawn(monitor::serve(listen(listener)?, monitor)));
             }
         }

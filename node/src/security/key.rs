@@ -72,6 +72,12 @@ impl ClusterKey {
         admin_password(&self.0[0])
     }
 
+    /// The bearer token for `/metrics` of every line.
+    pub fn metrics_tokens(&self) -> Vec<Secret> {
+        let token = |key: &Secret| kauri_protocol::sasl::scram::printable(key.derive("metrics token", &[]).expose());
+        self.0.iter().map(|key| Secret::new(token(key))).collect()
+    }
+
     /// The CA of every line, for the trust stores of clients.
     pub fn ca_pem(&self) -> String {
         self.0.iter().map(|key| authority(key).pem()).collect()

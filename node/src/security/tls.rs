@@ -159,6 +159,11 @@ impl NodeSecurity {
         Ok(Some(first == [HANDSHAKE]))
     }
 
+    /// One of them is needed for the metrics that name topics and groups. `None`: everybody gets those.
+    pub(crate) fn metrics_tokens(&self) -> Option<Vec<kauri_protocol::sasl::Secret>> {
+        (self.mode == Mode::On).then(|| self.key.metrics_tokens())
+    }
+
     /// When the first certificate for clients expires.
     pub(crate) fn certificates_expire(&self) -> Option<SystemTime> {
         self.certificates().expire()

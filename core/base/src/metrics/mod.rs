@@ -55,6 +55,11 @@ impl Family {
         family
     }
 
+    /// Removes the samples that name a topic or a consumer group, which ACLs protect.
+    pub fn hide_names(&mut self) {
+        self.samples.retain(|sample| !sample.labels.iter().any(|(label, _)| ["topic", "group"].contains(label)));
+    }
+
     pub fn add<const N: usize>(&mut self, labels: [(&'static str, Cow<'static, str>); N], number: f64) {
         self.samples.push(Sample { labels: labels.into(), value: Value::Number(number) });
     }
