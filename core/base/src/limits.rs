@@ -396,6 +396,12 @@ pub const SEGMENT_PROVE_CHUNKS: usize = 64;
 pub const SEGMENTS_UNSYNCED_OWN: usize = 4;
 /// Further such segments, for all partitions of a shard together. Beyond them only its size ends a segment.
 pub const SEGMENTS_UNSYNCED_SHARED: usize = 256;
+/// Segments that a partition may have however small they are, and the bytes that pay for each further one. A segment has two
+/// files, and ext4 has an inode for each 16 KiB.
+pub const SEGMENTS_SMALL_OWN: usize = 16;
+pub const SEGMENT_SMALL_BYTES: u64 = 64 << 10;
+/// Further segments, for all partitions of a shard together. Beyond them, age ends no segment of the partitions that have most.
+pub const SEGMENTS_SMALL_SHARED: usize = 50_000;
 /// Segment files written at a time.
 pub const SEGMENT_FILES_MAX: usize = 8;
 /// Applied batches that a partition keeps in memory for readers that follow, although they are on disk.

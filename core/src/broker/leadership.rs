@@ -57,6 +57,8 @@ impl Broker {
         self.know_if_needed();
         self.watch_nodes(now);
         self.balance(now);
+        let small = self.replicas.values().filter_map(|replica| Some(replica.partition()?.log.extra_small_segments()));
+        self.logs.small_segments.count(now.monotonic, small, &self.logger);
         self.schedule.visit_active(&mut self.replicas, |_, replica| {
             if !replica.is_paused()
                 && let Some(record) = replica.group.commit_record()

@@ -48,7 +48,10 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LeaderEpoch, Offset, OperationId, ReplicaId},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{BATCH_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENTS_UNSYNCED_OWN},
+    limits::{
+        BATCH_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENT_SMALL_BYTES, SEGMENTS_SMALL_OWN,
+        SEGMENTS_UNSYNCED_OWN,
+    },
     time::Monotonic,
 };
 use kauri_protocol::records::HEADER_BYTES;
@@ -185,6 +188,8 @@ pub struct PartitionLog {
     replayed_edge: Bytes,
     /// While so many segments are not on disk, only its size ends a segment.
     unsynced_segments_max: usize,
+    /// The same for [`PartitionLog::extra_small_segments`].
+    small_segments_max: usize,
 }
 
 /// The checksum of everything up to a place between two chunks of a segment.
@@ -255,6 +260,7 @@ impl PartitionLog {
             missing_segments: 0,
             replayed_edge,
             unsynced_segments_max: SEGMENTS_UNSYNCED_OWN,
+            small_segments_max: usize::MAX,
         }
     }
 
@@ -330,6 +336,17 @@ impl PartitionLog {
     /// From now on age ends a segment only while [`PartitionLog::extra_unsynced_segments`] stays within `count`; at first 0.
     pub fn allow_extra_unsynced_segments(&mut self, count: usize) {
         self.unsynced_segments_max = SEGMENTS_UNSYNCED_OWN + count;
+    }
+
+    /// Segments beyond the [`SEGMENTS_SMALL_OWN`] that every log may have, and one for each [`SEGMENT_SMALL_BYTES`].
+    pub fn extra_small_segments(&self) -> usize {
+        let paid = usize::try_from((self.end() - self.begin.position) / SEGMENT_SMALL_BYTES).unwrap_or(usize::MAX);
+        self.segments.len().saturating_sub(SEGMENTS_SMALL_OWN).saturating_sub(paid)
+    }
+
+    /// From now on age ends a segment only while [`PartitionLog::extra_small_segments`] is below `count`; at first always.
+    pub fn allow_extra_small_segments(&mut self, count: usize) {
+        self.small_segments_max = count;
     }
 
     fn unsynced_segments(&self) -> usize {
@@ -433,9 +450,10 @@ impl PartitionLog {
         assert_eq!(batch.base_offset, self.next_offset, "offsets are dense");
         let bytes = batch.header.len() + batch.body.len();
         let last_offset = Offset(batch.base_offset.0 + i64::from(batch.records) - 1);
-        // Producers choose timestamps. A file for each batch would take the syncs that all partitions of the node need.
-        let keeps_pace = self.unsynced_segments() < self.unsynced_segments_max;
-        let timestamp = keeps_pace.then_some(batch.max_timestamp);
+        // Producers choose timestamps. A file for each batch would take the syncs and inodes that all partitions need.
+        let may_age = self.unsynced_segments() < self.unsynced_segments_max
+            && self.extra_small_segments() < self.small_segments_max;
+        let timestamp = may_age.then_some(batch.max_timestamp);
         let rolls = |last: &Segment| last.ends_before(bytes as u64, last_offset, timestamp, &self.settings);
         if present == 0 && self.segments.last().is_none_or(rolls) {
             self.roll();

@@ -19,6 +19,7 @@ mod removals;
 mod retention;
 mod scrub;
 mod segment_repair;
+mod small_segments;
 mod write_behind;
 mod writer;
 
@@ -80,6 +81,7 @@ pub(super) struct PartitionLogs {
     reads: Reads,
     retention: RetentionClock,
     trims: Trims,
+    pub(super) small_segments: small_segments::SmallSegments,
     compactions: Compactions,
     compacted_copies: CompactedCopies,
     scrub: Scrub,
@@ -150,6 +152,7 @@ impl PartitionLogs {
             reads: Reads::default(),
             retention: RetentionClock::new(now, config.retention_check),
             trims: Trims::default(),
+            small_segments: small_segments::SmallSegments::default(),
             compactions: Compactions::new(now, config.compaction_check),
             compacted_copies: CompactedCopies::default(),
             scrub: Scrub::new(now, config, random),
@@ -232,6 +235,9 @@ impl PartitionLogs {
 
     /// See [`LogWriter::appending`].
     pub(super) fn appending<T>(&mut self, replica: &mut Replica, append: impl FnOnce(&mut Replica) -> T) -> T {
+        if let Some(partition) = replica.partition_mut() {
+            partition.log.allow_extra_small_segments(self.small_segments.limit());
+        }
         self.writer.appending(replica, append)
     }
 

@@ -322,6 +322,22 @@ fn timestamps_do_not_begin_segments_faster_than_the_disk_takes_them() {
 }
 
 #[test]
+fn beyond_its_small_segments_a_log_ends_one_for_its_age_only_when_its_bytes_pay_for_it() {
+    let (mut world, mut random) = (World::new(1 << 30, 1), rng(1));
+    world.log.limit_segments(1 << 30, 1_000);
+    world.log.allow_extra_small_segments(4);
+    let mut append = |offsets: std::ops::Range<i64>, bytes| {
+        for offset in offsets {
+            world.append(&batch(Offset(offset), 1, bytes, 2_000 * offset, &mut random));
+            world.flush();
+        }
+        world.log.segments.len() - SEGMENTS_SMALL_OWN
+    };
+    assert_eq!(append(0..100, 100), 4);
+    assert_eq!(append(100..104, 65 << 10), 4 + 3);
+}
+
+#[test]
 fn a_segment_ends_when_its_first_record_is_old() {
     let mut world = World::new(1 << 30, 1);
     world.log.limit_segments(1 << 30, 1_000);
