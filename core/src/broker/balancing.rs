@@ -178,6 +178,7 @@ impl Broker {
     /// Called periodically.
     pub(super) fn balance(&mut self, now: Now) {
         self.transfers.move_budget.adapt(now.monotonic, self.wal.times());
+        self.transfers.serving_budget.adapt(now.monotonic, self.wal.times());
         self.report_load(now);
         for node in self.image.nodes().map(|node| node.id).filter(|node| self.is_full(*node)).collect::<Vec<_>>() {
             let (first, last) = self.balancing.full.entry(node).or_insert((now.monotonic, now.monotonic));

@@ -50,6 +50,8 @@ pub(super) struct Transfers {
     pub(super) move_budget: MoveBudget,
     /// A receiver waits for that budget.
     is_throttled: bool,
+    /// For the moves that fetch from this node.
+    pub(super) serving_budget: MoveBudget,
 }
 
 impl Transfers {

@@ -1,4 +1,5 @@
-//! How fast this node fetches the replicas of all moves together.
+//! How fast this node fetches the replicas of all moves together, or serves them. A new node has no producers that a move could
+//! slow down, so the nodes that serve it have budgets too.
 //!
 //! The rate grows while moves use it and the node's WAL writes stay fast, and halves when they slow down. Invariant: it never
 //! falls below a floor, so a removal ends; only an operator's limit can be lower.
@@ -20,7 +21,7 @@ const WRITE_SLACK: Duration = Duration::from_millis(5);
 pub(in crate::broker) struct MoveBudget {
     /// Bytes per second.
     rate: u64,
-    /// What was fetched so far is paid for from here on.
+    /// What was moved so far is paid for from here on.
     paid_at: Monotonic,
     window_start: Monotonic,
     window_bytes: u64,
@@ -48,7 +49,7 @@ impl MoveBudget {
         limit.map_or(self.rate, |limit| self.rate.min(limit).max(1))
     }
 
-    pub(super) fn fetched(&mut self, now: Monotonic, bytes: usize, limit: Option<u64>) {
+    pub(super) fn spend(&mut self, now: Monotonic, bytes: usize, limit: Option<u64>) {
         let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate(limit));
         self.paid_at =
             self.paid_at.max(now) + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX).min(1 << 56));
@@ -97,7 +98,7 @@ mod tests {
         let (mut now, before) = (budget.ready_at(), budget.total_bytes);
         let end = now + Duration::from_secs(seconds);
         while now < end {
-            budget.fetched(now, MIB as usize, limit);
+            budget.spend(now, MIB as usize, limit);
             writes.record(write);
             budget.adapt(now, writes);
             now = budget.ready_at();

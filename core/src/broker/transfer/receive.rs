@@ -179,7 +179,7 @@ impl Broker {
             Some(Taken::Nothing) | None => return,
         };
         if is_moving_here(&self.image, replica) {
-            self.transfers.move_budget.fetched(now.monotonic, batches.len(), self.config.move_bytes_per_second);
+            self.transfers.move_budget.spend(now.monotonic, batches.len(), self.config.move_bytes_per_second);
         }
         let appended = self.logs.appending(replica, |replica| {
             let partition = replica.partition_mut().expect("a group without segments asks for no batches");
@@ -205,7 +205,12 @@ impl Broker {
 
 /// Whether a move fills this replica. A voter that catches up, or the replica of a new disk, restores redundancy and does not wait.
 fn is_moving_here(image: &MetadataImage, replica: &Replica) -> bool {
-    !replica.group.membership().is_voter(replica.group.replica())
+    is_moving(image, replica, replica.group.replica())
+}
+
+/// The same for any member of the replica's group.
+pub(super) fn is_moving(image: &MetadataImage, replica: &Replica, member: ReplicaId) -> bool {
+    !replica.group.membership().is_voter(member)
         && image.partition_of_group(replica.creation.group).is_some_and(|partition| partition.moving.is_some())
 }
 

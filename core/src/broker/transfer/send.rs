@@ -3,11 +3,14 @@
 use bytes::Bytes;
 use slog::{debug, error, info, warn};
 
-use super::RESPONSE;
+use super::{RESPONSE, receive::is_moving};
 use crate::{
     broker::{Broker, Replica},
     ids::{GroupId, NodeId, Offset, ReplicaId},
-    limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
+    limits::{
+        TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_READS_MAX,
+        TRANSFER_RESPONSE_BYTES_MAX,
+    },
     log::segment::{Read, ReadError, ReadResult},
     replication::{
         group::{SnapshotOutcome, SnapshotPosition},
@@ -110,6 +113,10 @@ impl Broker {
         match question.ask {
             Ask::Batches { from, upper, bytes_max } => {
                 sender.asked(now, asking);
+                // A receiver that is refused pauses, so the budget may be ahead by more than that without a loss of speed.
+                if self.is_for_move(id, asking) && self.transfers.serving_budget.ready_at() > now + 2 * TRANSFER_PAUSE {
+                    return Some(Reply::Refused(Refusal::Busy));
+                }
                 self.batches_for(node, question, from, upper, bytes_max)
             }
             Ask::Snapshot => {
@@ -131,6 +138,10 @@ impl Broker {
             }
             Ask::GaveUp => Some(self.transfer_ended(id, asking, Ended::Failed)),
         }
+    }
+
+    fn is_for_move(&self, id: GroupId, asking: ReplicaId) -> bool {
+        self.replicas.get(&id).is_some_and(|replica| is_moving(&self.image, replica, asking))
     }
 
     fn transfer_ended(&mut self, id: GroupId, replica: ReplicaId, ended: Ended) -> Reply {
@@ -241,6 +252,11 @@ impl Broker {
 
     pub(super) fn send_answers(&mut self, now: Now) {
         for (node, answer) in std::mem::take(&mut self.transfers.answers) {
+            if let Reply::Batches { batches, .. } = &answer.reply
+                && self.is_for_move(answer.group, answer.to)
+            {
+                self.transfers.serving_budget.spend(now.monotonic, batches.iter().map(Bytes::len).sum(), None);
+            }
             let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
             let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
             if self.peers.send_control_parts(now, node, RESPONSE, parts).is_err() {
