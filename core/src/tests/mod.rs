@@ -32,6 +32,7 @@ mod requests;
 mod restarts;
 mod retention;
 mod segment_repair;
+mod shares;
 mod slowdown;
 mod topics;
 mod transactions;

@@ -431,14 +431,32 @@ fn a_new_leader_forms_the_cluster_unless_it_is_formed() {
     assert_eq!(replica.state.on_leader(), []);
 }
 
+#[test]
+fn the_topics_of_one_user_take_at_most_half_of_the_metadata() {
+    let mut replica = Replica::formed(1);
+    replica.state.image.level = FeatureLevel::OWNERS;
+    let mut create_as = |user, number: u8| {
+        let MetadataCommand::CreateTopic(command) = create(&format!("t{number}"), number, &[&[1][..]; 10_000]) else {
+            unreachable!()
+        };
+        let command =
+            MetadataCommand::CreateTopic(CreateTopic { owner: Some(kauri_base::ids::UserId(user)), ..command });
+        assert_eq!(MetadataCommand::decode(command.kind(), &command.encode()).as_ref(), Ok(&command));
+        command.apply(&mut replica.state, ImageVersion(number.into())).map(drop)
+    };
+    (1..=9).for_each(|number| assert_eq!(create_as(1, number), Ok(())));
+    assert_eq!((create_as(1, 10), create_as(2, 10)), (Err(Refusal::ShareFull), Ok(())));
+}
+
 /// The image is in checkpoints: a change of the format needs a new feature level.
 #[test]
 fn golden_images() {
-    golden_image(FeatureLevel::FIRST, &[]);
-    golden_image(FeatureLevel::SUCCESSORS, &[0]);
+    golden_image(FeatureLevel::FIRST, &[], &[]);
+    golden_image(FeatureLevel::SUCCESSORS, &[0], &[]);
+    golden_image(FeatureLevel::OWNERS, &[0], &[0]);
 }
 
-fn golden_image(level: FeatureLevel, successor: &[u8]) {
+fn golden_image(level: FeatureLevel, successor: &[u8], owner: &[u8]) {
     let mut replica = Replica::formed(1);
     replica.apply(create("t", 5, &[&[1]])).unwrap();
     replica.apply(delete(5)).unwrap();
@@ -460,7 +478,7 @@ fn golden_image(level: FeatureLevel, successor: &[u8]) {
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 0, 0, 0, 0, 21],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 1], &[9; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 1], &[1; 16],
-        &[1], &[0, 0, 0, 0, 0, 0, 0, 6], &[0; 8], &[0, 0, 0],
+        &[1], &[0, 0, 0, 0, 0, 0, 0, 6], &[0; 8], &[0, 0, 0], owner,
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1],
         &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 0, 0, 0, 0, 7], &[0, 0, 0, 0, 0, 0, 0, 0], &[0, 0, 0, 0, 0, 0, 0, 21],
     ]

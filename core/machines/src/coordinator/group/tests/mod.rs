@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term},
+    ids::{FeatureLevel, GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term, UserId},
     time::Wall,
 };
 use kauri_replication::command::{CommandHeader, Entry, StateMachine, WaiterToken};
@@ -30,6 +30,8 @@ struct Coordinator {
     index: u64,
     /// By token, which is the index of the entry that asked.
     answers: BTreeMap<u64, GroupResponse>,
+    /// Who sends the commands. With a user they have the newest level.
+    user: Option<UserId>,
 }
 
 impl Coordinator {
@@ -42,8 +44,9 @@ impl Coordinator {
     fn ask(&mut self, action: Action) -> u64 {
         self.index += 1;
         let mut batch = Batch::default();
-        batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), user: None, action });
+        batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), user: self.user, action });
         let header = CommandHeader {
+            level: self.user.map_or(FeatureLevel::FIRST, |_| FeatureLevel::OWNERS),
             kind: ENTRY_KIND,
             origin: ReplicaId(1),
             token: WaiterToken::NONE,
@@ -64,7 +67,10 @@ impl Coordinator {
         self.state.encode_image(&mut image);
         assert_eq!(GroupsState::restore_image(&image).as_ref(), Ok(&self.state));
         // Beside the groups it holds a version, their number, a time and two empty lists of transactions.
-        assert_eq!(self.state.bytes(), image.len() - 21);
+        // A group without an owner takes one byte to say so.
+        let unowned =
+            self.state.iter().filter(|(_, group)| self.state.level() >= FeatureLevel::OWNERS && group.owner.is_none());
+        assert_eq!(self.state.bytes(), image.len() - 21 - unowned.count());
         self.index
     }
 
@@ -482,6 +488,7 @@ proptest! {
         for (kind, member, flag, late, other) in steps {
             let known = group.state.get(&Coordinator::name());
             let generation = known.map_or(0, ClassicGroup::generation) - i32::from(late && other == 0);
+            group.user = (other > 0).then_some(UserId(other.into()));
             let instance = (member < 2).then(|| format!("i{member}"));
             let name = format!("m{member}-{other}");
             let action = match kind {
