@@ -200,6 +200,8 @@ mutants! {
     SessionOutlivesUser = "session-outlives-user",
     /// A connection is served after the end of its session.
     SessionNeverEnds = "session-never-ends",
+    /// A user may write with any producer id.
+    ForeignProducerAccepted = "foreign-producer-accepted",
     /// Metadata says that a topic does not exist before it asks whether the client may know.
     ExistenceBeforeAuthorization = "existence-before-authorization",
     /// Only the target of a move may talk; the replicas that leave are cut off at once.

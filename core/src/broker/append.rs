@@ -124,7 +124,7 @@ impl Broker {
     fn check_producer_id(&self, context: &RequestContext, header: &BatchHeader) -> Result<(), Refusal> {
         let id = ProducerId(header.producer.id);
         let holder = context.client.user_id().map(|user| Holder::new(user, header.attributes.is_transactional()));
-        if holder.is_none_or(|holder| holder.may_use(id)) {
+        if holder.is_none_or(|holder| holder.may_use(id)) || planted!(ForeignProducerAccepted) {
             return Ok(());
         }
         let reason = "another user or another kind of producer got this producer id";

@@ -17,6 +17,7 @@ use kauri_protocol::{
         metadata::MetadataRequestTopic,
         produce::{PartitionProduceData, TopicProduceData},
     },
+    records::{BatchBuilder, Compression, Producer},
 };
 
 use super::{super::wire, connection::Sender};
@@ -27,6 +28,8 @@ pub(super) const TOPICS: [&str; 5] = ["topic-0", "topic-1", "topic-0-missing", "
 pub(super) const GROUPS: [&str; 3] = ["audit-a", "audit-ab", "absent"];
 /// What a Produce request carries. These bytes are no record batch.
 pub(super) const PRODUCED: &[u8] = &[0; 5_000];
+/// The id of a transactional producer on a cluster with logins.
+const FOREIGN_PRODUCER: i64 = 1 << 43;
 /// Later versions name topics by id.
 const LAST_BY_NAME: i16 = 12;
 /// Since this version Metadata tells what the client may do to a topic.
@@ -38,6 +41,8 @@ pub(super) enum Probe {
     Metadata,
     AllTopics,
     Produce(&'static str),
+    /// A valid batch with the producer id of somebody else.
+    Impersonate(&'static str),
     Fetch(&'static str),
     ListOffsets(&'static str),
     DescribeConfigs(&'static str),
@@ -62,6 +67,7 @@ impl Probe {
             Self::Metadata,
             Self::AllTopics,
             Self::Produce(topic),
+            Self::Impersonate(topic),
             Self::Fetch(topic),
             Self::ListOffsets(topic),
             Self::DescribeConfigs(topic),
@@ -84,9 +90,10 @@ impl Probe {
                 };
                 sender.send_within(&request, AUTHORIZED_OPERATIONS, i16::MAX);
             }
-            Self::Produce(topic) => {
-                let partition_data =
-                    vec![PartitionProduceData { index: 0, records: Some(Bytes::from_static(PRODUCED)) }];
+            Self::Produce(topic) | Self::Impersonate(topic) => {
+                let records =
+                    if matches!(self, Self::Produce(_)) { Bytes::from_static(PRODUCED) } else { foreign_batch() };
+                let partition_data = vec![PartitionProduceData { index: 0, records: Some(records) }];
                 let topic_data = vec![TopicProduceData { name: name(topic), partition_data, ..Default::default() }];
                 let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 1_000, topic_data };
                 sender.send_within(&request, 0, LAST_BY_NAME);
@@ -117,9 +124,12 @@ impl Probe {
     pub(super) fn read(self, body: &mut Reader, version: i16) -> Result<Vec<Decision>, String> {
         let (operation, resource, name, code) = match self {
             Self::Metadata | Self::AllTopics => return self.read_metadata(wire::read(body, version)?),
-            Self::Produce(topic) => {
+            Self::Produce(topic) | Self::Impersonate(topic) => {
                 let topics = wire::read::<ProduceResponse>(body, version)?.responses;
                 let code = topics.iter().flat_map(|it| &it.partition_responses).map(|it| it.error_code).next();
+                if code == Some(ErrorCode::None) {
+                    return Err(format!("{self:?} has stored a batch"));
+                }
                 (Operation::Write, Resource::Topic, topic, code)
             }
             Self::Fetch(topic) => {
@@ -187,4 +197,10 @@ impl Probe {
         }
         Ok(decisions)
     }
+}
+
+fn foreign_batch() -> Bytes {
+    let mut builder = BatchBuilder::new(Compression::None);
+    builder.append(0, None, None, &[]).expect("the record is small");
+    builder.build(Producer { id: FOREIGN_PRODUCER, epoch: 0, base_sequence: 0 }).expect("it has a record")
 }
