@@ -6,8 +6,11 @@ use kauri_protocol::{
 };
 
 use super::{
-    Operation, Progress, RequestContext, access, done, init_producer_id::with_producer_id, transactions,
-    transactions::TransactionEvent, wait,
+    Operation, Progress, RequestContext, access, done,
+    init_producer_id::{holder, with_producer_id},
+    transactions,
+    transactions::TransactionEvent,
+    wait,
 };
 use crate::{
     broker::Broker,
@@ -25,7 +28,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         return finish(context, Err(refused));
     }
     if context.version >= RAISES_EPOCH_FROM && request.producer_epoch >= LAST_EPOCH.0 {
-        return with_producer_id(broker, now, context, true, request, end);
+        return with_producer_id(broker, now, context, holder(context, Some(&request.transactional_id)), request, end);
     }
     // No earlier epoch runs out, so the spare id is never used.
     end(broker, now, context, request, Ok(ProducerId::NONE))

@@ -36,25 +36,29 @@ waits_for! {
 /// Continues a request with an unused producer id.
 type Next<S> = fn(&mut Broker, Now, &RequestContext, S, Result<ProducerId, ErrorCode>) -> Progress;
 
+/// `None` without a login: such a client gets ids without a tag.
+pub(super) fn holder(context: &RequestContext, transactional_id: Option<&str>) -> Option<Holder> {
+    context.client.user_id().map(|user| Holder::new(user, transactional_id))
+}
+
 pub(super) fn with_producer_id<S: Send + 'static>(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    is_transactional: bool,
+    holder: Option<Holder>,
     state: S,
     next: Next<S>,
 ) -> Progress {
     if let Some(id) = broker.controller_client.take_producer_id(context.id) {
         // `next` waits for other events.
         broker.stop_waiting(context.id);
-        let holder = context.client.user_id().map(|user| Holder::new(user, is_transactional));
         let id = holder.map_or(Some(id), |holder| holder.tagged(id)).ok_or(ErrorCode::UnknownServerError);
         return next(broker, now, context, state, id);
     }
     broker.set_deadline(context.id, context.started + WAIT_MAX);
-    wait((is_transactional, state, next), |broker, now, context, (is_transactional, state, next), event| match event {
+    wait((holder, state, next), |broker, now, context, (holder, state, next), event| match event {
         Event::ProducerIds if now.monotonic < context.started + WAIT_MAX => {
-            with_producer_id(broker, now, context, is_transactional, state, next)
+            with_producer_id(broker, now, context, holder, state, next)
         }
         Event::ProducerIds | Event::Deadline => {
             next(broker, now, context, state, Err(ErrorCode::CoordinatorNotAvailable))
@@ -76,7 +80,7 @@ pub(super) fn start(
         return finish(context, Err(refused));
     }
     let Some(id) = request.transactional_id else {
-        return with_producer_id(broker, now, context, false, (), |_, _, context, (), id| {
+        return with_producer_id(broker, now, context, holder(context, None), (), |_, _, context, (), id| {
             finish(context, id.map(|id| ProducerIdentity::new(id.0, 0)))
         });
     };
@@ -93,17 +97,24 @@ pub(super) fn start(
     if let Err(error) = transactions::coordinated(broker, &id) {
         return finish(context, Err(error));
     }
-    with_producer_id(broker, now, context, true, (id, expected, timeout_ms), |broker, now, context, state, spare| {
-        let (id, expected, timeout_ms) = state;
-        let epoch = if rare!(FewEpochsLeft) { LAST_EPOCH.0 - 3 } else { 0 };
-        match spare.map(|spare| ProducerIdentity::new(spare.0, epoch)) {
-            Ok(spare) => {
-                let user = broker.owner(&context.client);
-                submit(broker, now, context, (id, Action::Init { expected, timeout_ms, spare, user }))
+    with_producer_id(
+        broker,
+        now,
+        context,
+        holder(context, Some(&id)),
+        (id, expected, timeout_ms),
+        |broker, now, context, state, spare| {
+            let (id, expected, timeout_ms) = state;
+            let epoch = if rare!(FewEpochsLeft) { LAST_EPOCH.0 - 3 } else { 0 };
+            match spare.map(|spare| ProducerIdentity::new(spare.0, epoch)) {
+                Ok(spare) => {
+                    let user = broker.owner(&context.client);
+                    submit(broker, now, context, (id, Action::Init { expected, timeout_ms, spare, user }))
+                }
+                Err(error) => finish(context, Err(error)),
             }
-            Err(error) => finish(context, Err(error)),
-        }
-    })
+        },
+    )
 }
 
 fn submit(broker: &mut Broker, now: Now, context: &RequestContext, (id, action): (Str, Action)) -> Progress {

@@ -97,7 +97,7 @@ impl Broker {
         let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
         let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
         let header = BatchHeader::parse(&batch).expect("it was just validated");
-        self.check_producer_id(context, &header)?;
+        self.check_producer_id(context, &header, transactional_id)?;
         let command = PartitionCommand::Append(batch);
         let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
         let proposal = Proposal { correction: max_timestamp, ..proposal };
@@ -121,13 +121,19 @@ impl Broker {
     }
 
     /// Refuses the producer id of another user, with Kafka's error for an idempotent write that is not allowed (KIP-98).
-    fn check_producer_id(&self, context: &RequestContext, header: &BatchHeader) -> Result<(), Refusal> {
+    fn check_producer_id(
+        &self,
+        context: &RequestContext,
+        header: &BatchHeader,
+        transactional_id: Option<&str>,
+    ) -> Result<(), Refusal> {
         let id = ProducerId(header.producer.id);
-        let holder = context.client.user_id().map(|user| Holder::new(user, header.attributes.is_transactional()));
+        let transactional_id = transactional_id.filter(|_| header.attributes.is_transactional());
+        let holder = context.client.user_id().map(|user| Holder::new(user, transactional_id));
         if holder.is_none_or(|holder| holder.may_use(id)) || planted!(ForeignProducerAccepted) {
             return Ok(());
         }
-        let reason = "another user or another kind of producer got this producer id";
+        let reason = "another user or another transactional id got this producer id";
         self.security.audit.record(context, Outcome::Refused, "IdempotentWrite", &format!("ProducerId:{id}"), reason);
         let message = Some(format!("{reason}: start a new producer"));
         Err(Refusal { message, ..ErrorCode::ClusterAuthorizationFailed.into() })

@@ -215,6 +215,10 @@ fn a_batch_with_the_producer_id_of_another_user_is_refused() {
     assert_eq!(write(story.bob, idempotent, "idempotent"), ErrorCode::None);
     let response = story.world.call(story.bob, &transactions::produce(transactional, 0, "transactional"), 12);
     assert_eq!(only_part(response).error_code, ErrorCode::None);
+    let into_open = transactions::produce(transactional, 1, "in Bob's transaction");
+    let response =
+        story.world.call(story.eve, &ProduceRequest { transactional_id: Some("eve".into()), ..into_open }, 12);
+    assert_eq!(only_part(response).error_code, ErrorCode::ClusterAuthorizationFailed);
     assert_eq!(values_of(&story.world.fetch(story.bob, 0)), ["idempotent", "transactional"]);
 }
 

@@ -28,7 +28,7 @@ pub(super) const TOPICS: [&str; 5] = ["topic-0", "topic-1", "topic-0-missing", "
 pub(super) const GROUPS: [&str; 3] = ["audit-a", "audit-ab", "absent"];
 /// What a Produce request carries. These bytes are no record batch.
 pub(super) const PRODUCED: &[u8] = &[0; 5_000];
-/// The id of a transactional producer on a cluster with logins.
+/// An id with a tag that fits none of the users.
 const FOREIGN_PRODUCER: i64 = 1 << 43;
 /// Later versions name topics by id.
 const LAST_BY_NAME: i16 = 12;
