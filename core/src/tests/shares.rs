@@ -158,7 +158,7 @@ fn a_user_who_asks_for_member_ids_takes_none_from_another_user() {
 fn open_transactions_of_one_user_hold_up_no_offsets_of_another() {
     let mut story = Story::new();
     let open = (0..20).take_while(|number| story.send_offsets(story.eve, &format!("eve-{number}")) == ErrorCode::None);
-    assert_eq!(open.count(), 8, "half of 3 MiB");
+    assert_eq!(open.count(), 7, "half of 3 MiB");
     assert_eq!(story.send_offsets(story.bob, "bob"), ErrorCode::None);
 }
 

@@ -74,6 +74,13 @@ impl Offsets {
         self.bytes
     }
 
+    /// What these add to an image at most.
+    pub(super) fn bytes_of(topics: &Positions) -> usize {
+        let positions = topics.iter().flat_map(|(_, partitions)| partitions);
+        topics.iter().map(|(topic, _)| topic_bytes(topic)).sum::<usize>()
+            + positions.map(|(_, position)| Committed::BYTES_MIN + position.metadata.len()).sum::<usize>()
+    }
+
     pub(super) fn commit(&mut self, topic: Box<str>, partition: PartitionIndex, committed: Committed) {
         self.bytes += Committed::BYTES_MIN + committed.position.metadata.len();
         let topic_bytes = topic_bytes(&topic);

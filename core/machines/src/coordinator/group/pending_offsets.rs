@@ -62,11 +62,16 @@ impl PendingOffsets {
         &self.transactions
     }
 
-    pub(super) fn check(&self, transaction: &OpenTransaction<()>, user: Option<UserId>) -> Result<(), Refusal> {
+    pub(super) fn check(
+        &self,
+        transaction: &OpenTransaction<()>,
+        user: Option<UserId>,
+        growth: usize,
+    ) -> Result<(), Refusal> {
         if self.transactions.is_fenced(transaction.producer) {
             return Err(Refusal::Transaction(ErrorCode::InvalidProducerEpoch));
         }
-        if self.bytes >= BYTES_MAX || user.is_some() && !self.weights.has_room(user, 0, BYTES_MAX) {
+        if self.bytes >= BYTES_MAX || user.is_some() && !self.weights.has_room(user, growth, BYTES_MAX) {
             return Err(Refusal::Transaction(ErrorCode::CoordinatorLoadInProgress));
         }
         self.transactions.admit(transaction.producer.id, transaction.tag.number).map_err(Refusal::Transaction)

@@ -10,6 +10,7 @@ use super::{ApplyContext, CommitOffsets, Verdict};
 use crate::{
     coordinator::group::{
         names::GroupName,
+        offsets::Offsets,
         pending_offsets::Sent,
         reply::{GroupReply, Refusal},
         state::GroupsState,
@@ -39,7 +40,7 @@ impl CommitInTransaction {
     pub(super) fn apply(self, state: &mut GroupsState, name: &GroupName, at: ApplyContext) -> Verdict {
         let Self { producer, tag, commit } = self;
         let transaction = OpenTransaction { producer, tag, since: at.now, written: () };
-        state.pending.check(&transaction, at.user)?;
+        state.pending.check(&transaction, at.user, name.as_str().len() + Offsets::bytes_of(&commit.topics))?;
         let group = state.group_or_new(name, at.user);
         // Before KIP-447 clients name no member: only the transactional id fences them.
         match &commit.member {
