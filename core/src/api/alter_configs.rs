@@ -172,11 +172,16 @@ fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<As
         } else if times[&(asked.kind, asked.name.as_str())] > 1 {
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the resource is named more than once"))
         } else {
-            command(broker, asked).and_then(|command| {
+            command(broker, context, asked).and_then(|command| {
                 if validate_only {
                     return Ok(());
                 }
-                broker.controller_client.call(now.monotonic, command, Waiter { request: context.id, part })?;
+                broker.controller_client.call_for(
+                    context.client.user_id(),
+                    now.monotonic,
+                    command,
+                    Waiter { request: context.id, part },
+                )?;
                 open.insert(part);
                 Ok(())
             })
@@ -191,7 +196,7 @@ fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<As
 }
 
 /// What is to be proposed, if it is possible as far as this node knows.
-fn command(broker: &Broker, asked: &Asked) -> Result<MetadataCommand, ControllerError> {
+fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<MetadataCommand, ControllerError> {
     let invalid = |message: &str| ControllerError::new(ErrorCode::InvalidRequest, message);
     let mut names = BTreeSet::new();
     let mut changes = Vec::new();
@@ -221,7 +226,7 @@ fn command(broker: &Broker, asked: &Asked) -> Result<MetadataCommand, Controller
         TOPIC => {
             let topic = broker.image().topic_by_name(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
             changes.retain(|change| !is_deletion(change) || topic_config::find(&change.name).is_some());
-            let command = AlterTopicConfigs { topic: topic.id, replaces, changes };
+            let command = AlterTopicConfigs { topic: topic.id, replaces, changes, user: broker.owner(&context.client) };
             command.outcome(&topic.configs)?;
             Ok(MetadataCommand::AlterTopicConfigs(command))
         }

@@ -99,7 +99,7 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
         } else {
             let before = partitions;
             let placer = placer.get_or_insert_with(|| Placer::new(broker.image()));
-            plan(broker, placer, topic, &mut partitions).and_then(|command| {
+            plan(broker, context, placer, topic, &mut partitions).and_then(|command| {
                 broker.check_partitions(&command)?;
                 if request.validate_only {
                     return Ok(());
@@ -128,6 +128,7 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
 /// `partitions`: how many the request adds so far, at least one for each topic.
 fn plan(
     broker: &mut Broker,
+    context: &RequestContext,
     placer: &mut Placer,
     asked: CreatePartitionsTopic,
     partitions: &mut usize,
@@ -148,7 +149,7 @@ fn plan(
         let nodes = |ids: Vec<i32>| ids.into_iter().map(NodeId).collect();
         assignments.into_iter().map(|assignment| nodes(assignment.broker_ids)).collect()
     });
-    broker.plan_partitions(placer, &topic, asked.count, nodes)
+    broker.plan_partitions(placer, &topic, asked.count, nodes, broker.owner(&context.client))
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {

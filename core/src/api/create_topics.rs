@@ -136,7 +136,10 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                 let command =
                     broker.plan_topic(placer, &topic.name, &demand, configs, broker.owner(&context.client))?;
                 let checked = broker.check_topic(&command);
-                if request.validate_only {
+                // A user beyond its share costs the controller nothing. After a deletion on another node it may have to ask again.
+                if request.validate_only
+                    || checked.as_ref().is_err_and(|error| error.code == ErrorCode::PolicyViolation)
+                {
                     return checked;
                 }
                 // Applications create their topics at every start. The controller decides all the same.

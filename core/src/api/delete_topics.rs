@@ -103,7 +103,7 @@ fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: Dele
         let waiter = Waiter { request: context.id, part };
         let started = find(broker, context, &topic, &mut result).and_then(|(id, partitions)| {
             charge_mutations(broker, now, context, partitions, &mut pending.response.throttle_time_ms)?;
-            broker.delete_topic(now, id, waiter)
+            broker.delete_topic(now, id, context.client.user_id(), waiter)
         });
         match started {
             Ok(()) => {

@@ -55,7 +55,7 @@ impl Broker {
         command: CreateTopic,
         waiter: Waiter,
     ) -> Result<(), ControllerError> {
-        self.controller_client.call(now.monotonic, MetadataCommand::CreateTopic(command), waiter)
+        self.controller_client.call_for(command.owner, now.monotonic, MetadataCommand::CreateTopic(command), waiter)
     }
 
     /// The command that gives a topic so many partitions as the client wants, or on the nodes that it names.
@@ -65,6 +65,7 @@ impl Broker {
         topic: &Topic,
         count: i32,
         nodes: Option<Vec<Vec<NodeId>>>,
+        user: Option<UserId>,
     ) -> Result<AddPartitions, ControllerError> {
         let has = i32::try_from(topic.partitions.len()).expect("a topic has few partitions");
         if count <= has {
@@ -83,7 +84,7 @@ impl Broker {
                 placer.place_beside(&topic.partitions, &demand, self.mint.next_u64())?
             }
         };
-        Ok(AddPartitions { topic: topic.id, to: has.cast_unsigned(), partitions, are_pinned })
+        Ok(AddPartitions { topic: topic.id, to: has.cast_unsigned(), partitions, are_pinned, user })
     }
 
     /// Whether the topic could get them, as far as this node knows.
@@ -100,7 +101,7 @@ impl Broker {
         command: AddPartitions,
         waiter: Waiter,
     ) -> Result<(), ControllerError> {
-        self.controller_client.call(now.monotonic, MetadataCommand::AddPartitions(command), waiter)
+        self.controller_client.call_for(command.user, now.monotonic, MetadataCommand::AddPartitions(command), waiter)
     }
 
     /// Creates the internal topic of a coordinator.
@@ -140,8 +141,14 @@ impl Broker {
             .unwrap_or_default()
     }
 
-    pub(crate) fn delete_topic(&mut self, now: Now, topic: TopicId, waiter: Waiter) -> Result<(), ControllerError> {
+    pub(crate) fn delete_topic(
+        &mut self,
+        now: Now,
+        topic: TopicId,
+        user: Option<UserId>,
+        waiter: Waiter,
+    ) -> Result<(), ControllerError> {
         let command = DeleteTopic { topic, last_term: self.last_term_of(topic) };
-        self.controller_client.call(now.monotonic, MetadataCommand::DeleteTopic(command), waiter)
+        self.controller_client.call_for(user, now.monotonic, MetadataCommand::DeleteTopic(command), waiter)
     }
 }

@@ -304,6 +304,21 @@ impl Topics {
         self.text_bytes.resize(owner, before.text_bytes, after.text_bytes);
     }
 
+    /// Who owns a topic after `user` has changed its size, if there is room for that. Whoever makes it larger takes it over, so
+    /// that nobody can use up the share of its creator.
+    pub(super) fn check_change(
+        &self,
+        topic: &Topic,
+        user: Option<UserId>,
+        after: Footprint,
+    ) -> Result<Option<UserId>, Refusal> {
+        let before = Footprint::of(topic);
+        let grows = after.bytes > before.bytes || after.text_bytes > before.text_bytes;
+        let owner = user.filter(|_| grows && !topic.is_internal()).or(topic.owner);
+        self.check_room(owner, if owner == topic.owner { before } else { Footprint::default() }, after)?;
+        Ok(owner)
+    }
+
     /// Whether a topic of this owner may change its size.
     pub(super) fn check_room(&self, owner: Option<UserId>, before: Footprint, after: Footprint) -> Result<(), Refusal> {
         let text = after.text_bytes.saturating_sub(before.text_bytes);

@@ -30,7 +30,7 @@ pub struct Topic {
     pub has_default_factor: bool,
     /// In the order of their index.
     pub partitions: Vec<Partition>,
-    /// Who created it. It counts for that user's share of the metadata.
+    /// Who created it, or made it larger last. It counts for that user's share of the metadata.
     pub owner: Option<UserId>,
 }
 

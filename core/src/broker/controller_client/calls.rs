@@ -8,7 +8,7 @@
 //! decided. A call is forwarded again only if the node it went to said that it did not propose it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -18,7 +18,7 @@ use kauri_protocol::error::ErrorCode;
 use crate::{
     codec,
     codec::{CodecError, Decoder, Encode},
-    ids::{BootNumber, DirectoryId, ImageVersion, NodeId, Waiter},
+    ids::{BootNumber, DirectoryId, ImageVersion, NodeId, UserId, Waiter},
     limits::CALLS_MAX,
     metadata::{MetadataCommand, MetadataOutcome, MetadataResponse, Refusal},
     replication::peer::ControlKind,
@@ -100,6 +100,8 @@ pub(super) enum Step {
 pub(super) struct Calls {
     next: u64,
     open: BTreeMap<u64, Call>,
+    /// The calls of each user, from its oldest open one on.
+    by_user: BTreeMap<UserId, VecDeque<u64>>,
     /// Not proposed anywhere so far.
     unsent: BTreeSet<u64>,
     /// Decided, but this node's image is older.
@@ -137,9 +139,18 @@ impl Calls {
         Self { next: first_number(directory, boot), ..Self::default() }
     }
 
-    /// No more calls for clients.
-    pub(super) fn is_full(&self) -> bool {
-        self.open.len() >= CALLS_MAX
+    /// Whether a client's call may start next. One user may have [`CALLS_MAX`], and leaves as many to the others.
+    pub(super) fn admit(&mut self, user: Option<UserId>) -> bool {
+        self.by_user.retain(|_, calls| {
+            calls.drain(..calls.iter().take_while(|call| !self.open.contains_key(call)).count());
+            !calls.is_empty()
+        });
+        let of_users: usize = self.by_user.values().map(VecDeque::len).sum();
+        let Some(user) = user else { return self.open.len().saturating_sub(of_users) < CALLS_MAX };
+        let own = self.by_user.entry(user).or_default();
+        let has_room = own.len() + of_users < 2 * CALLS_MAX;
+        own.extend(has_room.then_some(self.next));
+        has_room
     }
 
     /// Whether the call waits for an answer of this node.
@@ -433,6 +444,18 @@ mod tests {
     fn response(version: u64) -> MetadataResponse {
         let outcome = MetadataOutcome::TopicDeleted(TopicId(Uuid([7; 16])));
         MetadataResponse { version: ImageVersion(version), result: Ok(outcome) }
+    }
+
+    #[test]
+    fn the_calls_of_one_user_leave_room_for_others() {
+        let mut calls = Calls::default();
+        let mut fill = |user| {
+            let mut start = || calls.admit(user).then(|| calls.start(NOW, command(), caller()));
+            std::iter::from_fn(&mut start).count()
+        };
+        assert_eq!([Some(UserId(1)), Some(UserId(2)), None].map(&mut fill), [CALLS_MAX, CALLS_MAX / 2, CALLS_MAX]);
+        calls.poll(NOW + CALL_MAX, OWN, None, &mut Vec::new());
+        assert!(calls.admit(Some(UserId(1))) && calls.by_user.len() == 1);
     }
 
     #[test]

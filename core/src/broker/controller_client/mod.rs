@@ -27,7 +27,7 @@ use self::{
 };
 use crate::{
     broker::Event,
-    ids::{ImageVersion, NodeId, ProducerId, RequestId, Waiter},
+    ids::{ImageVersion, NodeId, ProducerId, RequestId, UserId, Waiter},
     limits::METADATA_TIMEOUT,
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -124,7 +124,18 @@ impl ControllerClient {
         command: MetadataCommand,
         waiter: Waiter,
     ) -> Result<(), ControllerError> {
-        if self.calls.is_full() {
+        self.call_for(None, now, command, waiter)
+    }
+
+    /// The same for a command that any user may be allowed, and that counts for this user's share of the calls.
+    pub(crate) fn call_for(
+        &mut self,
+        user: Option<UserId>,
+        now: Monotonic,
+        command: MetadataCommand,
+        waiter: Waiter,
+    ) -> Result<(), ControllerError> {
+        if !self.calls.admit(user) {
             return Err(ControllerError::new(
                 ErrorCode::RequestTimedOut,
                 "too many metadata changes are queued; nothing was done",

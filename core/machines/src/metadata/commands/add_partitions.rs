@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, NodeId, TopicId},
+    ids::{ImageVersion, NodeId, TopicId, UserId},
     limits::{CLUSTER_PARTITIONS_MAX, TOPIC_PARTITIONS_MAX},
 };
 
@@ -24,6 +24,8 @@ pub struct AddPartitions {
     pub partitions: Vec<Vec<NodeId>>,
     /// The client chose the nodes.
     pub are_pinned: bool,
+    /// Who asks, from [`kauri_base::ids::FeatureLevel::OWNERS`] on. The command has another kind then.
+    pub user: Option<UserId>,
 }
 
 impl AddPartitions {
@@ -32,19 +34,21 @@ impl AddPartitions {
         out.put_u32(self.to);
         encode_nodes(&self.partitions, out);
         out.put_bool(self.are_pinned);
+        self.user.iter().for_each(|user| out.put_u64(user.0));
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>, has_user: bool) -> Result<Self, CodecError> {
         Ok(Self {
             topic: TopicId(from.uuid()?),
             to: from.u32()?,
             partitions: decode_nodes(from)?,
             are_pinned: from.bool()?,
+            user: if has_user { Some(UserId(from.u64()?)) } else { None },
         })
     }
 
-    /// Also what answers a request with `validate_only`.
-    pub fn check(&self, state: &MetadataState) -> Result<(), Refusal> {
+    /// Also what answers a request with `validate_only`. Returns who will own the topic.
+    pub fn check(&self, state: &MetadataState) -> Result<Option<UserId>, Refusal> {
         let image = &state.image;
         let topic = image.topic(self.topic).ok_or(Refusal::UnknownTopic(self.topic))?;
         if topic.is_internal() {
@@ -61,16 +65,19 @@ impl AddPartitions {
             return Err(Refusal::TooManyPartitions);
         }
         let grown = Footprint::new(&topic.name, &topic.configs, count + self.partitions.len());
-        image.topics.check_room(topic.owner, Footprint::of(topic), grown)?;
-        state.check_nodes(&self.partitions, topic.partitions[0].replicas.len(), self.are_pinned)
+        let owner = image.topics.check_change(topic, self.user, grown)?;
+        state.check_nodes(&self.partitions, topic.partitions[0].replicas.len(), self.are_pinned)?;
+        Ok(owner)
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
-        self.check(state)?;
+        let owner = self.check(state)?;
         let new = state.new_partitions(&self.partitions, self.are_pinned);
         let topics = Arc::make_mut(&mut state.image.topics);
         let mut topic = topics.remove(self.topic);
-        Arc::make_mut(&mut topic).partitions.extend(new);
+        let own = Arc::make_mut(&mut topic);
+        own.partitions.extend(new);
+        own.owner = owner;
         topics.insert(topic);
         state.image.version = version;
         Ok(MetadataOutcome::PartitionsAdded(self.topic))

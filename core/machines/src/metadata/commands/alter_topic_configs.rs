@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, TopicId},
+    ids::{ImageVersion, TopicId, UserId},
 };
 
 use super::MetadataOutcome;
@@ -19,6 +19,8 @@ pub struct AlterTopicConfigs {
     /// Whatever is not among the changes gets its default.
     pub replaces: bool,
     pub changes: Vec<ConfigChange>,
+    /// Who asks, from [`kauri_base::ids::FeatureLevel::OWNERS`] on. The command has another kind then.
+    pub user: Option<UserId>,
 }
 
 impl AlterTopicConfigs {
@@ -27,10 +29,16 @@ impl AlterTopicConfigs {
         out.put_bool(self.replaces);
         out.put_count(self.changes.len());
         self.changes.iter().for_each(|change| change.encode(out));
+        self.user.iter().for_each(|user| out.put_u64(user.0));
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { topic: TopicId(from.uuid()?), replaces: from.bool()?, changes: from.list(5, ConfigChange::decode)? })
+    pub(super) fn decode(from: &mut Decoder<'_>, has_user: bool) -> Result<Self, CodecError> {
+        Ok(Self {
+            topic: TopicId(from.uuid()?),
+            replaces: from.bool()?,
+            changes: from.list(5, ConfigChange::decode)?,
+            user: if has_user { Some(UserId(from.u64()?)) } else { None },
+        })
     }
 
     /// What will be set if `configs` are now. Also what answers a request that only asks whether this is possible.
@@ -43,11 +51,11 @@ impl AlterTopicConfigs {
         let configs = self.outcome(&known.configs)?;
         if configs != known.configs {
             let changed = Footprint::new(&known.name, &configs, known.partitions.len());
-            state.image.topics.check_room(known.owner, Footprint::of(known), changed)?;
+            let owner = state.image.topics.check_change(known, self.user, changed)?;
             let topics = Arc::make_mut(&mut state.image.topics);
             let mut topic = topics.remove(self.topic);
             let own = Arc::make_mut(&mut topic);
-            (own.configs, own.configs_version) = (configs, version);
+            (own.configs, own.configs_version, own.owner) = (configs, version, owner);
             topics.insert(topic);
             state.image.version = version;
         }

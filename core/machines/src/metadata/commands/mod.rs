@@ -133,6 +133,8 @@ mod kind {
     pub(super) const FINALIZE_LEVEL: u8 = 18;
     pub(super) const SET_SUCCESSOR: u8 = 19;
     pub(super) const CREATE_OWNED_TOPIC: u8 = 20;
+    pub(super) const ALTER_OWNED_TOPIC_CONFIGS: u8 = 21;
+    pub(super) const ADD_OWNED_PARTITIONS: u8 = 22;
 }
 
 impl MetadataCommand {
@@ -148,8 +150,10 @@ impl MetadataCommand {
             Self::SetNodeLiveness(_) => kind::SET_NODE_LIVENESS,
             Self::ReplaceNode(_) => kind::REPLACE_NODE,
             Self::AlterBrokerConfigs(_) => kind::ALTER_BROKER_CONFIGS,
-            Self::AlterTopicConfigs(_) => kind::ALTER_TOPIC_CONFIGS,
-            Self::AddPartitions(_) => kind::ADD_PARTITIONS,
+            Self::AlterTopicConfigs(AlterTopicConfigs { user: None, .. }) => kind::ALTER_TOPIC_CONFIGS,
+            Self::AlterTopicConfigs(_) => kind::ALTER_OWNED_TOPIC_CONFIGS,
+            Self::AddPartitions(AddPartitions { user: None, .. }) => kind::ADD_PARTITIONS,
+            Self::AddPartitions(_) => kind::ADD_OWNED_PARTITIONS,
             Self::AlterSecurity(_) => kind::ALTER_SECURITY,
             Self::JoinNode(_) => kind::JOIN_NODE,
             Self::SetNodeIntent(_) => kind::SET_NODE_INTENT,
@@ -203,8 +207,10 @@ impl MetadataCommand {
             kind::SET_NODE_LIVENESS => Self::SetNodeLiveness(SetNodeLiveness::decode(&mut from)?),
             kind::REPLACE_NODE => Self::ReplaceNode(ReplaceNode::decode(&mut from)?),
             kind::ALTER_BROKER_CONFIGS => Self::AlterBrokerConfigs(AlterBrokerConfigs::decode(&mut from)?),
-            kind::ALTER_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from)?),
-            kind::ADD_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from)?),
+            kind::ALTER_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from, false)?),
+            kind::ALTER_OWNED_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from, true)?),
+            kind::ADD_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from, false)?),
+            kind::ADD_OWNED_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from, true)?),
             kind::ALTER_SECURITY => Self::AlterSecurity(AlterSecurity::decode(&mut from)?),
             kind::JOIN_NODE => Self::JoinNode(JoinNode(RegisterNode::decode(&mut from)?)),
             kind::SET_NODE_INTENT => Self::SetNodeIntent(SetNodeIntent::decode(&mut from)?),

@@ -122,6 +122,7 @@ fn golden_bytes() {
                 change(ConfigOperation::Append(value())),
                 change(ConfigOperation::Subtract(value())),
             ],
+            user: None,
         }),
         8,
         &[
@@ -141,6 +142,7 @@ fn golden_bytes() {
             to: 3,
             partitions: vec![vec![NodeId(2), NodeId(1)]],
             are_pinned: true,
+            user: None,
         }),
         9,
         &[&[1], &[5; 16], &[0, 0, 0, 3], &[0, 0, 0, 1], &[0, 0, 0, 2], &[0, 0, 0, 2], &[0, 0, 0, 1], &[1]],

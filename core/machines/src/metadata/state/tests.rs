@@ -71,7 +71,7 @@ fn add(id: u8, to: u32, partitions: &[&[i32]]) -> MetadataCommand {
     let MetadataCommand::CreateTopic(CreateTopic { partitions, .. }) = create("", 0, partitions) else {
         unreachable!()
     };
-    MetadataCommand::AddPartitions(AddPartitions { topic: topic_id(id), to, partitions, are_pinned: false })
+    MetadataCommand::AddPartitions(AddPartitions { topic: topic_id(id), to, partitions, are_pinned: false, user: None })
 }
 
 fn delete(id: u8) -> MetadataCommand {
@@ -446,6 +446,21 @@ fn the_topics_of_one_user_take_at_most_half_of_the_metadata() {
     };
     (1..=9).for_each(|number| assert_eq!(create_as(1, number), Ok(())));
     assert_eq!((create_as(1, 10), create_as(2, 10)), (Err(Refusal::ShareFull), Ok(())));
+
+    create("small", 11, &[&[1]]).apply(&mut replica.state, ImageVersion(11)).unwrap();
+    let mut grow_as = |user| {
+        let (partitions, user) = (vec![vec![NodeId(1)]; 9999], Some(kauri_base::ids::UserId(user)));
+        let command = MetadataCommand::AddPartitions(AddPartitions {
+            topic: topic_id(11),
+            to: 1,
+            partitions,
+            are_pinned: false,
+            user,
+        });
+        assert_eq!(MetadataCommand::decode(command.kind(), &command.encode()).as_ref(), Ok(&command));
+        command.apply(&mut replica.state, ImageVersion(12)).map(drop)
+    };
+    assert_eq!((grow_as(1), grow_as(2)), (Err(Refusal::ShareFull), Ok(())), "it counts for whoever makes it larger");
 }
 
 /// The image is in checkpoints: a change of the format needs a new feature level.
