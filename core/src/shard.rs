@@ -146,6 +146,7 @@ impl Shard {
                 if is_taken {
                     // Nobody is left to be told what becomes of it.
                     drop(api::start(broker, now, &mut request));
+                    self.sessions.add_work(now, &request.context.client, broker.take_work());
                     broker.abandon(id);
                 }
                 self.sessions.reply(id, Reply::Silent);

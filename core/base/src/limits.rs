@@ -45,6 +45,8 @@ pub const SECURITY_BYTES_MAX: usize = 16 << 20;
 pub const SECURITY_NAME_BYTES_MAX: usize = 1024;
 /// The estimated work that one turn starts for a user who has logged in. Then other users, peers and the disk get their turn.
 pub const USER_TURN: Duration = Duration::from_millis(5);
+/// The same for the last requests of a user's closed connections, which cannot wait for another turn.
+pub const USER_LAST_TURN: Duration = Duration::from_millis(100);
 /// Requests of one connection in flight.
 pub const CLIENT_REQUESTS_MAX: usize = 1024;
 
@@ -182,6 +184,8 @@ pub const CLIENT_BACKLOG_BYTES_MAX: usize = 64 << 10;
 pub const CLIENT_BACKLOG_MAX: Duration = Duration::from_secs(10);
 /// A fetch waits only briefly if more of its partitions cannot be read: each costs memory meanwhile.
 pub const FETCH_UNREADABLE_MAX: usize = 1000;
+/// Partitions in the waiting fetches of users who have logged in. A user beyond its share gets its responses at once.
+pub const FETCH_WAITING_PARTITIONS_MAX: usize = 2 * FETCH_SESSION_PARTITIONS_MAX;
 /// What a node tells of single groups when it is asked how it is.
 pub const GROUP_SAMPLES_MAX: usize = 20_000;
 /// A consumer group with a longer name has no samples: each one would repeat the name.

@@ -33,7 +33,7 @@ use crate::{
         logs::{ReadOutcome, ReadStart},
     },
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, UserId, Waiter},
-    limits::{FETCH_BYTES_MAX, FETCH_UNREADABLE_MAX, NODE_TEXT_BYTES_MAX},
+    limits::{FETCH_BYTES_MAX, FETCH_UNREADABLE_MAX, NODE_TEXT_BYTES_MAX, USER_TURN},
     log::segment::Read,
     metadata::security::QuotaKey,
     time::{Monotonic, Now},
@@ -67,6 +67,8 @@ struct Pending {
     phase: Phase,
     /// The image by which it was registered for its partitions.
     watched: Option<ImageVersion>,
+    /// Of its evaluations so far. They do not wait for the turn of its user, and its next request does.
+    work: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -123,6 +125,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         repeat_at: now.monotonic + max_wait.min(REPEATED_FAILURE_PAUSE),
         phase: Phase::Polling,
         watched: None,
+        work: Duration::ZERO,
     };
     let evaluated = pending.evaluate(broker, now, context);
     if pending.is_complete(&evaluated, now) {
@@ -210,6 +213,8 @@ fn position(user: Option<UserId>, group: GroupId, target: &Target) -> Position {
 /// The sum of one evaluation.
 struct Evaluated {
     room: Room,
+    /// Its user has too many partitions in waiting fetches, or this one has been evaluated too often.
+    must_end: bool,
     /// Bytes that could be returned.
     limit: usize,
     bytes: usize,
@@ -280,11 +285,14 @@ impl Pending {
     /// Looks at every partition in order, within the byte limits. The first that has records gives at least one
     /// batch, however large (KIP-74).
     fn evaluate(&mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Evaluated {
-        broker.add_work(super::work::of_partitions(self.targets.len()));
+        let work = super::work::of_partitions(self.targets.len());
+        broker.add_work(work);
         let room = broker.response_room();
         let limit = self.bytes_max.min(room.bytes);
         let mut sum = Evaluated {
             room,
+            must_end: !broker.may_fetch_wait(context.id, self.targets.len())
+                || context.client.login.session.is_some() && self.work > USER_TURN,
             limit,
             bytes: 0,
             read_bytes: 0,
@@ -294,6 +302,7 @@ impl Pending {
             readable: 0,
             unknown: 0,
         };
+        self.work += work;
         self.answers.clear();
         self.routes.clear();
         self.aborted = AbortedTransactions::default();
@@ -401,6 +410,7 @@ impl Pending {
     fn is_complete(&self, sum: &Evaluated, now: Now) -> bool {
         sum.reads == 0
             && (sum.has_news
+                || sum.must_end
                 || sum.repeats && now.monotonic >= self.repeat_at
                 || sum.bytes >= self.bytes_min.min(sum.limit.max(1))
                 || sum.readable == 0 && self.session == Session::None

@@ -516,11 +516,10 @@ impl Broker {
         }
     }
 
-    /// A request of this client starts or goes on. [`Broker::take_work`] follows.
+    /// A request of this client starts or goes on.
     pub(crate) fn serve(&mut self, client: &Client, unsent: &UnsentBytes) {
         let user = client.user_id();
         self.response_budget.serve(user, unsent.counted_for(user));
-        self.work = Duration::ZERO;
     }
 
     /// The request that is being handled takes about so much of the thread.
@@ -530,6 +529,11 @@ impl Broker {
 
     pub(crate) fn take_work(&mut self) -> Duration {
         std::mem::take(&mut self.work)
+    }
+
+    /// Whether the fetch that is being handled may wait, with so many partitions.
+    pub(crate) fn may_fetch_wait(&mut self, request: RequestId, partitions: usize) -> bool {
+        self.response_budget.may_wait(request, partitions)
     }
 
     /// The request waits for the disk, and its answer will hold so much.

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     ids::{RequestId, UserId},
-    limits::{RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES, RESPONSE_SMALL_BYTES},
+    limits::{FETCH_WAITING_PARTITIONS_MAX, RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES, RESPONSE_SMALL_BYTES},
     shares::Shares,
 };
 
@@ -24,13 +24,36 @@ pub(super) struct ResponseBudget {
     /// Complete answers that sockets have not taken, as they count for that user.
     unsent_bytes: usize,
     /// What the answers that wait for the disk will hold.
-    expected: BTreeMap<RequestId, (Option<UserId>, usize)>,
-    expected_bytes: Shares,
+    expected: Held,
+    /// The partitions of fetches. Each has a place in an answer while its fetch waits.
+    partitions: Held,
     /// Parts of answers that wait for other parts.
     parts: BTreeMap<RequestId, usize>,
     parts_bytes: usize,
     /// Fetches that found too little room.
     starved: BTreeMap<Option<UserId>, BTreeSet<RequestId>>,
+}
+
+/// What requests hold, and so their users.
+#[derive(Debug, Default)]
+struct Held {
+    by_request: BTreeMap<RequestId, (Option<UserId>, usize)>,
+    shares: Shares,
+}
+
+impl Held {
+    fn set(&mut self, request: RequestId, user: Option<UserId>, amount: usize) {
+        if user.is_some() {
+            let before = self.by_request.insert(request, (user, amount)).unwrap_or_default();
+            self.shares.replace(before, (user, amount));
+        }
+    }
+
+    fn remove(&mut self, request: RequestId) {
+        if let Some((user, amount)) = self.by_request.remove(&request) {
+            self.shares.resize(user, amount, 0);
+        }
+    }
 }
 
 /// What an answer may have now.
@@ -52,19 +75,18 @@ impl ResponseBudget {
 
     /// The request waits for the disk, and its answer will hold so much.
     pub(super) fn expect(&mut self, request: RequestId, bytes: usize) {
-        let before = self.expected.insert(request, (self.user, bytes)).unwrap_or_default();
-        self.expected_bytes.replace(before, (self.user, bytes));
+        self.expected.set(request, self.user, bytes);
     }
 
-    fn forget_expected(&mut self, request: RequestId) {
-        if let Some((user, bytes)) = self.expected.remove(&request) {
-            self.expected_bytes.resize(user, bytes, 0);
-        }
+    /// Whether a fetch of so many partitions may wait.
+    pub(super) fn may_wait(&mut self, request: RequestId, partitions: usize) -> bool {
+        self.partitions.set(request, self.user, partitions);
+        self.user.is_none() || self.partitions.shares.has_room(self.user, 0, FETCH_WAITING_PARTITIONS_MAX)
     }
 
     /// `read_bytes` are on their way from the disk.
     pub(super) fn room(&self, read_bytes: usize) -> Room {
-        let used = self.unsent_bytes + self.parts_bytes + read_bytes + self.expected_bytes.of(self.user);
+        let used = self.unsent_bytes + self.parts_bytes + read_bytes + self.expected.shares.of(self.user);
         match RESPONSE_BYTES_MAX.saturating_sub(used) {
             0 if used < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES => {
                 Room { bytes: RESPONSE_SMALL_BYTES, held_bytes: RESPONSE_SMALL_BYTES, at_least_one: false }
@@ -84,7 +106,7 @@ impl ResponseBudget {
 
     /// The request would have more if there were room.
     pub(super) fn starve(&mut self, request: RequestId) {
-        self.forget_expected(request);
+        self.expected.remove(request);
         self.starved.entry(self.user).or_default().insert(request);
     }
 
@@ -112,7 +134,8 @@ impl ResponseBudget {
     /// The request is answered, or nobody wants its answer any more.
     pub(super) fn remove(&mut self, request: RequestId) {
         self.parts_bytes -= self.parts.remove(&request).unwrap_or(0);
-        self.forget_expected(request);
+        self.expected.remove(request);
+        self.partitions.remove(request);
         self.starved.retain(|_, requests| {
             requests.remove(&request);
             !requests.is_empty()

@@ -98,6 +98,8 @@ pub(super) struct Connection {
     alone: Option<u64>,
     /// The newest request waits for a quota.
     pub(super) is_throttled: bool,
+    /// Of those that have started.
+    pub(super) requests_max: usize,
     /// A frame came that is too short for a header: nothing behind it is taken, for frames without bytes cost no credit.
     ended: bool,
     /// Set by the first request that closes the connection; nothing is started any more.
@@ -152,6 +154,7 @@ impl Connection {
             unsent: Unsent::default(),
             alone: None,
             is_throttled: false,
+            requests_max: CLIENT_REQUESTS_MAX,
             ended: false,
             closing: false,
             closed: false,
@@ -260,7 +263,7 @@ impl Connection {
             && !self.closing
             && self.alone.is_none()
             && !self.is_throttled
-            && self.started.len() < CLIENT_REQUESTS_MAX
+            && self.started.len() < self.requests_max
             && self.unsent.held_bytes() < CLIENT_UNSENT_BYTES_MAX
     }
 

@@ -40,7 +40,7 @@ use crate::{
     io::{ClientSend, Effects},
     limits::{
         CLIENT_BACKLOG_MAX, CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX,
-        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, RESPONSE_BYTES_MAX,
+        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, RESPONSE_BYTES_MAX, USER_LAST_TURN,
     },
     metadata::security::SecurityState,
     security::Transport,
@@ -189,9 +189,15 @@ impl Sessions {
         self.quotas.closed_total()
     }
 
-    /// The next request of a connection that is about to be forgotten, whatever there is room for.
+    /// The next request of a connection that is about to be forgotten, whatever there is room for. Those of a user may have
+    /// waited for their turn, so their work limits them instead of their number.
     pub fn next_request_of(&mut self, now: Now, id: ConnectionId) -> Option<Request> {
-        self.connections.get_mut(&id)?.start_next(now.monotonic)
+        let connection = self.connections.get_mut(&id)?;
+        if connection.user().is_some() {
+            connection.requests_max = usize::MAX;
+        }
+        let is_spent = self.work.waits_until(now.monotonic + USER_LAST_TURN, connection.user()).is_some();
+        if is_spent { None } else { connection.start_next(now.monotonic) }
     }
 
     /// Forgets the connection. Requests of it that are still being worked on answer into the void.
@@ -310,8 +316,8 @@ impl Sessions {
             self.unsent.resize(connection.user(), before, connection.held_bytes());
             if connection.is_taken() {
                 self.stalls.remove(id);
-            } else if self.await_answer_room.users().next().is_none() {
-                // While requests wait for room, a client cannot keep its responses by taking a byte now and then.
+            } else if self.await_answer_room.users().next().is_none() || !self.unsent.is_short(connection.user()) {
+                // While requests wait for the room that it takes, a client cannot keep its responses by taking a byte now and then.
                 self.stalls.took(id, now.monotonic);
             }
             self.ready.insert(id);
@@ -353,7 +359,7 @@ impl Sessions {
         while let Some(id) = self.next_waiting(now.monotonic).or_else(|| self.next_ready()) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             let user = connection.user();
-            if connection.held_bytes() > 0 && self.unsent.counted_for(user) >= RESPONSE_BYTES_MAX {
+            if connection.held_bytes() > 0 && self.unsent.is_short(user) {
                 continue;
             }
             match connection.next_budget() {
@@ -422,7 +428,7 @@ impl Sessions {
                 effects.client_closes.push(id);
                 closed.push((id, reason));
             } else if connection.can_start()
-                && (connection.held_bytes() == 0 || self.unsent.counted_for(connection.user()) < RESPONSE_BYTES_MAX)
+                && (connection.held_bytes() == 0 || !self.unsent.is_short(connection.user()))
             {
                 // Answers that left made room.
                 self.ready.insert(id);
@@ -436,7 +442,7 @@ impl Sessions {
     /// within [`LOGIN_TIMEOUT`], or keep a backlog behind a long poll for [`CLIENT_BACKLOG_MAX`].
     pub fn close_stalled(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         let mut closed = Vec::new();
-        while let Some((_, id)) = self.stalls.first().filter(|_| self.stall_deadline() <= Some(now.monotonic)) {
+        while let Some((_, id)) = self.next_stalled().filter(|(at, _)| *at <= now.monotonic) {
             closed.push(self.abort(id, CloseReason::Stalled, effects));
         }
         while let Some((_, id)) =
@@ -454,9 +460,12 @@ impl Sessions {
         closed
     }
 
-    fn stall_deadline(&self) -> Option<Monotonic> {
-        let patience = if self.unsent.is_crowded() { CLIENT_STALL_CROWDED_MAX } else { CLIENT_STALL_MAX };
-        self.stalls.first().map(|(since, _)| since + patience)
+    /// The connection that is closed next if it takes nothing, and when.
+    fn next_stalled(&self) -> Option<(Monotonic, ConnectionId)> {
+        let is_short = |(_, id): &(Monotonic, ConnectionId)| self.unsent.is_short(self.connections[id].user());
+        let crowded = if self.unsent.is_crowded() { self.stalls.iter().find(is_short) } else { None };
+        let any = self.stalls.first().map(|(since, id)| (since + CLIENT_STALL_MAX, id));
+        crowded.map(|(since, id)| (since + CLIENT_STALL_CROWDED_MAX, id)).into_iter().chain(any).min()
     }
 
     /// When [`Sessions::close_stalled`] has something to do, or a request is due that waits for a quota or for its user's turn.
@@ -465,7 +474,7 @@ impl Sessions {
         let login = earliest(backlog, self.strangers.values().next().copied());
         let throttled = self.throttled.keys().next().map(|(until, ..)| *until);
         let turn = self.await_turn.users().filter_map(|user| self.work.waits_until(self.turn, user)).min();
-        [self.stall_deadline(), login, throttled, turn].into_iter().flatten().min()
+        [self.next_stalled().map(|(at, _)| at), login, throttled, turn].into_iter().flatten().min()
     }
 
     /// Whether [`Sessions::next_request`] may have something.

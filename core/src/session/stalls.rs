@@ -35,6 +35,11 @@ impl Stalls {
         }
     }
 
+    /// From [`Stalls::first`] on.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Monotonic, ConnectionId)> {
+        self.by_time.iter().copied()
+    }
+
     /// The connection that has taken nothing for the longest time.
     pub(super) fn first(&self) -> Option<(Monotonic, ConnectionId)> {
         self.by_time.first().copied()

@@ -45,7 +45,12 @@ impl UnsentBytes {
         self.0.of(user) >= RESPONSE_BYTES_MAX
     }
 
-    /// Whether some user gets only small responses.
+    /// Whether the user gets only small responses.
+    pub(super) fn is_short(&self, user: Option<UserId>) -> bool {
+        self.counted_for(user) >= RESPONSE_BYTES_MAX
+    }
+
+    /// Whether that may be so for any user.
     pub(super) fn is_crowded(&self) -> bool {
         2 * self.total() >= RESPONSE_BYTES_MAX && self.total() + self.0.largest() >= RESPONSE_BYTES_MAX
     }

@@ -110,6 +110,15 @@ impl Story {
     }
 }
 
+/// Its response repeats the names, and is larger than all memory for responses.
+fn long_names() -> ProduceRequest {
+    let mut produce = produce_request(-1, Bytes::new());
+    produce.topic_data[0].name = Str::from("t".repeat(i16::MAX as usize));
+    produce.topic_data[0].partition_data.clear();
+    produce.topic_data = vec![produce.topic_data[0].clone(); 3000];
+    produce
+}
+
 fn join(group: &str, member_id: Str) -> JoinGroupRequest {
     JoinGroupRequest {
         group_id: group.into(),
@@ -249,22 +258,59 @@ fn a_user_who_reads_no_response_delays_no_other_user() {
     }
     let mut fetch: FetchRequest = fetch_request(0, 0, 0);
     (fetch.max_bytes, fetch.topics[0].partitions[0].partition_max_bytes) = (i32::MAX, i32::MAX);
-    // Its response repeats the names, and is larger than all memory for responses.
-    let mut produce: ProduceRequest = produce_request(-1, Bytes::new());
-    produce.topic_data[0].name = Str::from("t".repeat(i16::MAX as usize));
-    produce.topic_data[0].partition_data.clear();
-    produce.topic_data = vec![produce.topic_data[0].clone(); 3000];
     for number in 0..40 {
         let stuck = story.world.connect_as(NODE, "eve");
         story.world.clients.get_mut(&stuck).unwrap().stuck = true;
         if number < 39 {
-            story.world.send(stuck, &fetch, 12)
+            story.world.send(stuck, &fetch, 12);
         } else {
-            story.world.send(stuck, &produce, 3)
+            story.world.send(stuck, &long_names(), 3);
         }
         story.world.run_for(Duration::from_millis(1));
         let start = story.world.now;
         assert!(!values_of(&story.world.fetch(story.bob, 0)).is_empty(), "after {number} connections");
         assert!(story.world.now.since(start) < Duration::from_millis(100), "after {number} connections");
     }
+}
+
+#[test]
+fn a_user_who_reads_no_response_gets_no_slow_reader_of_another_user_closed() {
+    let mut story = Story::new();
+    assert_eq!(story.world.produce(story.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
+    story.world.clients.get_mut(&story.bob).unwrap().stuck = true;
+    story.world.send(story.bob, &fetch_request(0, 0, 0), 12);
+    for _ in 0..2 {
+        let [stuck, waiting] = ["eve"; 2].map(|user| story.world.connect_as(NODE, user));
+        story.world.clients.get_mut(&stuck).unwrap().stuck = true;
+        story.world.send(stuck, &long_names(), 3);
+        story.world.settle();
+        story.world.send(waiting, &MetadataRequest::default(), 12);
+        story.world.run_for(Duration::from_secs(4));
+        assert!(story.world.clients[&stuck].closed && !story.world.clients[&story.bob].closed);
+    }
+}
+
+#[test]
+fn the_waiting_fetches_of_a_user_have_a_bounded_number_of_partitions() {
+    let mut story = Story::new();
+    let mut fetch = fetch_request(0, 60_000, i32::MAX);
+    fetch.topics[0].partitions = vec![fetch.topics[0].partitions[0].clone(); 45_000];
+    let waits = ["eve", "eve", "eve", "eve", "eve", "bob"].map(|user| {
+        let connection = story.world.connect_as(NODE, user);
+        story.world.send(connection, &fetch, 4);
+        story.world.run_for(Duration::from_millis(100));
+        !story.world.has_answer(connection)
+    });
+    assert_eq!(waits, [true, true, true, true, false, true]);
+}
+
+#[test]
+fn batches_that_wait_for_their_turn_are_written_when_their_client_closes() {
+    let mut story = Story::new();
+    for _ in 0..3000 {
+        story.world.send(story.eve, &produce_request(0, batch_of_bytes(1, 1)), 9);
+    }
+    story.world.close(story.eve);
+    story.world.run_for(Duration::from_secs(1));
+    assert_eq!(story.world.fetch(story.bob, 0).high_watermark, 3000);
 }
