@@ -27,7 +27,7 @@ use crate::{
     dice::Dice,
     history::{History, Partition},
     node::node_id,
-    plan::{AuditorPlan, Plan},
+    plan::{AuditorPlan, Fault, Operation, Plan},
     time::{Instant, Span},
 };
 
@@ -41,6 +41,9 @@ pub(in crate::workload) struct Auditor {
     seed: u64,
     /// Of the monotonic clock of each node.
     rates_ppm: Vec<i64>,
+    /// When the operator first asks to remove each node. A response does not name a node that is no member any more, and that
+    /// node does not know it while it is cut off.
+    leaves_at: Vec<Option<Instant>>,
     dice: Dice,
     pause: Span,
     model: Model,
@@ -63,6 +66,7 @@ impl Auditor {
         Self {
             seed: plan.seed,
             rates_ppm: plan.nodes.iter().map(|node| node.monotonic_rate_ppm).collect(),
+            leaves_at: (0..plan.nodes.len()).map(|node| first_removal(plan, node)).collect(),
             dice: Dice::new(plan.seed, "auditor", 0, 0),
             pause: auditor.pause,
             model: Model::new(plan.nodes.len()),
@@ -171,7 +175,9 @@ impl Auditor {
         // The message ends with the ids of the nodes that could not be reached.
         let unreachable: Vec<&str> = message.into_iter().flat_map(|text| text.split([' ', ','])).collect();
         for node in 0..self.rates_ppm.len() {
-            if !unreachable.contains(&node_id(node).to_string().as_str()) {
+            if self.leaves_at[node].is_none_or(|at| now < at)
+                && !unreachable.contains(&node_id(node).to_string().as_str())
+            {
                 self.model.acknowledge(node, now);
             }
         }
@@ -189,6 +195,15 @@ impl Auditor {
     fn is_done(&self) -> bool {
         self.changed_since_heal && self.served_since_heal
     }
+}
+
+fn first_removal(plan: &Plan, node: usize) -> Option<Instant> {
+    let removals = plan.faults.iter().filter(|timed| match &timed.fault {
+        Fault::Operator(Operation::Remove { nodes, .. }) => nodes.contains(&node),
+        Fault::Operator(Operation::Replace { nodes }) => nodes.first() == Some(&node),
+        _ => false,
+    });
+    removals.map(|timed| Instant::default() + timed.at).min()
 }
 
 impl Client for Auditor {
