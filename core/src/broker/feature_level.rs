@@ -11,6 +11,7 @@ use crate::{
     ids::{FeatureLevel, UserId},
     io::Exit,
     metadata::Refusal,
+    security::ADMIN,
     session::Client,
 };
 
@@ -33,8 +34,9 @@ impl Broker {
     }
 
     /// The user as commands and messages name it: nobody while the cluster may have nodes that cannot read that.
+    /// Nor the administrator, who may exceed what users share.
     pub(crate) fn owner(&self, client: &Client) -> Option<UserId> {
-        client.user_id().filter(|_| self.image.level() >= FeatureLevel::OWNERS)
+        client.user_id().filter(|_| self.image.level() >= FeatureLevel::OWNERS && client.user() != ADMIN)
     }
 
     pub(super) fn entry_level(&self) -> FeatureLevel {

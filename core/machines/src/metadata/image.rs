@@ -61,7 +61,13 @@ pub(super) struct Topics {
     /// The sums of each [`Footprint`].
     bytes: Shares,
     text_bytes: Shares,
+    /// Only of topics that have an owner.
+    partitions: Shares,
 }
+
+/// The partitions that users share, for each node. Three nodes on two processors served others well with 30,000, and stalled
+/// with 70,000.
+const SHARED_PARTITIONS_PER_NODE: usize = 16_000;
 
 /// What a topic takes of the metadata.
 #[derive(Clone, Copy, Debug, Default)]
@@ -70,6 +76,7 @@ pub(super) struct Footprint {
     bytes: usize,
     /// Of its configurations that are free text.
     text_bytes: usize,
+    partitions: usize,
 }
 
 impl Footprint {
@@ -80,7 +87,7 @@ impl Footprint {
         let mut encoded = Vec::new();
         configs.encode(&mut encoded);
         let bytes = name.as_str().len() + encoded.len() + partitions * Self::PARTITION_BYTES;
-        Self { bytes, text_bytes: configs.text_bytes() }
+        Self { bytes, text_bytes: configs.text_bytes(), partitions }
     }
 
     pub(super) fn of(topic: &Topic) -> Self {
@@ -284,26 +291,7 @@ impl MetadataImage {
     }
 }
 
-impl Topics {
-    /// Adds a topic whose id, name and collision key are free, and whose groups are new.
-    pub(super) fn insert(&mut self, topic: Arc<Topic>) {
-        assert!(!topic.partitions.is_empty(), "a topic has at least one partition");
-        self.partition_count += topic.partitions.len();
-        self.resize(topic.owner, Footprint::default(), Footprint::of(&topic));
-        let mut replaced = self.by_name.insert(topic.name.clone(), topic.id).is_some()
-            | self.by_collision_key.insert(topic.name.collision_key(), topic.id).is_some();
-        for run in topic.runs() {
-            replaced |= self.runs.insert(run.first, (topic.id, run.index)).is_some();
-        }
-        replaced |= self.by_id.insert(topic.id, topic).is_some();
-        assert!(!replaced, "a new topic shares nothing with one that exists");
-    }
-
-    fn resize(&mut self, owner: Option<UserId>, before: Footprint, after: Footprint) {
-        self.bytes.resize(owner, before.bytes, after.bytes);
-        self.text_bytes.resize(owner, before.text_bytes, after.text_bytes);
-    }
-
+impl MetadataImage {
     /// Who owns a topic after `user` has changed its size, if there is room for that. Whoever makes it larger takes it over, so
     /// that nobody can use up the share of its creator.
     pub(super) fn check_change(
@@ -322,14 +310,39 @@ impl Topics {
     /// Whether a topic of this owner may change its size.
     pub(super) fn check_room(&self, owner: Option<UserId>, before: Footprint, after: Footprint) -> Result<(), Refusal> {
         let text = after.text_bytes.saturating_sub(before.text_bytes);
-        if text > 0 && !self.text_bytes.has_room(owner, text, CONFIG_TEXT_BYTES_MAX) {
+        if text > 0 && !self.topics.text_bytes.has_room(owner, text, CONFIG_TEXT_BYTES_MAX) {
             return Err(Refusal::ConfigsFull);
         }
         let bytes = after.bytes.saturating_sub(before.bytes);
-        if bytes > 0 && owner.is_some() && !self.bytes.has_room(owner, bytes, TOPICS_BYTES_MAX) {
-            return Err(Refusal::ShareFull);
+        let partitions = after.partitions.saturating_sub(before.partitions);
+        let is_full = bytes > 0 && !self.topics.bytes.has_room(owner, bytes, TOPICS_BYTES_MAX)
+            || partitions > 0
+                && !self.topics.partitions.has_room(owner, partitions, self.nodes.len() * SHARED_PARTITIONS_PER_NODE);
+        if is_full && owner.is_some() { Err(Refusal::ShareFull) } else { Ok(()) }
+    }
+}
+
+impl Topics {
+    /// Adds a topic whose id, name and collision key are free, and whose groups are new.
+    pub(super) fn insert(&mut self, topic: Arc<Topic>) {
+        assert!(!topic.partitions.is_empty(), "a topic has at least one partition");
+        self.partition_count += topic.partitions.len();
+        self.resize(topic.owner, Footprint::default(), Footprint::of(&topic));
+        let mut replaced = self.by_name.insert(topic.name.clone(), topic.id).is_some()
+            | self.by_collision_key.insert(topic.name.collision_key(), topic.id).is_some();
+        for run in topic.runs() {
+            replaced |= self.runs.insert(run.first, (topic.id, run.index)).is_some();
         }
-        Ok(())
+        replaced |= self.by_id.insert(topic.id, topic).is_some();
+        assert!(!replaced, "a new topic shares nothing with one that exists");
+    }
+
+    fn resize(&mut self, owner: Option<UserId>, before: Footprint, after: Footprint) {
+        self.bytes.resize(owner, before.bytes, after.bytes);
+        self.text_bytes.resize(owner, before.text_bytes, after.text_bytes);
+        if owner.is_some() {
+            self.partitions.resize(owner, before.partitions, after.partitions);
+        }
     }
 
     /// Removes a topic that exists.

@@ -62,7 +62,7 @@ pub enum Refusal {
     #[error("a cluster has at most {} partitions", kauri_base::limits::CLUSTER_PARTITIONS_MAX)]
     TooManyPartitions,
     #[error(
-        "the topics of this user take their whole share of the metadata: delete some, or create the topic as another user"
+        "the topics of this user take their whole share of the cluster: delete some, add nodes, or create the topic as kauri-admin"
     )]
     ShareFull,
     #[error(

@@ -65,7 +65,7 @@ impl AddPartitions {
             return Err(Refusal::TooManyPartitions);
         }
         let grown = Footprint::new(&topic.name, &topic.configs, count + self.partitions.len());
-        let owner = image.topics.check_change(topic, self.user, grown)?;
+        let owner = image.check_change(topic, self.user, grown)?;
         state.check_nodes(&self.partitions, topic.partitions[0].replicas.len(), self.are_pinned)?;
         Ok(owner)
     }

@@ -51,7 +51,7 @@ impl AlterTopicConfigs {
         let configs = self.outcome(&known.configs)?;
         if configs != known.configs {
             let changed = Footprint::new(&known.name, &configs, known.partitions.len());
-            let owner = state.image.topics.check_change(known, self.user, changed)?;
+            let owner = state.image.check_change(known, self.user, changed)?;
             let topics = Arc::make_mut(&mut state.image.topics);
             let mut topic = topics.remove(self.topic);
             let own = Arc::make_mut(&mut topic);

@@ -95,7 +95,7 @@ impl CreateTopic {
         let configs = self.configs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let configs = TopicConfigs::new(configs)?;
         let footprint = Footprint::new(&name, &configs, self.partitions.len());
-        image.topics.check_room(self.owner, Footprint::default(), footprint)?;
+        image.check_room(self.owner, Footprint::default(), footprint)?;
         Ok((name, configs))
     }
 

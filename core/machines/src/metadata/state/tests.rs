@@ -432,8 +432,16 @@ fn a_new_leader_forms_the_cluster_unless_it_is_formed() {
 }
 
 #[test]
-fn the_topics_of_one_user_take_at_most_half_of_the_metadata() {
-    let mut replica = Replica::formed(1);
+fn the_topics_of_one_user_take_at_most_half_of_what_the_nodes_and_the_metadata_hold() {
+    topics_of_one_user(3, 2);
+    topics_of_one_user(14, 9);
+}
+
+/// Each topic has 10,000 partitions.
+fn topics_of_one_user(nodes: u8, topics: u8) {
+    let mut replica = Replica::formed(3);
+    let node = Arc::clone(&replica.state.image.nodes[&NodeId(1)]);
+    Arc::make_mut(&mut replica.state.image.nodes).extend((4..=nodes).map(|id| (NodeId(id.into()), Arc::clone(&node))));
     replica.state.image.level = FeatureLevel::OWNERS;
     let mut create_as = |user, number: u8| {
         let MetadataCommand::CreateTopic(command) = create(&format!("t{number}"), number, &[&[1][..]; 10_000]) else {
@@ -444,12 +452,12 @@ fn the_topics_of_one_user_take_at_most_half_of_the_metadata() {
         assert_eq!(MetadataCommand::decode(command.kind(), &command.encode()).as_ref(), Ok(&command));
         command.apply(&mut replica.state, ImageVersion(number.into())).map(drop)
     };
-    (1..=9).for_each(|number| assert_eq!(create_as(1, number), Ok(())));
+    (1..=topics).for_each(|number| assert_eq!(create_as(1, number), Ok(())));
     assert_eq!((create_as(1, 10), create_as(2, 10)), (Err(Refusal::ShareFull), Ok(())));
 
     create("small", 11, &[&[1]]).apply(&mut replica.state, ImageVersion(11)).unwrap();
     let mut grow_as = |user| {
-        let (partitions, user) = (vec![vec![NodeId(1)]; 9999], Some(kauri_base::ids::UserId(user)));
+        let (partitions, user) = (vec![vec![NodeId(1)]; 8999], Some(kauri_base::ids::UserId(user)));
         let command = MetadataCommand::AddPartitions(AddPartitions {
             topic: topic_id(11),
             to: 1,
@@ -460,7 +468,7 @@ fn the_topics_of_one_user_take_at_most_half_of_the_metadata() {
         assert_eq!(MetadataCommand::decode(command.kind(), &command.encode()).as_ref(), Ok(&command));
         command.apply(&mut replica.state, ImageVersion(12)).map(drop)
     };
-    assert_eq!((grow_as(1), grow_as(2)), (Err(Refusal::ShareFull), Ok(())), "it counts for whoever makes it larger");
+    assert_eq!((grow_as(1), grow_as(3)), (Err(Refusal::ShareFull), Ok(())), "it counts for whoever makes it larger");
 }
 
 /// The image is in checkpoints: a change of the format needs a new feature level.
