@@ -6,7 +6,7 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         AlterNodesRequest, AlterPartitionReassignmentsRequest, DescribeBalanceRequest, DescribeBalanceResponse,
-        DescribeLogDirsRequest, IncrementalAlterConfigsRequest, ListPartitionReassignmentsRequest,
+        DescribeLogDirsRequest, IncrementalAlterConfigsRequest, ListPartitionReassignmentsRequest, ProduceRequest,
         UnpinPartitionsRequest, UnregisterBrokerRequest,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
         incremental_alter_configs::{ChangedConfig, ChangedResource},
@@ -18,7 +18,7 @@ use super::{client::*, world::World};
 use crate::{
     config::BalanceMode,
     ids::{GroupId, NodeId},
-    io::{DiskSpace, Exit, Input},
+    io::{DiskSpace, Exit, FileName, Input, SegmentFile},
 };
 
 const NODE: NodeId = NodeId(1);
@@ -175,6 +175,55 @@ fn the_throttle_of_kafkas_tool_is_accepted_for_any_number_of_partitions() {
     let broker = world.nodes[&NODE].shard.as_ref().unwrap().broker().unwrap();
     assert_eq!(broker.config.move_bytes_per_second, Some(1000));
     assert_eq!(&*balance(&mut world, &[]).mode, "suggest");
+}
+
+/// The MiB that a move copies in a second without a throttle, after WAL writes of the leader took `write` each during the move.
+fn speed_of_a_move(write: Duration) -> u64 {
+    fn throttle(world: &mut World, rate: u64) {
+        let (name, value) = ("follower.replication.throttled.rate".into(), Some(rate.to_string().into()));
+        let configs = vec![ChangedConfig { name, config_operation: 0, value }];
+        let resources = vec![ChangedResource { resource_type: 4, resource_name: "4".into(), configs }];
+        let connection = world.connect(NODE);
+        let response = world.call(connection, &IncrementalAlterConfigsRequest { resources, validate_only: false }, 1);
+        assert_eq!(response.responses[0].error_code, ErrorCode::None);
+    }
+    let copied = |world: &World| {
+        let sizes = world.nodes[&NodeId(4)].disk.sizes();
+        let logs = sizes.filter(|(file, _)| matches!(file, FileName::Segment { kind: SegmentFile::Log, .. }));
+        logs.map(|(_, bytes)| bytes).sum::<u64>()
+    };
+    let mut world = cluster();
+    let leader = world.run_until_led(GROUP);
+    let connection = world.connect(leader);
+    for round in 0..60 {
+        assert_eq!(world.produce(connection, batch_of_bytes(500_000, round)).error_code, ErrorCode::None);
+    }
+    // It keeps the move going while the leader's budget adapts.
+    throttle(&mut world, 512 << 10);
+    let mut target = replicas(&mut world);
+    target.push(4);
+    assert_eq!(reassign(&mut world, &reassign_request(TOPIC, 0, Some(&target))), ErrorCode::None);
+    for _ in 0..160 {
+        world.nodes.get_mut(&leader).unwrap().disk_held = true;
+        world.send(connection, &produce_request(-1, batch(&["a"])), 9);
+        world.run_for(write);
+        world.nodes.get_mut(&leader).unwrap().disk_held = false;
+        world.run_for(Duration::from_millis(100) - write);
+        assert_eq!(only_part(world.wait::<ProduceRequest>(connection)).error_code, ErrorCode::None);
+    }
+    throttle(&mut world, 1 << 30);
+    let before = copied(&world);
+    world.run_for(Duration::from_secs(1));
+    let speed = (copied(&world) - before) >> 20;
+    await_moves(&mut world);
+    speed
+}
+
+/// The new node has no producers, so its own WAL cannot tell it that the move harms anybody.
+#[test]
+fn a_move_slows_down_when_the_wal_of_the_node_that_serves_it_gets_slow() {
+    let (unhindered, slowed) = (speed_of_a_move(Duration::ZERO), speed_of_a_move(Duration::from_millis(50)));
+    assert!(slowed > 0 && 2 * slowed <= unhindered, "{slowed} MiB/s with a slow WAL, {unhindered} MiB/s without");
 }
 
 #[test]
