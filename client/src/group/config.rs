@@ -25,7 +25,8 @@ pub struct GroupConfig {
     /// What the group reads. Members may read different topics.
     pub topics: BTreeSet<Str>,
     /// The name of this member among all that ever run (KIP-345). With one, a member that comes back within
-    /// `session_timeout` finds its partitions as it left them, and nobody else got them meanwhile.
+    /// `session_timeout` finds its partitions as it left them, and nobody else got them meanwhile. If that member leads
+    /// the group, partitions that were added while it was away are assigned only by the next rebalance.
     pub instance_id: Option<Str>,
     /// How partitions may be shared out, the most liked way first. The group takes one that all members know. Partitions stay
     /// where they are while the group rebalances if all of these are cooperative.

@@ -97,6 +97,9 @@ struct Lead {
     /// What was shared out, and the metadata that were compared with it last.
     partitions: BTreeMap<Str, i32>,
     compared: u64,
+    /// The coordinator keeps the first assignment of a generation, even if its response is lost. A repeated request must
+    /// carry the same one, or `partitions` would count what nobody reads.
+    sent: Option<Vec<SyncGroupRequestAssignment>>,
 }
 
 /// Something that changes what the member reads.
@@ -347,6 +350,7 @@ impl Membership {
     fn sync(&mut self, now: Now, cluster: &mut Cluster) -> Result<Option<Request>, GroupError> {
         let assignments = match &mut self.lead {
             None => Vec::new(),
+            Some(Lead { sent: Some(sent), .. }) => sent.clone(),
             Some(lead) => {
                 let is_known = lead.topics().all(|topic| is_settled(cluster, topic));
                 let is_new = cluster.metadata_generation() > lead.metadata_after;
@@ -356,7 +360,8 @@ impl Membership {
                 if !(is_known && is_new) && now.monotonic < lead.until {
                     return Ok(None);
                 }
-                lead.assign(cluster).map_err(inexpressible)?
+                let assignments = lead.assign(cluster).map_err(inexpressible)?;
+                lead.sent.insert(assignments).clone()
             }
         };
         let request = SyncGroupRequest {
@@ -510,6 +515,7 @@ impl Membership {
             metadata_after: cluster.metadata_generation(),
             partitions: BTreeMap::new(),
             compared: 0,
+            sent: None,
         });
         Ok(())
     }

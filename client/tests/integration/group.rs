@@ -272,6 +272,22 @@ fn a_topic_that_comes_later_is_found_soon() {
     assert!(world.now.monotonic.since(began) < 10 * SECOND);
 }
 
+/// The coordinator keeps the first assignment of a generation.
+#[test]
+fn a_topic_that_comes_while_the_leader_repeats_its_assignment_is_read() {
+    let mut world = world();
+    let mut member = member(GroupConfig::new("g", ["t", "u"]));
+    until(&mut world, &mut member, |_, group| group.is_stable());
+    world.down(2);
+    world.brokers.create("u", 2);
+    world.run(&mut member, SECOND);
+    world.up(2);
+    until(&mut world, &mut member, |member, _| {
+        while member.next_rebalance().is_some() {}
+        member.assignment().count() == 5
+    });
+}
+
 #[test]
 fn a_commit_is_tried_again_and_ends_in_time() {
     let mut world = world();

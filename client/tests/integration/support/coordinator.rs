@@ -49,6 +49,8 @@ pub struct Group {
     ids: u32,
     /// Another member leads, and assigns this to the client.
     pub assigns: Option<Places>,
+    /// What the client assigned to itself in this generation. A repeated request does not change it.
+    assigned: Bytes,
     /// Somebody is slow: joins wait.
     pub holds: bool,
     /// The topics that the client named when it joined last, and what it said it had.
@@ -75,6 +77,7 @@ impl Group {
             member: None,
             ids: 0,
             assigns: None,
+            assigned: Bytes::new(),
             holds: false,
             subscription: Bytes::new(),
             joins: 0,
@@ -119,7 +122,7 @@ impl Group {
             Request::JoinGroup(request) => self.join(request)?.into(),
             Request::SyncGroup(request) => SyncGroupResponse {
                 error_code: if is_coordinator { self.check_sync(request) } else { ErrorCode::NotCoordinator },
-                assignment: self.assignment(request),
+                assignment: self.assignment(),
                 ..Default::default()
             }
             .into(),
@@ -191,14 +194,17 @@ impl Group {
         if self.phase == Phase::Preparing {
             return ErrorCode::RebalanceInProgress;
         }
+        if self.phase == Phase::Completing {
+            self.assigned = request.assignments.first().map(|mine| mine.assignment.clone()).unwrap_or_default();
+        }
         self.phase = Phase::Stable;
         ErrorCode::None
     }
 
-    fn assignment(&self, request: &SyncGroupRequest) -> Bytes {
+    fn assignment(&self) -> Bytes {
         match &self.assigns {
             Some(places) => encode(places),
-            None => request.assignments.first().map(|mine| mine.assignment.clone()).unwrap_or_default(),
+            None => self.assigned.clone(),
         }
     }
 
