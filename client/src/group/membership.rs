@@ -462,6 +462,7 @@ impl Membership {
             return Ok(None);
         }
         if error.is_ok() {
+            self.last = None;
             return Ok(None);
         }
         self.last = Some(error.to_string());

@@ -289,6 +289,18 @@ fn a_topic_that_comes_while_the_leader_repeats_its_assignment_is_read() {
 }
 
 #[test]
+fn a_heartbeat_that_succeeds_ends_the_last_failure() {
+    let mut world = world();
+    let mut member = member(config());
+    rebalance(&mut world, &mut member);
+    world.run(&mut member, SECOND);
+    group(&mut world).node = 3;
+    until(&mut world, &mut member, |member, _| member.last_failure().is_some());
+    world.run(&mut member, 10 * SECOND);
+    assert_eq!(member.last_failure(), None);
+}
+
+#[test]
 fn a_commit_is_tried_again_and_ends_in_time() {
     let mut world = world();
     let mut member = member(GroupConfig { commits: CommitMode::Manual, ..config() });
