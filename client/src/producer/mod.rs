@@ -412,7 +412,7 @@ impl Producer {
             let missing_since = topic.missing_since.unwrap_or_default();
             let is_old = |since: Monotonic| since.max(missing_since) + MISSING_PATIENCE <= now.monotonic;
             for (&partition, &slot) in topic.slots.range(topic.partition_count_max..) {
-                if self.partitions[slot].unsent_since().is_some_and(is_old) {
+                if self.partitions[slot].note_missing(now).is_some_and(is_old) {
                     let topic = name.clone();
                     let reason = match is_unknown {
                         true => FailureReason::NoTopic(topic),

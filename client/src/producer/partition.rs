@@ -116,6 +116,8 @@ pub(super) struct Partition {
     proven: Option<Monotonic>,
     not_before: Monotonic,
     pause: Duration,
+    /// The first metadata response that lacked this partition while the oldest unsent record waited.
+    missing_since: Option<Monotonic>,
     /// The entry of this partition in the producer's timers.
     pub(super) timer: Option<Monotonic>,
 }
@@ -142,6 +144,7 @@ impl Partition {
             proven: None,
             not_before: Monotonic::default(),
             pause: Duration::ZERO,
+            missing_since: None,
             timer: None,
         }
     }
@@ -220,9 +223,17 @@ impl Partition {
     }
 
     /// When the oldest record was taken that was never sent.
-    pub(super) fn unsent_since(&self) -> Option<Monotonic> {
+    fn unsent_since(&self) -> Option<Monotonic> {
         let unsent = self.queue.iter().find(|batch| batch.call.is_none() && batch.attempts == 0);
         unsent.map(|batch| batch.created).or(self.open.as_ref().map(|open| open.created))
+    }
+
+    /// Takes a metadata response that lacks this partition. Returns the time of the first such response that the unsent
+    /// records have seen: time without responses says nothing about the partition.
+    pub(super) fn note_missing(&mut self, now: Now) -> Option<Monotonic> {
+        let unsent = self.unsent_since()?;
+        self.missing_since = self.missing_since.filter(|since| *since >= unsent).or(Some(now.monotonic));
+        self.missing_since
     }
 
     /// Whether something is to be sent as soon as that is possible.

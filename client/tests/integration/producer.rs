@@ -492,6 +492,29 @@ fn a_partition_that_the_topic_does_not_have_is_refused_soon() {
 }
 
 #[test]
+fn one_outdated_response_after_an_outage_does_not_refuse_a_new_partition() {
+    let mut world = world();
+    let mut producer = Producer::new(cluster_config(), config());
+    send(&world, &mut producer, 0, 0);
+    finish(&mut world, &mut producer);
+    let old = world.brokers.metadata(&["t".into()]);
+    (1..=3).for_each(|node| world.down(node));
+    world.brokers.create("t", 4);
+    let id = send(&world, &mut producer, 3, 1);
+    world.run(&mut producer, Duration::from_secs(3));
+    world.brokers.stale.extend((1..=3).map(|node| (node, old.clone())));
+    (1..=3).for_each(|node| world.up(node));
+    world.keep_requests = true;
+    world.requests.clear();
+    world.run_until(&mut producer, MINUTE, |_, world| {
+        world.requests.iter().any(|(_, request)| matches!(request, Request::Metadata(_)))
+    });
+    world.brokers.stale.clear();
+    let results = finish(&mut world, &mut producer);
+    assert!(results[&id].is_ok(), "{:?}", results[&id]);
+}
+
+#[test]
 fn memory_is_bounded_and_comes_back_with_the_results() {
     let mut world = world();
     let config = ProducerConfig { buffer_bytes: 10_000, ..ProducerConfig::default() };
