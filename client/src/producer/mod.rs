@@ -397,8 +397,11 @@ impl Producer {
     }
 
     /// There was an answer. Records fail for which there will be no place, as far as brokers say.
+    ///
+    /// Any one response may be outdated. So each record waits for [`MISSING_PATIENCE`] itself, and a partition must be missing
+    /// from as many responses as there are brokers, which are asked in turn.
     fn follow_metadata(&mut self, now: Now) {
-        let mut failed = Vec::new();
+        let (mut changed, brokers) = (Vec::new(), self.cluster.metadata().nodes.len());
         for (name, topic) in &mut self.topics {
             let partitions = known_partitions(&self.cluster, name);
             topic.partition_count = partitions;
@@ -412,25 +415,25 @@ impl Producer {
             let missing_since = topic.missing_since.unwrap_or_default();
             let is_old = |since: Monotonic| since.max(missing_since) + MISSING_PATIENCE <= now.monotonic;
             for (&partition, &slot) in topic.slots.range(topic.partition_count_max..) {
-                if self.partitions[slot].note_missing(now).is_some_and(is_old) {
+                let Some(missing) = self.partitions[slot].note_missing(now) else { continue };
+                changed.push(slot);
+                if is_old(missing.since) && missing.responses >= brokers {
                     let topic = name.clone();
                     let reason = match is_unknown {
                         true => FailureReason::NoTopic(topic),
                         false => FailureReason::NoPartition { topic, partition, partitions },
                     };
-                    self.partitions[slot].fail_unsent(&reason, &mut self.results);
-                    failed.push(slot);
+                    self.partitions[slot].fail_unsent_until(missing.since, &reason, &mut self.results);
                 }
             }
-            if topic.partition_count_max == 0 && topic.unplaced.front().is_some_and(|&(since, _)| is_old(since)) {
-                for (_, record) in topic.unplaced.drain(..) {
-                    let reason = FailureReason::NoTopic(name.clone());
-                    let failure = ProduceFailure { outcome: Outcome::NotWritten, reason };
-                    self.results.push(never_placed(name, &record, failure));
-                }
+            while topic.partition_count_max == 0 && topic.unplaced.front().is_some_and(|&(since, _)| is_old(since)) {
+                let (_, record) = topic.unplaced.pop_front().expect("there is a first one");
+                let failure =
+                    ProduceFailure { outcome: Outcome::NotWritten, reason: FailureReason::NoTopic(name.clone()) };
+                self.results.push(never_placed(name, &record, failure));
             }
         }
-        failed.into_iter().for_each(|slot| self.note(now, slot));
+        changed.into_iter().for_each(|slot| self.note(now, slot));
     }
 
     fn place_one(&mut self, now: Now, name: &Str, record: Unplaced) {

@@ -116,10 +116,17 @@ pub(super) struct Partition {
     proven: Option<Monotonic>,
     not_before: Monotonic,
     pause: Duration,
-    /// The first metadata response that lacked this partition while the oldest unsent record waited.
-    missing_since: Option<Monotonic>,
+    missing: Option<Missing>,
     /// The entry of this partition in the producer's timers.
     pub(super) timer: Option<Monotonic>,
+}
+
+/// The metadata responses that lacked a partition while its oldest unsent record waited.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Missing {
+    /// When the first one came. The batches of that time take no later records.
+    pub(super) since: Monotonic,
+    pub(super) responses: usize,
 }
 
 impl Batch {
@@ -144,7 +151,7 @@ impl Partition {
             proven: None,
             not_before: Monotonic::default(),
             pause: Duration::ZERO,
-            missing_since: None,
+            missing: None,
             timer: None,
         }
     }
@@ -228,12 +235,15 @@ impl Partition {
         unsent.map(|batch| batch.created).or(self.open.as_ref().map(|open| open.created))
     }
 
-    /// Takes a metadata response that lacks this partition. Returns the time of the first such response that the unsent
-    /// records have seen: time without responses says nothing about the partition.
-    pub(super) fn note_missing(&mut self, now: Now) -> Option<Monotonic> {
+    /// Counts a metadata response that lacks this partition. `None` if no unsent record waits.
+    pub(super) fn note_missing(&mut self, now: Now) -> Option<Missing> {
         let unsent = self.unsent_since()?;
-        self.missing_since = self.missing_since.filter(|since| *since >= unsent).or(Some(now.monotonic));
-        self.missing_since
+        if self.missing.is_none_or(|missing| missing.since < unsent) {
+            self.seal();
+            self.missing = Some(Missing { since: now.monotonic, responses: 0 });
+        }
+        self.missing.as_mut()?.responses += 1;
+        self.missing
     }
 
     /// Whether something is to be sent as soon as that is possible.
@@ -508,7 +518,13 @@ impl Partition {
     /// Fails what was never handed to a broker.
     pub(super) fn fail_unsent(&mut self, reason: &FailureReason, results: &mut Results) {
         self.seal();
-        while let Some(at) = self.queue.iter().position(|batch| batch.call.is_none() && batch.attempts == 0) {
+        self.fail_unsent_until(Monotonic(u64::MAX), reason, results);
+    }
+
+    /// The same for the sealed batches that were begun at `until` or before.
+    pub(super) fn fail_unsent_until(&mut self, until: Monotonic, reason: &FailureReason, results: &mut Results) {
+        let is_meant = |batch: &Batch| batch.call.is_none() && batch.attempts == 0 && batch.created <= until;
+        while let Some(at) = self.queue.iter().position(is_meant) {
             self.fail(at, reason.clone(), results);
         }
     }

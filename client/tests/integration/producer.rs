@@ -515,6 +515,44 @@ fn one_outdated_response_after_an_outage_does_not_refuse_a_new_partition() {
 }
 
 #[test]
+fn a_younger_record_does_not_fail_with_one_that_has_waited_for_its_partition() {
+    for topic in ["t", "u"] {
+        let mut world = world();
+        let mut producer = Producer::new(cluster_config(), ProducerConfig::default());
+        let record = || ProducerRecord { topic, partition: Some(3), value: Some(b"a"), ..ProducerRecord::default() };
+        let older = producer.send(world.now, record()).unwrap();
+        world.run(&mut producer, Duration::from_millis(900));
+        let younger = producer.send(world.now, record()).unwrap();
+        let mut results = Results::new();
+        world.run_until(&mut producer, MINUTE, |producer, _| {
+            take(producer, &mut results);
+            results.contains_key(&older)
+        });
+        world.brokers.create(topic, 4);
+        results.extend(finish(&mut world, &mut producer));
+        assert!(results[&older].is_err() && results[&younger].is_ok(), "{topic}: {results:?}");
+    }
+}
+
+#[test]
+fn two_outdated_brokers_of_three_do_not_refuse_a_new_partition() {
+    let mut world = world();
+    let mut cluster = cluster_config();
+    cluster.metadata_pause = Duration::from_millis(1_100);
+    let mut producer = Producer::new(cluster, config());
+    send(&world, &mut producer, 0, 0);
+    finish(&mut world, &mut producer);
+    for (partition, current) in [(3, 1), (4, 1), (5, 2), (6, 2), (7, 3), (8, 3)] {
+        let old = world.brokers.metadata(&["t".into()]);
+        world.brokers.stale = (1..=3).filter(|node| *node != current).map(|node| (node, old.clone())).collect();
+        world.brokers.create("t", partition + 1);
+        let id = send(&world, &mut producer, partition, 1);
+        let results = finish(&mut world, &mut producer);
+        assert!(results[&id].is_ok(), "partition {partition}: {:?}", results[&id]);
+    }
+}
+
+#[test]
 fn memory_is_bounded_and_comes_back_with_the_results() {
     let mut world = world();
     let config = ProducerConfig { buffer_bytes: 10_000, ..ProducerConfig::default() };
