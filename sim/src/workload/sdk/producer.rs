@@ -50,7 +50,8 @@ pub(in crate::workload) struct Writer {
     rounds: u64,
     value: Vec<u8>,
     crash: Chance,
-    sends: BTreeMap<SendId, (Partition, SendNumber)>,
+    /// With whether the partition was known to exist when the record was sent.
+    sends: BTreeMap<SendId, (Partition, SendNumber, bool)>,
     /// After the chaos: the partitions that still need a record, and whether one is on its way.
     healing: Option<BTreeMap<Partition, Option<SendId>>>,
     next_record_at: Instant,
@@ -113,7 +114,8 @@ impl Writer {
         match self.producer.send(now(at), record) {
             Ok(id) => {
                 self.next_number += 1;
-                self.sends.insert(id, (partition, history.send(partition, value, at)));
+                let existed = history.acknowledged_end(partition) > Offset(0);
+                self.sends.insert(id, (partition, history.send(partition, value, at), existed));
                 Some(id)
             }
             Err(SendError::QueueFull) => None,
@@ -125,7 +127,7 @@ impl Writer {
     }
 
     fn result(&mut self, at: Instant, id: SendId, result: Result<Delivered, ProduceFailure>, history: &mut History) {
-        let (partition, send) = self.sends.remove(&id).expect("each record has one result");
+        let (partition, send, existed) = self.sends.remove(&id).expect("each record has one result");
         let partitions = self.healing.as_mut();
         match result {
             Ok(delivered) => {
@@ -147,9 +149,9 @@ impl Writer {
                     // leader moves while the first batches are in flight, a later one may be first, and the SDK then
                     // goes on as another producer.
                     FailureReason::TimedOut { .. } | FailureReason::SequenceLost(_) => {}
-                    // Topics are created while the producer already writes to them, and then they stay.
-                    FailureReason::NoTopic(_) | FailureReason::NoPartition { .. }
-                        if history.acknowledged_end(partition) == Offset(0) => {}
+                    // Topics are created while the producer already writes to them, and then they stay. A response that
+                    // was right when a broker wrote it may come after the creation, so the time of the send counts.
+                    FailureReason::NoTopic(_) | FailureReason::NoPartition { .. } if !existed => {}
                     FailureReason::NoTopic(_)
                     | FailureReason::NoPartition { .. }
                     | FailureReason::Refused { .. }
