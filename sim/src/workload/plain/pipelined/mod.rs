@@ -613,6 +613,9 @@ impl PipelinedProducer {
     fn ask(&mut self, now: Instant) {
         if self.changes.is_awaited(now, &self.topics) {
             self.metadata_at = self.metadata_at.min(now + EAGER);
+        } else if self.phase != Phase::Chaos && !self.changes.is_settled(&self.topics) {
+            // A few waits for the usual refresh would take all the time that there is to heal.
+            self.metadata_at = self.metadata_at.min(now + GOSSIP);
         }
         if !self.metadata_asked && now >= self.metadata_at {
             self.metadata_asked = true;
@@ -711,8 +714,11 @@ impl Client for PipelinedProducer {
                 self.burst(now, partition);
             }
         }
-        self.advance(now);
-        self.change(now, history);
+        // The response that ends a change may end a phase, and nothing else would wake this client for the next one.
+        for _ in 0..2 {
+            self.advance(now);
+            self.change(now, history);
+        }
         while let Some(due) = self.due.first().copied().filter(|(at, ..)| *at <= now) {
             self.due.remove(&due);
             let (_, number, partition) = due;
