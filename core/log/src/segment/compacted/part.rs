@@ -13,7 +13,7 @@ use kauri_base::{
 
 use super::{
     super::read::{Goal, ReadPlan},
-    format::{Chunk, First, Head},
+    format::{Chunk, First, Head, decode_head, decode_index},
 };
 
 const CHUNK: u64 = SEGMENT_CHUNK_BYTES as u64;
@@ -120,11 +120,44 @@ impl Part {
         self.damaged.clear();
     }
 
-    /// Checksums of the next chunks for a walk over the file, with their place; `None` behind the last one.
-    pub(super) fn chunks_from(&self, chunk: usize, most: usize) -> Option<(Range<u64>, Vec<u32>)> {
-        let end = self.crcs.len().min(chunk + most);
-        let crcs = self.crcs.get(chunk..end).filter(|crcs| !crcs.is_empty())?;
-        Some((chunk as u64 * CHUNK..(end as u64 * CHUNK).min(self.head.data_bytes), crcs.to_vec()))
+    /// The next chunks for a walk over the file, with their bytes; `None` behind the last one. The tail counts as one more
+    /// chunk: readers use the index in memory, but the next start and every copy need the one in the file.
+    pub(super) fn chunks_from(&self, chunk: usize, most: usize) -> Option<(Range<usize>, Range<u64>)> {
+        let tail = self.crcs.len();
+        let chunks = chunk..if chunk < tail { tail.min(chunk + most) } else { tail + 1 };
+        (chunk <= tail).then(|| (chunks.clone(), self.span(chunk).start..self.span(chunks.end - 1).end))
+    }
+
+    /// Where a chunk lies in the file.
+    pub(super) fn span(&self, chunk: usize) -> Range<u64> {
+        if chunk == self.crcs.len() {
+            return self.head.data_bytes..self.file_bytes();
+        }
+        chunk as u64 * CHUNK..((chunk as u64 + 1) * CHUNK).min(self.head.data_bytes)
+    }
+
+    /// Checks the chunks that lie wholly within a read of `asked`, and remembers those that are damaged. Returns the first.
+    pub(super) fn verify(&mut self, asked: Range<u64>, bytes: &[u8]) -> Option<usize> {
+        let tail = self.crcs.len();
+        let is_damaged = |chunk: &usize| {
+            let span = self.span(*chunk);
+            if span.start < asked.start || span.end > asked.end {
+                return false;
+            }
+            let at = |place: u64| usize::try_from(place - asked.start).expect("it is within a read");
+            let Some(bytes) = bytes.get(at(span.start)..at(span.end)) else { return true };
+            match self.crcs.get(*chunk) {
+                Some(crc) => crc32c::crc32c(bytes) != *crc,
+                None => {
+                    decode_head(self.group, bytes, self.file_bytes()) != Some(self.head)
+                        || decode_index(self.head, bytes).is_none()
+                }
+            }
+        };
+        let touched = chunk_at(asked.start)..tail.min(chunk_at(asked.end) + 1);
+        let damaged: Vec<usize> = touched.chain([tail]).filter(is_damaged).collect();
+        self.damaged.extend(&damaged);
+        damaged.first().copied()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Reads of what is compacted: for clients, for whoever looks for damage, and for other replicas.
 //!
 //! Invariant: a batch that was taken out is no reason to end: whoever asks for an offset gets the next batch that is left,
-//! here or in the segments behind. Bytes for readers are verified; those for other replicas are verified by them.
+//! here or in the segments behind. Bytes for readers are verified. Those for other replicas are verified by them, and here as
+//! far as a read holds whole chunks: a replica that joins knows only the leader, which must notice its own damage.
 
 use std::ops::Range;
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::Offset,
     io::{DiskAction, DiskError, DiskOutput, FileName},
-    limits::{SEGMENT_CHUNK_BYTES, SEGMENT_REPAIR_CHUNKS_MAX},
+    limits::SEGMENT_REPAIR_CHUNKS_MAX,
     time::Monotonic,
 };
 
@@ -26,8 +27,8 @@ pub struct PartPlan {
     pub(in super::super) file: FileName,
     offset: u64,
     length: usize,
-    /// Of its chunks, if it is to be verified here.
-    checksums: Vec<u32>,
+    /// What counts as damaged if the disk fails the read of a walk.
+    chunks: Range<usize>,
 }
 
 impl PartPlan {
@@ -39,9 +40,8 @@ impl PartPlan {
         self.length
     }
 
-    fn chunks(&self) -> Range<usize> {
-        let first = usize::try_from(self.offset).expect("a file fits into memory's range") / SEGMENT_CHUNK_BYTES;
-        first..first + self.length.div_ceil(SEGMENT_CHUNK_BYTES)
+    fn span(&self) -> Range<u64> {
+        self.offset..self.offset + self.length as u64
     }
 }
 
@@ -124,16 +124,19 @@ impl PartitionLog {
         let (file, bytes) = self.compacted.offered(now, number)?;
         let left = bytes.checked_sub(offset).filter(|left| *left > 0)?;
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(bytes_max);
-        let plan = PartPlan { file, offset, length, checksums: Vec::new() };
+        let plan = PartPlan { file, offset, length, chunks: 0..0 };
         self.compacted.lend(plan.file);
         Some(plan)
     }
 
-    /// What was read for another replica.
+    /// What was read for another replica; `None` if it is damaged.
     pub fn complete_offered(&mut self, plan: PartPlan, result: Result<DiskOutput, DiskError>) -> Option<Bytes> {
         self.compacted.given_back(plan.file);
         match result {
-            Ok(DiskOutput::Read(bytes)) if bytes.len() == plan.length => Some(bytes),
+            Ok(DiskOutput::Read(bytes)) if bytes.len() == plan.length => {
+                let part = self.compacted.part.as_mut().filter(|part| part.file == plan.file);
+                part.and_then(|part| part.verify(plan.span(), &bytes)).is_none().then_some(bytes)
+            }
             Ok(DiskOutput::Read(_)) | Err(_) => None,
             Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
         }
@@ -142,10 +145,10 @@ impl PartitionLog {
     /// The next read of a walk over the compacted file, from a chunk on, and the chunk behind it.
     pub(in super::super) fn scrub_part(&mut self, chunk: usize) -> Option<(PartPlan, usize)> {
         let part = self.compacted.part.as_ref()?;
-        let (span, checksums) = part.chunks_from(chunk, SEGMENT_REPAIR_CHUNKS_MAX)?;
-        let length = usize::try_from(span.end - span.start).expect("a few chunks");
-        let next = chunk + checksums.len();
-        let plan = PartPlan { file: part.file, offset: span.start, length, checksums };
+        let (chunks, span) = part.chunks_from(chunk, SEGMENT_REPAIR_CHUNKS_MAX)?;
+        let length = usize::try_from(span.end - span.start).expect("a few chunks, or the index that is in memory too");
+        let next = chunks.end;
+        let plan = PartPlan { file: part.file, offset: span.start, length, chunks };
         self.compacted.lend(plan.file);
         Some((plan, next))
     }
@@ -157,23 +160,16 @@ impl PartitionLog {
     ) -> Option<ReadError> {
         self.compacted.given_back(plan.file);
         let part = self.compacted.part.as_mut().filter(|part| part.file == plan.file)?;
-        let chunks = plan.chunks();
         let bytes = match result {
             Ok(DiskOutput::Read(bytes)) => bytes,
             Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
             Err(error) => {
-                part.damage(chunks);
+                part.damage(plan.chunks.clone());
                 return Some(ReadError::Disk { file: plan.file, error });
             }
         };
-        let whole = chunks.clone().zip(&plan.checksums).enumerate();
-        let damaged = whole.filter(|(place, (_, crc))| {
-            let end = ((place + 1) * SEGMENT_CHUNK_BYTES).min(plan.length);
-            bytes.get(place * SEGMENT_CHUNK_BYTES..end).is_none_or(|chunk| crc32c::crc32c(chunk) != **crc)
-        });
-        let damaged: Vec<usize> = damaged.map(|(_, (chunk, _))| chunk).collect();
-        damaged.iter().for_each(|chunk| part.damage(*chunk..chunk + 1));
-        let first = *damaged.first()?;
-        Some(Damage::chunk(plan.file, first, DamageKind::ChunkChecksum).into())
+        let first = part.verify(plan.span(), &bytes)?;
+        let Range { start, end } = part.span(first);
+        Some(Damage { file: plan.file, offset: start, bytes: end - start, kind: DamageKind::ChunkChecksum }.into())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kauri_base::time::Monotonic;
 use kauri_protocol::records::{BatchBuilder, BatchView, Batches as RecordBatches, Producer};
 
 use super::{
@@ -328,6 +329,45 @@ fn another_replica_gets_a_copy_and_notices_what_is_not_one() {
     assert_eq!(bytes_of(&theirs), bytes_of(&node.world.read(read).unwrap()));
     for at in [0, offer.data_bytes / 2, offer.data_bytes + 3, offer.file_bytes() - 1] {
         assert_eq!(copy(Some(at)).log.lacks_before(), Some(begins.0), "byte {at} is another one");
+    }
+}
+
+/// A damaged index or trailer makes the whole file useless at the next start, and for a replica that copies it.
+#[test]
+fn damage_anywhere_in_a_file_is_noticed_by_a_walk_and_by_a_copy() {
+    let compacted = || {
+        let mut node = Node::new(8);
+        node.write(300, 200);
+        let target = node.decide(false).unwrap();
+        node.world.log.begin_pass(target);
+        assert!(node.pass(usize::MAX));
+        node.trim();
+        let offer = node.world.log.offer(target.until).expect("it has everything");
+        (node.world, offer)
+    };
+    let (_, offer) = compacted();
+    let file = FileName::Compacted { group: GROUP, replica: ReplicaId(1), number: offer.number };
+    for flip in [None, Some(0), Some(offer.data_bytes - 1), Some(offer.data_bytes), Some(offer.file_bytes() - 1)] {
+        for is_walk in [true, false] {
+            let (mut world, _) = compacted();
+            if let Some(at) = flip {
+                world.disk.corrupt(file, |bytes| bytes[at as usize] ^= 1);
+            }
+            let mut is_noticed = false;
+            if is_walk {
+                let mut cursor = ScrubCursor::default();
+                while let Some(plan) = world.log.scrub(&mut cursor) {
+                    let result = world.disk.read(plan.action());
+                    is_noticed |= world.log.complete_scrub(&mut cursor, plan, result).damage.is_some();
+                }
+            } else {
+                let plan = world.log.plan_offered(Monotonic(0), offer.number, 0, 1 << 20).unwrap();
+                let result = world.disk.read(plan.action());
+                is_noticed = world.log.complete_offered(plan, result).is_none();
+            }
+            let wants_copy = world.log.lacks_before().is_some();
+            assert_eq!((is_noticed, wants_copy), (flip.is_some(), flip.is_some()), "{flip:?}, walk: {is_walk}");
+        }
     }
 }
 
