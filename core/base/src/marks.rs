@@ -142,6 +142,8 @@ sites! {
         FollowerServed = "follower-served",
         /// A follower sends a consumer back to the leader.
         ConsumerSentBack = "consumer-sent-back",
+        /// A leader hands over, because a follower with its consumers is down.
+        ConsumersRecalled = "consumers-recalled",
         /// A coordinator aborts a transaction that has timed out.
         TransactionTimedOut = "transaction-timed-out",
         /// A transactional request is refused because its producer last used another connection.

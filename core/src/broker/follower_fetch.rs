@@ -6,7 +6,8 @@
 //! asks for, so it concerns only the consumers of the same user.
 //!
 //! Invariant: a follower serves only applied records, and calls an offset out of range only below its log start. Clocks and
-//! reports bound only how stale it is. State exists only for partitions that were fetched with a rack lately.
+//! reports bound only how stale it is. State exists only for partitions that were fetched with a rack lately, or redirected in
+//! the current term.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use kauri_protocol::error::ErrorCode;
 use slog::warn;
 
-use super::{Broker, Partition, Refusal, Replica, View, leadership::in_sync};
+use super::{Broker, Partition, Refusal, Replica, View, leadership::in_sync, stranded_consumers::Redirects};
 use crate::{
     codec::{CodecError, Decoder, Encode},
     ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, UserId},
@@ -101,6 +102,7 @@ pub(super) struct FollowerFetch {
     prompt: BTreeMap<GroupId, Monotonic>,
     /// Followers of groups led here that get no consumers of a user, or of any, and until when.
     avoided: BTreeMap<(GroupId, NodeId, Option<UserId>), Monotonic>,
+    pub(super) redirected: Redirects,
     sweep_at: Monotonic,
     served_bytes: u64,
     redirects: u64,
@@ -201,6 +203,10 @@ impl Broker {
                 // Only the leader judges an offset that is out of range.
                 let exists = (view.log_start..=view.high_watermark).contains(&position.offset);
                 let follower = exists.then(|| self.follower_in(now, position, rack)).flatten();
+                if let Some(follower) = follower {
+                    let term = self.replicas[&position.group].group.term();
+                    self.follower_fetch.redirected.record(position.group, term, follower);
+                }
                 Ok((view, follower.map_or(Route::Leader, Route::Redirect)))
             }
             (Err(refusal), true) if refusal.error == ErrorCode::NotLeaderOrFollower => {
@@ -339,7 +345,7 @@ impl Broker {
 
     /// Ends a turn: sends the reports, and now and then removes what has expired.
     pub(super) fn flush_follower_reports(&mut self, now: Now) {
-        let FollowerFetch { followed, reports, prompt, avoided, sweep_at, .. } = &mut self.follower_fetch;
+        let FollowerFetch { followed, reports, prompt, avoided, redirected, sweep_at, .. } = &mut self.follower_fetch;
         for (leader, reports) in std::mem::take(reports) {
             for reports in reports.chunks(REPORTS_MAX) {
                 // A later fetch repeats a report that is not sent.
@@ -352,6 +358,7 @@ impl Broker {
         *sweep_at = now.monotonic + SWEEP_INTERVAL;
         followed.retain(|_, followed| followed.sweep(now.monotonic));
         avoided.retain(|_, until| now.monotonic < *until);
+        redirected.sweep(|group, term| self.replicas.get(&group).is_some_and(|replica| replica.group.term() == term));
         prompt.retain(|group, until| {
             let has_expired = *until <= now.monotonic;
             if has_expired && let Some(replica) = self.replicas.get_mut(group) {

@@ -23,7 +23,7 @@ const FULL_LEADER_MAX: std::time::Duration = std::time::Duration::from_secs(3);
 #[cfg(feature = "simulation")]
 const COORDINATES_MIN: std::time::Duration = std::time::Duration::from_secs(30);
 /// Leaderships handed over per round of duties, so that a node that comes back is not flooded.
-const TRANSFERS_MAX: usize = 50;
+pub(super) const TRANSFERS_MAX: usize = 50;
 /// Duties are looked at once in so many ticks.
 const DUTY_TICKS: u64 = 5;
 /// Entries that an in-sync replica may be behind.
@@ -48,6 +48,7 @@ impl Broker {
         }
         self.give_way(now);
         self.prefer_leaders(now);
+        self.recall_stranded_consumers(now);
         #[cfg(feature = "simulation")]
         self.move_leaders(now);
         self.reconcile_memberships(now);
@@ -166,12 +167,22 @@ pub(super) fn able_successor(
     let preferred = replica.places.ranked().find(|(member, _)| voters.contains(member));
     let (preferred, node) = preferred.filter(|(_, node)| *node != own)?;
     let progress = replica.group.progress_of(preferred)?;
-    let is_able = replica.is_serving()
+    can_take_over(peers, unfit, replica, node, &progress).then_some(preferred)
+}
+
+/// Whether the voter on `node` could take over from this leader now.
+pub(super) fn can_take_over(
+    peers: &Peers,
+    unfit: &BTreeSet<NodeId>,
+    replica: &Replica,
+    node: NodeId,
+    progress: &ReplicaProgress,
+) -> bool {
+    replica.is_serving()
         && peers.is_up(node)
         && !unfit.contains(&node)
-        && takes_over(replica, &progress)
-        && has_most(replica, progress.matched);
-    is_able.then_some(preferred)
+        && takes_over(replica, progress)
+        && has_most(replica, progress.matched)
 }
 
 /// Whether a member is sent what it lacks. One that lacks nothing is sent nothing either, and then Raft does not know yet

@@ -55,6 +55,7 @@ mod schedule;
 pub(crate) mod security;
 mod shutdown;
 mod storage;
+mod stranded_consumers;
 mod topics;
 mod transactions;
 mod transfer;

@@ -355,6 +355,31 @@ fn a_stopping_node_sends_consumers_back_and_gets_no_more() {
     }
 }
 
+/// franz-go leaves a follower that it cannot reach only for a new leader epoch.
+#[test]
+fn the_leader_epoch_changes_when_a_follower_with_consumers_is_gone() {
+    for (has_consumer, is_killed) in [(true, true), (true, false), (false, true)] {
+        let mut story = Story::new();
+        assert!(!has_consumer || story.is_redirected());
+        let term = |story: &Story| story.world.groups(story.leader)[&GROUP].term;
+        let first = term(&story);
+        // The consumer pauses, and the group hibernates.
+        story.world.run_for(90 * SECOND);
+        assert_eq!(term(&story), first);
+        if is_killed {
+            story.world.kill(story.follower);
+        } else {
+            story.world.input(story.follower, Input::Shutdown);
+        }
+        story.world.run_for(10 * SECOND);
+        assert_eq!(term(&story) > first, has_consumer, "killed: {is_killed}");
+
+        story.world.run_for(120 * SECOND);
+        assert!(term(&story).0 <= first.0 + 2, "only the preferred leader takes over again");
+        assert_eq!(values_of(&story.fetch(story.leader, 0)).len(), 1);
+    }
+}
+
 #[test]
 fn a_follower_hides_open_transactions_and_lists_aborted_ones() {
     let mut story = Story::new();

@@ -1,4 +1,4 @@
-//! Third-party consumers with a rack: their records come from the follower in that rack, and from leaders when it stops.
+//! Third-party consumers with a rack: their records come from the follower in that rack, and from leaders when it stops or is killed.
 //!
 //! Each node is a rack with one consumer, so the bytes that a node has served as a follower belong to one client. A consumer
 //! is a group member (tests/clients/README.md) that takes its rack from `KAURI_CLIENT_RACK`.
@@ -32,6 +32,13 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub(super) fn run(commands: &[&str]) -> ExitCode {
     let commands: Vec<&[&str]> = commands.split(|word| *word == "--").collect();
     assert_eq!(commands.len(), NODES, "one command for each node");
+    for is_killed in [false, true] {
+        lose_a_follower(&commands, is_killed);
+    }
+    ExitCode::SUCCESS
+}
+
+fn lose_a_follower(commands: &[&[&str]], is_killed: bool) {
     let configuration = "group_initial_rebalance_delay_ms = 0".to_owned();
     let mut cluster = Cluster::start_as(NODES, &Setup { configuration, racks: true, ..Setup::default() });
     let bootstrap = cluster.bootstrap();
@@ -52,7 +59,7 @@ pub(super) fn run(commands: &[&str]) -> ExitCode {
         written
     };
     let await_consumers = |written: usize| {
-        for (work, command) in works.iter().zip(&commands) {
+        for (work, command) in works.iter().zip(commands) {
             let what = format!("{written} records from {}", command.join(" "));
             until(&what, PATIENCE, || (work.records().len() == written).then_some(()));
         }
@@ -81,11 +88,16 @@ pub(super) fn run(commands: &[&str]) -> ExitCode {
     cluster.assert_all_running();
 
     let began = Instant::now();
-    assert!(cluster.nodes[NODES - 1].terminate().success(), "the last node stops");
+    let how = if is_killed {
+        cluster.nodes[NODES - 1].kill();
+        "killed"
+    } else {
+        assert!(cluster.nodes[NODES - 1].terminate().success(), "the last node stops");
+        "stopped"
+    };
     await_consumers(write(&mut Client::new(&bootstrap, PATIENCE)));
-    println!("node {NODES} is stopped: all consumers have new records after {:.1} s", began.elapsed().as_secs_f64());
+    println!("node {NODES} is {how}: all consumers have new records after {:.1} s", began.elapsed().as_secs_f64());
     members.into_iter().for_each(Member::end);
-    ExitCode::SUCCESS
 }
 
 fn leaders(bootstrap: &str) -> Vec<i32> {
