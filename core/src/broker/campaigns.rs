@@ -10,9 +10,12 @@ use super::{Broker, Replica};
 use crate::{
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
     limits,
-    replication::peer::{
-        Peers,
-        campaign::{Campaign, Electorate, majority_up},
+    replication::{
+        group::Role,
+        peer::{
+            Peers,
+            campaign::{Campaign, Electorate, majority_up},
+        },
     },
     rng::Stream,
     time::{Monotonic, Now, earliest},
@@ -78,7 +81,11 @@ impl Broker {
         // Whoever is about to stop votes, and leaves it to the others to lead.
         if replica.campaign.is_none() && !self.shutdown.has_begun() {
             let electorate = electorate(&self.peers, replica);
-            let campaign = electorate.start(now, &mut self.campaigns.jitter);
+            let mut campaign = electorate.start(now, &mut self.campaigns.jitter);
+            if replica.group.role() == Role::Candidate {
+                // A transfer has begun an election. It counts as the first attempt, which would otherwise discard its votes.
+                campaign.poll(now.monotonic, &electorate.as_ref(), &mut self.campaigns.jitter);
+            }
             self.campaigns.at = earliest(self.campaigns.at, campaign.next_deadline());
             self.campaigns.groups.insert(group);
             replica.campaign = Some(campaign);
