@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, Offset},
     io::FileName,
@@ -13,7 +14,7 @@ use kauri_base::{
 
 use super::{
     super::read::{Goal, ReadPlan},
-    format::{Chunk, First, Head, decode_head, decode_index},
+    format::{Chunk, First, Head, decode_head, decode_index, encode},
 };
 
 const CHUNK: u64 = SEGMENT_CHUNK_BYTES as u64;
@@ -121,7 +122,7 @@ impl Part {
     }
 
     /// The next chunks for a walk over the file, with their bytes; `None` behind the last one. The tail counts as one more
-    /// chunk: readers use the index in memory, but the next start and every copy need the one in the file.
+    /// chunk: readers use the index in memory, but the next start needs the one in the file.
     pub(super) fn chunks_from(&self, chunk: usize, most: usize) -> Option<(Range<usize>, Range<u64>)> {
         let tail = self.crcs.len();
         let chunks = chunk..if chunk < tail { tail.min(chunk + most) } else { tail + 1 };
@@ -134,6 +135,23 @@ impl Part {
             return self.head.data_bytes..self.file_bytes();
         }
         chunk as u64 * CHUNK..((chunk as u64 + 1) * CHUNK).min(self.head.data_bytes)
+    }
+
+    /// What another replica gets of a read from `at` on; `None` if batches are damaged. The tail comes from memory, so damage
+    /// there cannot block a copy, not even of the only replica.
+    pub(super) fn for_copy(&mut self, at: u64, read: Bytes) -> Option<Bytes> {
+        let batches = usize::try_from(self.head.data_bytes.saturating_sub(at)).unwrap_or(usize::MAX).min(read.len());
+        if self.verify(at..at + batches as u64, &read).is_some() {
+            return None;
+        }
+        if batches == read.len() {
+            return Some(read);
+        }
+        let mut chunks: Vec<Chunk> = self.crcs.iter().map(|crc| Chunk { crc: *crc, first: None }).collect();
+        self.firsts.iter().for_each(|(number, first)| chunks[*number].first = Some(*first));
+        let tail = encode(self.group, self.head, &chunks);
+        let skipped = usize::try_from(at.saturating_sub(self.head.data_bytes)).expect("it is within the tail");
+        Some([&read[..batches], &tail[skipped..][..read.len() - batches]].concat().into())
     }
 
     /// Checks the chunks that lie wholly within a read of `asked`, and remembers those that are damaged. Returns the first.

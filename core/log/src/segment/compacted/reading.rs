@@ -134,8 +134,10 @@ impl PartitionLog {
         self.compacted.given_back(plan.file);
         match result {
             Ok(DiskOutput::Read(bytes)) if bytes.len() == plan.length => {
-                let part = self.compacted.part.as_mut().filter(|part| part.file == plan.file);
-                part.and_then(|part| part.verify(plan.span(), &bytes)).is_none().then_some(bytes)
+                match self.compacted.part.as_mut().filter(|part| part.file == plan.file) {
+                    Some(part) => part.for_copy(plan.offset, bytes),
+                    None => Some(bytes),
+                }
             }
             Ok(DiskOutput::Read(_)) | Err(_) => None,
             Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),

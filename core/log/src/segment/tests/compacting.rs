@@ -334,7 +334,7 @@ fn another_replica_gets_a_copy_and_notices_what_is_not_one() {
 
 /// A damaged index or trailer makes the whole file useless at the next start, and for a replica that copies it.
 #[test]
-fn damage_anywhere_in_a_file_is_noticed_by_a_walk_and_by_a_copy() {
+fn damage_anywhere_in_a_file_is_noticed_by_a_walk_and_never_copied() {
     let compacted = || {
         let mut node = Node::new(8);
         node.write(300, 200);
@@ -345,8 +345,19 @@ fn damage_anywhere_in_a_file_is_noticed_by_a_walk_and_by_a_copy() {
         let offer = node.world.log.offer(target.until).expect("it has everything");
         (node.world, offer)
     };
-    let (_, offer) = compacted();
+    let (mut sound, offer) = compacted();
+    let copy = |world: &mut World| -> Option<Vec<_>> {
+        let split = offer.data_bytes + 7;
+        let reads = [(0, split as usize), (split, 1 << 20)].into_iter().map(|(at, bytes)| {
+            let plan = world.log.plan_offered(Monotonic(0), offer.number, at, bytes).unwrap();
+            let result = world.disk.read(plan.action());
+            world.log.complete_offered(plan, result)
+        });
+        reads.collect()
+    };
     let file = FileName::Compacted { group: GROUP, replica: ReplicaId(1), number: offer.number };
+    let mut whole = Vec::new();
+    sound.disk.corrupt(file, |bytes| whole = bytes.to_vec());
     for flip in [None, Some(0), Some(offer.data_bytes - 1), Some(offer.data_bytes), Some(offer.file_bytes() - 1)] {
         for is_walk in [true, false] {
             let (mut world, _) = compacted();
@@ -361,12 +372,11 @@ fn damage_anywhere_in_a_file_is_noticed_by_a_walk_and_by_a_copy() {
                     is_noticed |= world.log.complete_scrub(&mut cursor, plan, result).damage.is_some();
                 }
             } else {
-                let plan = world.log.plan_offered(Monotonic(0), offer.number, 0, 1 << 20).unwrap();
-                let result = world.disk.read(plan.action());
-                is_noticed = world.log.complete_offered(plan, result).is_none();
+                is_noticed = copy(&mut world).inspect(|parts| assert!(parts.concat() == whole, "{flip:?}")).is_none();
             }
+            let expected = flip.is_some_and(|at| is_walk || at < offer.data_bytes);
             let wants_copy = world.log.lacks_before().is_some();
-            assert_eq!((is_noticed, wants_copy), (flip.is_some(), flip.is_some()), "{flip:?}, walk: {is_walk}");
+            assert_eq!((is_noticed, wants_copy), (expected, expected), "{flip:?}, walk: {is_walk}");
         }
     }
 }
