@@ -66,6 +66,12 @@ pub struct NodeConfig {
     /// The controller replaces the replicas of a node that is down for this long. After a third of it, it cancels its own
     /// moves to the node and gives its vote in the metadata group to another node.
     pub replace_down_after: Duration,
+    /// The controller measures traffic for this long before it moves partitions for it.
+    pub traffic_window: Duration,
+    /// Bytes per second up to which a node of the default capacity is never overloaded.
+    pub traffic_floor: u64,
+    /// The traffic that this node can carry, relative to other nodes. `None`: [`limits::DEFAULT_CAPACITY`].
+    pub capacity: Option<NonZeroU32>,
     /// The node behaves as a build that knows no higher level.
     pub newest_level: FeatureLevel,
     /// Bytes per second that this node fetches for all moves together (Kafka's follower.replication.throttled.rate).
@@ -207,6 +213,9 @@ impl NodeConfig {
             formation_delay: Duration::ZERO,
             balance: BalanceMode::Auto,
             replace_down_after: limits::REPLACE_DOWN_AFTER,
+            traffic_window: limits::TRAFFIC_WINDOW,
+            traffic_floor: limits::TRAFFIC_FLOOR,
+            capacity: None,
             newest_level: FeatureLevel::NEWEST,
             move_bytes_per_second: None,
             advertised,

@@ -75,8 +75,10 @@ impl FeatureLevel {
     pub const SUCCESSORS: Self = Self(2);
     /// Topics, consumer groups and transactional ids name the user who created them.
     pub const OWNERS: Self = Self(3);
+    /// Nodes report their traffic, and partitions move for it.
+    pub const TRAFFIC: Self = Self(4);
     /// The highest level that this build reads and writes.
-    pub const NEWEST: Self = Self::OWNERS;
+    pub const NEWEST: Self = Self::TRAFFIC;
 
     /// The level with this number, if this build supports it.
     pub fn supported(number: u8) -> Option<Self> {

@@ -463,6 +463,12 @@ pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
 pub const MOVE_TRANSFERS_MAX: usize = 6;
 /// See [`crate::config::NodeConfig::replace_down_after`].
 pub const REPLACE_DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
+/// See [`crate::config::NodeConfig::traffic_window`].
+pub const TRAFFIC_WINDOW: Duration = Duration::from_secs(10 * 60);
+/// See [`crate::config::NodeConfig::traffic_floor`].
+pub const TRAFFIC_FLOOR: u64 = 10 << 20;
+/// Of a node without a [`crate::config::NodeConfig::capacity`].
+pub const DEFAULT_CAPACITY: u32 = 100;
 /// Partitions in one command that reassigns them or reports on their moves.
 pub const REASSIGNMENTS_MAX: usize = 10_000;
 /// Nodes that a node talks to although its metadata does not name them.

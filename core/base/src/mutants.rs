@@ -230,6 +230,8 @@ mutants! {
     DiskBookedTwice = "disk-booked-twice",
     /// The balancer counts a replica that moves on the node that it leaves.
     BalanceForgetsMovesUnderWay = "balance-forgets-moves-under-way",
+    /// The balancer moves a partition for traffic again without a pause.
+    TrafficNeverPauses = "traffic-never-pauses",
     /// Groups take their turns in the order of a hash map, which no two runs share.
     OrderOfHashes = "order-of-hashes",
 }

@@ -89,6 +89,7 @@ fn describe_node(image: &MetadataImage, status: &NodeStatus, sole: &BTreeMap<Nod
         bytes: signed(status.bytes),
         total_bytes: status.disk.map_or(-1, |disk| signed(disk.total_bytes)),
         usable_bytes: status.disk.map_or(-1, |disk| signed(disk.free_bytes)),
+        traffic: status.traffic.map_or(-1, signed),
     }
 }
 

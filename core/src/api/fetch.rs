@@ -487,6 +487,11 @@ impl Pending {
             if let Some(route) = route {
                 broker.count_fetch(route, bytes);
             }
+            if bytes > 0
+                && let Ok(group) = target.group(broker.image())
+            {
+                broker.count_fetched(group, self.rack.as_deref(), bytes);
+            }
             // A session must not leave out a redirect, which stands in for records.
             let has_records = bytes > 0 || matches!(route, Some(Route::Redirect(_)));
             let failure = Failure::of(&answer);

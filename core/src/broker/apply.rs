@@ -7,6 +7,7 @@ use super::{
     controller_client::calls::Forwarded,
     machine::{Applied, ApplyFailure, PoisonEntry},
     replica::ProposalOrigin,
+    traffic_meter::Flow,
 };
 use crate::{
     command::Entry,
@@ -70,6 +71,7 @@ impl Broker {
                     }
                     match self.take_origin(id, response.token, response.term) {
                         Some(ProposalOrigin::Produce(waiter)) => {
+                            self.traffic_meter.count(id, Flow::Produced, entry.data.len());
                             let event = Event::Appended { part: waiter.part, outcome: response.response };
                             self.waits.notify(waiter.request, event);
                         }

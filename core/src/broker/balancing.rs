@@ -88,6 +88,8 @@ pub(crate) struct NodeStatus {
     pub(crate) leaders: usize,
     pub(crate) bytes: u64,
     pub(crate) disk: Option<DiskSpace>,
+    /// See [`balancer::traffic_of_nodes`]. `None`: not measured yet.
+    pub(crate) traffic: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -321,6 +323,8 @@ impl Broker {
             mode: self.config.balance,
             replace_down_after: self.config.replace_down_after,
             default_factor: usize::from(self.config.replication_factor().unsigned_abs()),
+            traffic: self.traffic_meter.traffic(),
+            traffic_floor: self.config.traffic_floor,
             nodes: self.image.nodes().map(node).collect(),
             has_leader: &|group| self.reachable_leader(group).is_some(),
         })
@@ -380,12 +384,14 @@ impl Broker {
                 counts.entry(leader).or_default().1 += 1;
             }
         }
+        let traffic = self.traffic_meter.has_measured().then(|| balancer::traffic_of_nodes(image, facts));
         let status = |node: &Node| {
             let ((replicas, leaders), known) = (counts.get(&node.id).copied().unwrap_or_default(), facts.node(node.id));
             let bytes = known.replicas.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
             let (intent, is_up, is_voter) = (node.intent, node.is_live(), node.voter);
             let NodeFacts { down_for, disk, .. } = known;
-            NodeStatus { node: node.id, intent, is_up, down_for, is_voter, replicas, leaders, bytes, disk }
+            let traffic = traffic.as_ref().map(|traffic| traffic[&node.id]);
+            NodeStatus { node: node.id, intent, is_up, down_for, is_voter, replicas, leaders, bytes, disk, traffic }
         };
         image.nodes().map(status).collect()
     }

@@ -57,6 +57,7 @@ impl Broker {
         self.remove_leftovers_if_refilled();
         self.know_if_needed();
         self.watch_nodes(now);
+        self.measure_traffic(now);
         self.balance(now);
         let small = self.replicas.values().filter_map(|replica| Some(replica.partition()?.log.extra_small_segments()));
         self.logs.small_segments.count(now.monotonic, small, &self.logger);

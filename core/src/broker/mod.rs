@@ -57,6 +57,7 @@ mod shutdown;
 mod storage;
 mod stranded_consumers;
 mod topics;
+mod traffic_meter;
 mod transactions;
 mod transfer;
 mod unsupported_requests;
@@ -195,6 +196,7 @@ pub struct Broker {
     campaigns: Campaigns,
     controller: Controller,
     balancing: Balancing,
+    traffic_meter: traffic_meter::TrafficMeter,
     pub(crate) controller_client: ControllerClient,
     coordinators: Runtime,
     transactions: Transactions,
@@ -241,6 +243,7 @@ impl Broker {
         let backpressure = Backpressure::new(now.monotonic, wal.is_full());
         let registration = Registration {
             levels: FeatureLevel::FIRST..=config.newest_level,
+            capacity: config.capacity,
             ..Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address)
         };
         let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
@@ -294,6 +297,7 @@ impl Broker {
             campaigns: Campaigns::new(stream("campaign")),
             controller: Controller::default(),
             balancing: Balancing::default(),
+            traffic_meter: traffic_meter::TrafficMeter::default(),
             controller_client,
             coordinators: Runtime::default(),
             transactions: Transactions::new(

@@ -7,7 +7,7 @@ use super::{
     controller_client::{calls, joining, read_index},
     follower_fetch, full_disks,
     logs::PartitionLogs,
-    preferred_leader, repair, security, transactions, transfer,
+    preferred_leader, repair, security, traffic_meter, transactions, transfer,
 };
 use crate::{
     ids::NodeId,
@@ -92,6 +92,7 @@ impl Broker {
                     preferred_leader::ELECT_PREFERRED => self.heard_election(from, &bytes),
                     full_disks::FULL_DISK => self.heard_full_disk(from, &bytes),
                     balancing::LOAD => self.receive_load(from, &bytes),
+                    traffic_meter::REPORT => self.receive_traffic(from, &bytes),
                     unknown => {
                         warn!(self.logger, "a message of an unknown kind"; "from" => from.0, "kind" => unknown.0);
                     }

@@ -355,6 +355,30 @@ fn a_stopping_node_sends_consumers_back_and_gets_no_more() {
     }
 }
 
+#[test]
+fn the_controller_counts_traffic_on_the_node_that_serves_it() {
+    let mut story = Story::empty(
+        |config| {
+            racks(config);
+            config.traffic_window = 100 * SECOND;
+        },
+        &[],
+    );
+    let value = "x".repeat(100_000);
+    for offset in 0..120 {
+        story.produce(batch(&[&value]));
+        story.world.run_for(SECOND);
+        assert_eq!(values_of(&story.fetch(story.follower, offset)).len(), 1);
+        assert_eq!(values_of(&story.call(story.leader, &fetch_request(offset, 0, 1))).len(), 1);
+    }
+    let controller = story.world.run_until_led(crate::ids::GroupId::METADATA);
+    let broker = story.world.nodes[&controller].shard.as_ref().unwrap().broker().unwrap();
+    for status in broker.balance_report(story.world.clocks(), broker.image()).unwrap().nodes {
+        let copies = if status.node == story.leader { 4 } else { 1 + u64::from(status.node == story.follower) };
+        assert!((status.traffic.unwrap() / copies).abs_diff(100_000) < 6_000, "{status:?}");
+    }
+}
+
 /// franz-go leaves a follower that it cannot reach only for a new leader epoch.
 #[test]
 fn the_leader_epoch_changes_when_a_follower_with_consumers_is_gone() {

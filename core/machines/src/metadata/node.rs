@@ -54,7 +54,7 @@ pub struct Registration {
     pub rack: Option<String>,
     /// `host:port` of its listener for peers.
     pub peer_address: String,
-    /// Its share of replicas, relative to other nodes; `None`: an equal share.
+    /// See [`NodeConfig::capacity`].
     pub capacity: Option<NonZeroU32>,
     /// `None`: not known.
     pub disk_bytes: Option<NonZeroU64>,

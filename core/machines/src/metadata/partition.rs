@@ -28,6 +28,8 @@ pub struct Partition {
     pub is_pinned: bool,
     /// When the balancer last moved it to relieve a disk.
     pub moved_for_disk: Option<Wall>,
+    /// When the balancer last moved it for traffic, and the node that this relieved.
+    pub moved_for_traffic: Option<(Wall, NodeId)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub struct Move {
     pub since: Wall,
 }
 
-/// Why a partition moves, the most urgent cause first.
+/// Why a partition moves. Repairs and removals are urgent, and come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveCause {
     /// A node has been down for too long.
@@ -68,10 +70,12 @@ pub enum MoveCause {
     Replicas = 7,
     /// Nodes have different numbers of preferred leaders. No data moves.
     Leaders = 8,
+    /// A node has much more traffic than others. From [`kauri_base::ids::FeatureLevel::TRAFFIC`] on.
+    Traffic = 9,
 }
 
 impl MoveCause {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Repair,
         Self::Removal,
         Self::Operator,
@@ -81,6 +85,7 @@ impl MoveCause {
         Self::Disk,
         Self::Replicas,
         Self::Leaders,
+        Self::Traffic,
     ];
 
     pub fn name(self) -> &'static str {
@@ -94,6 +99,7 @@ impl MoveCause {
             Self::Disk => "disk",
             Self::Replicas => "replicas",
             Self::Leaders => "leaders",
+            Self::Traffic => "traffic",
         }
     }
 
@@ -106,8 +112,19 @@ impl Partition {
     pub(super) const BYTES_MIN: usize = 25;
 
     pub(super) fn new(group: GroupId, first_term: Term, replicas: Vec<Replica>, is_pinned: bool) -> Self {
-        let (assignment, settled, created, moving, moved_for_disk) = Default::default();
-        Self { group, first_term, replicas, assignment, settled, created, moving, is_pinned, moved_for_disk }
+        let (assignment, settled, created, moving, moved_for_disk, moved_for_traffic) = Default::default();
+        Self {
+            group,
+            first_term,
+            replicas,
+            assignment,
+            settled,
+            created,
+            moving,
+            is_pinned,
+            moved_for_disk,
+            moved_for_traffic,
+        }
     }
 
     /// The replicas that the group was created with: they, and nobody else, start with that membership.
@@ -195,9 +212,14 @@ impl Partition {
         out.put_u64(self.assignment.0);
         out.put_u64(self.settled.0);
         out.put_bool(self.is_pinned);
-        out.put_bool(self.moved_for_disk.is_some());
+        // No state below the feature level of traffic has the second bit.
+        out.put_u8(u8::from(self.moved_for_disk.is_some()) | u8::from(self.moved_for_traffic.is_some()) << 1);
         if let Some(at) = self.moved_for_disk {
             out.put_i64(at.0);
+        }
+        if let Some((at, node)) = self.moved_for_traffic {
+            out.put_i64(at.0);
+            out.put_i32(node.0);
         }
         out.put_bool(self.moving.is_some());
         if let Some(moving) = &self.moving {
@@ -215,11 +237,17 @@ impl Partition {
         if !from.bool()? {
             return Ok(plain);
         }
+        let (assignment, settled) = (AssignmentNumber(from.u64()?), AssignmentNumber(from.u64()?));
+        let (is_pinned, moved_for) = (from.bool()?, from.u8()?);
+        if moved_for > 0b11 {
+            return Err(CodecError::Value("the last moves of a partition"));
+        }
         Ok(Self {
-            assignment: AssignmentNumber(from.u64()?),
-            settled: AssignmentNumber(from.u64()?),
-            is_pinned: from.bool()?,
-            moved_for_disk: if from.bool()? { Some(Wall(from.i64()?)) } else { None },
+            assignment,
+            settled,
+            is_pinned,
+            moved_for_disk: if moved_for & 1 != 0 { Some(Wall(from.i64()?)) } else { None },
+            moved_for_traffic: if moved_for & 2 != 0 { Some((Wall(from.i64()?), NodeId(from.i32()?))) } else { None },
             moving: if from.bool()? {
                 Some(Box::new(Move {
                     cause: MoveCause::decode(from)?,

@@ -59,6 +59,8 @@ structure! {
         usable_bytes: i64 [0..] = -1,
         /// The node that replaces it.
         successor_id: i32 [0.., tag 0] = -1,
+        /// Bytes of records per second that it receives and sends with the preferred leaders in place; -1 if not measured yet.
+        traffic: i64 [0.., tag 1] = -1,
     }
 }
 
@@ -69,7 +71,7 @@ structure! {
         from: Vec<i32> [0..],
         /// If no move can be planned: the nodes that can stay.
         to: Vec<i32> [0..],
-        /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `replicas` or `leaders`.
+        /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
         cause: Str [0..],
         /// -1 if it has not started.
         running_ms: i64 [0..] = -1,

@@ -1,12 +1,12 @@
 //! The cluster as it will be after the moves under way and those planned so far.
 //!
-//! Invariant: the counts and bytes of nodes match the nodes of the partitions. Does not decide what moves.
+//! Invariant: the counts, bytes and traffic of nodes match the nodes of the partitions. Does not decide what moves.
 
 use std::collections::BTreeMap;
 
-use kauri_base::ids::NodeId;
+use kauri_base::{ids::NodeId, limits::DEFAULT_CAPACITY};
 
-use super::{Facts, Obstacle, Plan, PlannedMove};
+use super::{Facts, Obstacle, Plan, PlannedMove, Rates};
 use crate::metadata::{MetadataImage, MoveCause, Node, NodeIntent, Partition, Topic};
 
 /// A node by its position in [`Draft::nodes`].
@@ -34,6 +34,9 @@ pub(super) struct DraftNode<'a> {
     /// Bytes on their way to it, and bytes that will leave it.
     incoming: u64,
     outgoing: u64,
+    /// See [`super::traffic`].
+    pub(super) traffic: u64,
+    capacity: u64,
 }
 
 pub(super) struct DraftPartition<'a> {
@@ -42,6 +45,7 @@ pub(super) struct DraftPartition<'a> {
     pub(super) partition: &'a Partition,
     pub(super) slots: Vec<Slot>,
     pub(super) bytes: u64,
+    pub(super) rates: Option<&'a Rates>,
     pub(super) cause: Option<MoveCause>,
 }
 
@@ -52,17 +56,30 @@ pub(super) enum Count {
     Leaders = 1,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tally {
+    Add,
+    Remove,
+}
+
+fn pressure(traffic: u64, capacity: u64) -> u64 {
+    traffic.saturating_mul(DEFAULT_CAPACITY.into()) / capacity.max(1)
+}
+
 impl<'a> Draft<'a> {
     pub(super) fn new(image: &'a MetadataImage, facts: &'a Facts<'a>) -> Self {
         let mut racks = BTreeMap::new();
         let nodes = image.nodes().enumerate().map(|(slot, node)| {
             let takes_replicas = node.intent == NodeIntent::Active || planted!(TwoLeavingNodesSwap);
+            let capacity = node.registration.as_ref().and_then(|registration| registration.capacity);
             DraftNode {
                 node,
                 rack: node.rack().map_or(slot, |rack| *racks.entry(rack).or_insert(slot)),
                 is_open: takes_replicas && node.is_live() && !facts.node(node.id).was_full,
                 incoming: 0,
                 outgoing: 0,
+                traffic: 0,
+                capacity: capacity.map_or(DEFAULT_CAPACITY, u32::from).into(),
             }
         });
         let nodes: Vec<DraftNode<'_>> = nodes.collect();
@@ -97,8 +114,9 @@ impl<'a> Draft<'a> {
             Some(moving) if planted!(BalanceForgetsMovesUnderWay) => self.slots(&moving.from),
             Some(_) | None => partition.replicas.iter().map(|replica| self.slot(replica.node)).collect(),
         };
-        self.partitions.push(DraftPartition { topic, topic_number, partition, slots, bytes, cause: None });
-        self.tally(self.partitions.len() - 1, |count| *count += 1);
+        let rates = self.facts.traffic.partitions.get(&partition.group);
+        self.partitions.push(DraftPartition { topic, topic_number, partition, slots, bytes, rates, cause: None });
+        self.tally(self.partitions.len() - 1, Tally::Add);
     }
 
     fn slot(&self, node: NodeId) -> Slot {
@@ -110,17 +128,22 @@ impl<'a> Draft<'a> {
         nodes.iter().filter(|node| self.image.node(**node).is_some()).map(|node| self.slot(*node)).collect()
     }
 
-    fn tally(&mut self, number: usize, change: fn(&mut u32)) {
+    fn tally(&mut self, number: usize, tally: Tally) {
+        let change = |count: &mut u32| *count = if tally == Tally::Add { *count + 1 } else { *count - 1 };
         let DraftPartition { topic_number, ref slots, .. } = self.partitions[number];
         for [replicas, leaders] in [&mut self.of_topics[topic_number], &mut self.of_all] {
             slots.iter().for_each(|slot| change(&mut replicas[*slot]));
             change(&mut leaders[slots[0]]);
         }
+        for slot in slots.iter().copied() {
+            let (sum, traffic) = (self.nodes[slot].traffic, self.traffic_on(slot, number, slots));
+            self.nodes[slot].traffic = if tally == Tally::Add { sum + traffic } else { sum - traffic };
+        }
     }
 
     /// Gives a partition these nodes. Its first cause stays.
     pub(super) fn assign(&mut self, number: usize, slots: Vec<Slot>, cause: MoveCause) {
-        self.tally(number, |count| *count -= 1);
+        self.tally(number, Tally::Remove);
         let partition = &mut self.partitions[number];
         for (slot, node) in self.nodes.iter_mut().enumerate() {
             match (partition.slots.contains(&slot), slots.contains(&slot)) {
@@ -134,12 +157,30 @@ impl<'a> Draft<'a> {
             partition.cause = Some(cause);
             self.changed.push(number);
         }
-        self.tally(number, |count| *count += 1);
+        self.tally(number, Tally::Add);
     }
 
-    pub(super) fn move_replica(&mut self, number: usize, from: Slot, to: Slot, cause: MoveCause) {
-        let slots = self.partitions[number].slots.iter().map(|slot| if *slot == from { to } else { *slot });
-        self.assign(number, slots.collect(), cause);
+    /// The nodes of the partition after `to` has taken over from `from`: its replica, or the preferred leadership if `to` has
+    /// a replica already.
+    pub(super) fn shifted(&self, number: usize, from: Slot, to: Slot) -> Vec<Slot> {
+        let slots = &self.partitions[number].slots;
+        if slots.contains(&to) {
+            return [to].into_iter().chain(slots.iter().copied().filter(|slot| *slot != to)).collect();
+        }
+        slots.iter().map(|slot| if *slot == from { to } else { *slot }).collect()
+    }
+
+    /// Gives the partition its [`Self::shifted`] nodes.
+    pub(super) fn shift(&mut self, number: usize, from: Slot, to: Slot, cause: MoveCause) {
+        self.assign(number, self.shifted(number, from, to), cause);
+    }
+
+    /// Whether a move with this cause is taking a replica off the node.
+    pub(super) fn is_left_for(&self, slot: Slot, cause: MoveCause) -> bool {
+        let mut moves = self.image.partitions().filter_map(|partition| partition.moving.as_ref());
+        moves.any(|moving| {
+            moving.cause == cause && moving.leaving.iter().any(|old| old.node == self.nodes[slot].node.id)
+        })
     }
 
     pub(super) fn block(&mut self, number: usize, slot: Slot, obstacle: Obstacle) {
@@ -182,6 +223,35 @@ impl<'a> Draft<'a> {
             u128::from(disk.total_bytes.saturating_sub(disk.free_bytes)) + u128::from(node.incoming) + u128::from(more);
         let fill = (used.saturating_sub(node.outgoing.into()) * 1000).checked_div(disk.total_bytes.into())?;
         Some(u64::try_from(fill).unwrap_or(u64::MAX))
+    }
+
+    /// The traffic that the partition causes on a node if it has these nodes.
+    pub(super) fn traffic_on(&self, slot: Slot, number: usize, slots: &[Slot]) -> u64 {
+        let Some(rates) = self.partitions[number].rates.filter(|_| slots.contains(&slot)) else { return 0 };
+        let server =
+            |rack: &str| *slots.iter().find(|slot| self.nodes[**slot].node.rack() == Some(rack)).unwrap_or(&slots[0]);
+        let in_racks = rates.fetched_in_racks.iter().filter(|(rack, _)| server(rack) == slot).map(|(_, rate)| rate);
+        // The leader receives each batch, and sends it to every follower.
+        let by_role =
+            if slot == slots[0] { rates.produced * slots.len() as u64 + rates.fetched } else { rates.produced };
+        by_role + in_racks.sum::<u64>()
+    }
+
+    /// See [`super::traffic`].
+    pub(super) fn pressure(&self, slot: Slot) -> u64 {
+        pressure(self.nodes[slot].traffic, self.nodes[slot].capacity)
+    }
+
+    /// The node's pressure if the partition had these nodes.
+    pub(super) fn pressure_with(&self, slot: Slot, number: usize, slots: &[Slot]) -> u64 {
+        let others = self.nodes[slot].traffic - self.traffic_on(slot, number, &self.partitions[number].slots);
+        pressure(others + self.traffic_on(slot, number, slots), self.nodes[slot].capacity)
+    }
+
+    /// Of the open nodes together.
+    pub(super) fn mean_pressure(&self) -> u64 {
+        let open = || self.nodes.iter().filter(|node| node.is_open);
+        pressure(open().map(|node| node.traffic).fold(0, u64::saturating_add), open().map(|node| node.capacity).sum())
     }
 
     pub(super) fn finish(self) -> Plan {

@@ -9,13 +9,14 @@ use kauri_base::config::BalanceMode;
 use super::{
     Obstacle,
     draft::{Count, Draft, Slot},
+    traffic::{self, Limits},
 };
 use crate::metadata::{MoveCause, NodeIntent};
 
 /// A move to a node whose disk is full for this long is cancelled.
 const FULL_MAX: Duration = Duration::from_secs(60);
-/// A partition moves to relieve a disk at most once in so many milliseconds.
-const DISK_MOVE_PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
+/// A partition moves to relieve a disk at most once in so many milliseconds, and likewise for traffic.
+pub(super) const MOVE_PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
 /// In thousandths of a disk: the absolute limit, and the limit above the mean.
 const DISK_BEGINS: (u64, u64) = (800, 100);
 const DISK_ENDS: (u64, u64) = (750, 50);
@@ -42,7 +43,9 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
         spread_racks(draft, *number);
     }
     relieve_disks(draft, &movable);
-    even_out(draft, &movable, Count::Replicas);
+    let mut limits = Limits::of(draft);
+    traffic::relieve_nodes(draft, &movable, &mut limits, disk_limit(draft, DISK_ENDS));
+    even_out(draft, &movable, Count::Replicas, &limits);
     // Moves change the preferred leaders, and each change of a leader costs its clients a retry.
     let is_own_move = |cause| !matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
     let is_moving = draft
@@ -51,7 +54,7 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
         .filter_map(|partition| partition.moving.as_ref())
         .any(|moving| is_own_move(moving.cause));
     if !draft.has_changes() && !is_moving {
-        even_out(draft, &movable, Count::Leaders);
+        even_out(draft, &movable, Count::Leaders, &limits);
     }
 }
 
@@ -87,7 +90,7 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(kauri_base
             if !(draft.facts.has_leader)(group) {
                 draft.block(number, from, Obstacle::NoLeader);
             } else if let Some(to) = replacement(draft, number, from) {
-                draft.move_replica(number, from, to, cause);
+                draft.shift(number, from, to, cause);
             } else if cause == MoveCause::Removal && (1..slots.len()).contains(&staying) && staying_here == staying {
                 // The operator has accepted this: see `SetNodeIntent::lowers_replicas`.
                 draft.assign(number, slots.iter().copied().filter(|slot| *slot != from).collect(), cause);
@@ -149,12 +152,20 @@ fn spread_racks(draft: &mut Draft<'_>, number: usize) {
         let Some(to) = best_slot(draft, number, Some(from), |slot| draft.in_rack(number, slot, None) == 0) else {
             return;
         };
-        draft.move_replica(number, from, to, MoveCause::Racks);
+        draft.shift(number, from, to, MoveCause::Racks);
     }
 }
 
 fn keeps_racks(draft: &Draft<'_>, number: usize, from: Slot, to: Slot) -> bool {
     draft.in_rack(number, to, Some(from)) <= draft.in_rack(number, from, Some(from))
+}
+
+/// Whether moving a replica keeps the goals for racks and disks. `disk_ends`: the fill at which a disk counts as relieved.
+pub(super) fn may_take_replica(draft: &Draft<'_>, number: usize, from: Slot, to: Slot, disk_ends: u64) -> bool {
+    let limit = disk_ends.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
+    keeps_racks(draft, number, from, to)
+        && draft.has_room(number, to)
+        && draft.fill(to, draft.partitions[number].bytes).is_none_or(|fill| fill <= limit)
 }
 
 /// The lower one of an absolute limit and a limit above the mean of the open nodes.
@@ -170,20 +181,14 @@ fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
     let is_above = |draft: &Draft<'_>, slot, limit| draft.fill(slot, 0).is_some_and(|fill| fill > limit);
     for from in 0..draft.nodes.len() {
         let id = draft.nodes[from].node.id;
-        let has_begun = || {
-            let moves = draft.image.partitions().filter_map(|partition| partition.moving.as_ref());
-            moves
-                .filter(|moving| moving.cause == MoveCause::Disk)
-                .any(|moving| moving.leaving.iter().any(|old| old.node == id))
-        };
-        if !(is_above(draft, from, begins) || is_above(draft, from, ends) && has_begun()) {
+        if !(is_above(draft, from, begins) || is_above(draft, from, ends) && draft.is_left_for(from, MoveCause::Disk)) {
             continue;
         }
         // A partition that frees less than a thousandth of the disk is not worth a move.
         let least = draft.facts.node(id).disk.map_or(0, |disk| disk.total_bytes / 1000).max(1);
         let is_candidate = |number: &usize| {
             let partition = &draft.partitions[*number];
-            let has_rested = |at: kauri_base::time::Wall| draft.facts.now.0.saturating_sub(at.0) >= DISK_MOVE_PAUSE_MS;
+            let has_rested = |at: kauri_base::time::Wall| draft.facts.now.0.saturating_sub(at.0) >= MOVE_PAUSE_MS;
             partition.slots.contains(&from)
                 && partition.bytes >= least
                 && partition.partition.moved_for_disk.is_none_or(has_rested)
@@ -198,7 +203,7 @@ fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
             if is_above(draft, from, ends)
                 && let Some(to) = best_slot(draft, number, Some(from), fits)
             {
-                draft.move_replica(number, from, to, MoveCause::Disk);
+                draft.shift(number, from, to, MoveCause::Disk);
             }
         }
     }
@@ -212,7 +217,8 @@ enum Scope {
     Cluster,
 }
 
-fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count) {
+fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, limits: &Limits) {
+    let cause = if count == Count::Replicas { MoveCause::Replicas } else { MoveCause::Leaders };
     let disk_ends = disk_limit(draft, DISK_ENDS);
     for scope in [Scope::Topic, Scope::Cluster] {
         // The first pass moves only from above the mean to below it, so that no node gives away what it has to get back.
@@ -225,14 +231,10 @@ fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count) {
                     even = counted;
                     continue;
                 }
-                while let Some((from, to)) = evening_move(draft, number, count, (scope, crosses_mean), disk_ends) {
-                    match count {
-                        Count::Replicas => draft.move_replica(number, from, to, MoveCause::Replicas),
-                        Count::Leaders => {
-                            let others = draft.partitions[number].slots.iter().copied().filter(|slot| *slot != to);
-                            draft.assign(number, [to].into_iter().chain(others).collect(), MoveCause::Leaders);
-                        }
-                    }
+                while let Some((from, to)) =
+                    evening_move(draft, number, count, (scope, crosses_mean), disk_ends, limits)
+                {
+                    draft.shift(number, from, to, cause);
                 }
             }
         }
@@ -258,6 +260,7 @@ fn evening_move(
     count: Count,
     (scope, crosses_mean): (Scope, bool),
     disk_ends: u64,
+    limits: &Limits,
 ) -> Option<(Slot, Slot)> {
     let (of_topic, of_all) = draft.counts(number, count);
     let counted = if scope == Scope::Topic { of_topic } else { of_all };
@@ -268,6 +271,7 @@ fn evening_move(
             && counted[from] > counted[to] + 1
             && of_topic[from] > of_topic[to]
             && (!crosses_mean || counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum)
+            && limits.allow(draft, number, from, to, counted[from] - counted[to])
     };
     let partition = &draft.partitions[number];
     let load = |slot: Slot| (counted[slot], of_all[slot]);
@@ -276,13 +280,8 @@ fn evening_move(
         let others = partition.slots.iter().copied().filter(|to| draft.nodes[*to].is_open && evens(from, *to));
         return others.min_by_key(|to| load(*to)).map(|to| (from, to));
     }
-    let is_allowed = |&(from, to): &(Slot, Slot)| {
-        let limit = disk_ends.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
-        evens(from, to)
-            && keeps_racks(draft, number, from, to)
-            && draft.has_room(number, to)
-            && draft.fill(to, partition.bytes).is_none_or(|fill| fill <= limit)
-    };
+    let is_allowed =
+        |&(from, to): &(Slot, Slot)| evens(from, to) && may_take_replica(draft, number, from, to, disk_ends);
     let pairs = partition.slots.iter().flat_map(|from| draft.open_slots(number).map(|to| (*from, to)));
     pairs.filter(is_allowed).min_by_key(|(from, to)| (load(*to), std::cmp::Reverse(load(*from))))
 }

@@ -1,6 +1,6 @@
 //! Which partitions move where: off nodes that leave or are dead, and towards an even cluster.
 //!
-//! A pure function of the image and of what nodes report, so a new controller continues without any state. Invariants: moves
+//! A pure function of the image and of what nodes report, so a new controller needs no saved state. Invariants: moves
 //! under way count as done; a move never lowers the number of a partition's racks for balance; every move for replica or
 //! leader counts lowers a sum of squares, so moving ends; a partition without a leader is left alone.
 //!
@@ -8,6 +8,7 @@
 
 mod draft;
 mod goals;
+mod traffic;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +24,7 @@ use kauri_base::{
 };
 
 use self::draft::Draft;
+pub use self::traffic::{Rates, Traffic};
 use super::{
     MetadataImage, MoveCause, Partition,
     commands::{Change, Reassignment},
@@ -42,6 +44,9 @@ pub struct Facts<'a> {
     /// See [`NodeConfig::replace_down_after`](kauri_base::config::NodeConfig::replace_down_after).
     pub replace_down_after: Duration,
     pub default_factor: usize,
+    pub traffic: &'a Traffic,
+    /// See [`NodeConfig::traffic_floor`](kauri_base::config::NodeConfig::traffic_floor).
+    pub traffic_floor: u64,
     pub nodes: BTreeMap<NodeId, NodeFacts<'a>>,
     pub has_leader: &'a dyn Fn(GroupId) -> bool,
 }
@@ -129,6 +134,12 @@ pub fn plan(image: &MetadataImage, facts: &Facts<'_>) -> Plan {
     let mut draft = Draft::new(image, facts);
     goals::pursue(&mut draft);
     draft.finish()
+}
+
+/// The bytes of records per second that each node receives and sends, once the moves under way have ended and the preferred
+/// leaders lead.
+pub fn traffic_of_nodes(image: &MetadataImage, facts: &Facts<'_>) -> BTreeMap<NodeId, u64> {
+    Draft::new(image, facts).nodes.iter().map(|known| (known.node.id, known.traffic)).collect()
 }
 
 impl Plan {

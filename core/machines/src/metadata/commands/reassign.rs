@@ -129,6 +129,11 @@ impl Reassignment {
         if cause == MoveCause::Disk {
             partition.moved_for_disk = Some(at);
         }
+        if cause == MoveCause::Traffic {
+            // If no replica leaves, the preferred leader has changed.
+            let relieved = before.iter().find(|node| !nodes.contains(node)).or(before.first());
+            partition.moved_for_traffic = relieved.map(|node| (at, *node));
+        }
         let changes_factor = cause == MoveCause::Operator && nodes.len() != before.len();
         if nodes.len() != before.len() || nodes.iter().any(|node| !before.contains(node)) {
             let new = || Box::new(Move { cause, from: before, was_pinned, leaving: Vec::new(), since: at });

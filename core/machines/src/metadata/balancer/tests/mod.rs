@@ -17,6 +17,9 @@ use crate::metadata::{
     voters::choose_voters,
 };
 
+mod traffic;
+
+const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -29,6 +32,8 @@ struct Cluster {
     down_for: Duration,
     /// Replicas that moves have created.
     copies: usize,
+    traffic: Traffic,
+    now: Wall,
 }
 
 fn registration(node: i32, rack: &str) -> RegisterNode {
@@ -45,8 +50,8 @@ fn ids(nodes: &[i32]) -> Vec<NodeId> {
 impl Cluster {
     /// Node 1 forms it, and the others join.
     fn new(racks: &[&str]) -> Self {
-        let (state, mode, partition_bytes, disks, down_for, copies) = Default::default();
-        let mut cluster = Self { state, mode, partition_bytes, disks, down_for, copies };
+        let (state, mode, partition_bytes, disks, down_for, copies, traffic) = Default::default();
+        let mut cluster = Self { state, mode, partition_bytes, disks, down_for, copies, traffic, now: Wall(0) };
         let first = registration(1, racks[0]);
         let member = GroupMember { replica: ReplicaId(1), node: first.node, directory: first.directory, voter: true };
         let form = FormCluster { cluster: ClusterId(Uuid([9; 16])), members: vec![member] };
@@ -118,7 +123,16 @@ impl Cluster {
             (*node, NodeFacts { down_for, disk, replicas, ..NodeFacts::default() })
         });
         let (nodes, has_leader) = (nodes.collect(), &|_| true);
-        work(&Facts { now: Wall(0), mode: self.mode, replace_down_after: HOUR, default_factor: 3, nodes, has_leader })
+        work(&Facts {
+            now: self.now,
+            traffic: &self.traffic,
+            traffic_floor: 10 * MIB,
+            mode: self.mode,
+            replace_down_after: HOUR,
+            default_factor: 3,
+            nodes,
+            has_leader,
+        })
     }
 
     fn plan(&self) -> Plan {
@@ -129,7 +143,7 @@ impl Cluster {
     fn start_moves(&mut self) -> usize {
         let partitions = self.with_facts(|facts| plan(self.image(), facts).next(self.image(), facts));
         let count = partitions.len();
-        let outcome = self.apply(MetadataCommand::Reassign(Reassign { at: Wall(0), partitions }));
+        let outcome = self.apply(MetadataCommand::Reassign(Reassign { at: self.now, partitions }));
         assert_eq!(outcome, Ok(MetadataOutcome::Reassigned(Vec::new())));
         count
     }

@@ -1,0 +1,171 @@
+//! The goal of even traffic, and what it forbids the goals for counts.
+//!
+//! A node's *traffic* is the bytes of records per second that it receives and sends with the preferred leaders in place. Its
+//! *pressure* is that traffic at the default capacity. Invariant: a move for traffic leaves every node that gains by it
+//! clearly below the pressure that the relieved node had. Does not measure anything.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use kauri_base::{ids::GroupId, time::Wall};
+
+use super::{
+    draft::{Draft, Slot},
+    goals::{MOVE_PAUSE_MS, may_take_replica},
+};
+use crate::metadata::{MoveCause, NodeIntent};
+
+/// In percent of the mean pressure.
+const BEGINS: u64 = 125;
+const ENDS: u64 = 110;
+/// A replica is copied only if that spares its node as many bytes within this time: the default retention.
+const PAYBACK_SECONDS: u64 = 7 * 24 * 60 * 60;
+/// A node's quietest partitions stay, as long as they have no more than this percentage of its traffic together.
+const NEGLIGIBLE: u64 = 2;
+/// For so many milliseconds after a relief, the rates tell which partitions may take the place of those that left.
+const RELIEF_IS_FRESH_MS: i64 = 60 * 60 * 1000;
+/// Until then the node keeps its lower counts, because busy partitions look quiet at night and on weekends.
+const RELIEF_LASTS_MS: i64 = 7 * 24 * 60 * 60 * 1000;
+
+/// The sustained traffic of the partitions that have any.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    pub partitions: BTreeMap<GroupId, Rates>,
+    /// It was measured for a whole window. Until then it only restrains other moves.
+    pub is_complete: bool,
+}
+
+/// Bytes of records per second.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rates {
+    pub produced: u64,
+    /// By consumers that go where the leader is.
+    pub fetched: u64,
+    /// By consumers that a replica in their own rack serves.
+    pub fetched_in_racks: Vec<(String, u64)>,
+}
+
+/// What one plan compares pressures with.
+pub(super) struct Limits {
+    mean: u64,
+    begins: u64,
+    ends: u64,
+    /// For each node.
+    reliefs: Vec<Relief>,
+}
+
+/// How many partitions have left a node for traffic.
+#[derive(Clone, Copy, Default)]
+struct Relief {
+    fresh: u32,
+    older: u32,
+}
+
+impl Relief {
+    fn add(&mut self, age_ms: i64) {
+        self.fresh += u32::from(age_ms < RELIEF_IS_FRESH_MS);
+        self.older += u32::from((RELIEF_IS_FRESH_MS..RELIEF_LASTS_MS).contains(&age_ms));
+    }
+}
+
+impl Limits {
+    pub(super) fn of(draft: &Draft<'_>) -> Self {
+        let mean = draft.mean_pressure();
+        let begins = (mean.saturating_mul(BEGINS) / 100).max(draft.facts.traffic_floor);
+        let mut reliefs = vec![Relief::default(); draft.nodes.len()];
+        for (at, node) in draft.image.partitions().filter_map(|partition| partition.moved_for_traffic) {
+            draft.slots(&[node]).into_iter().for_each(|slot| reliefs[slot].add(age_ms(draft, at)));
+        }
+        Self { mean, begins, ends: begins.saturating_mul(ENDS) / BEGINS, reliefs }
+    }
+
+    /// Whether a replica or the preferred leader may go from one node to another, whose count is lower by `gap`.
+    pub(super) fn allow(&self, draft: &Draft<'_>, number: usize, from: Slot, to: Slot, gap: u32) -> bool {
+        let (partition, relief) = (&draft.partitions[number], self.reliefs[to]);
+        // Each move for traffic widens the gap by two at most.
+        let undoes_relief = gap <= 1 + 2 * (relief.fresh + relief.older);
+        let knows_rates = gap > 1 + 2 * relief.older && draft.pressure(to) > draft.facts.traffic_floor / 2;
+        let returns = partition.partition.moved_for_traffic.is_some_and(|(_, left)| left == draft.nodes[to].node.id);
+        if undoes_relief && (returns || !knows_rates) || partition.cause == Some(MoveCause::Traffic) {
+            return false;
+        }
+        let limit =
+            if undoes_relief { self.mean.saturating_mul(ENDS) / 100 } else { self.ends.max(draft.pressure(from)) };
+        partition.rates.is_none()
+            || draft.pressure_with(to, number, &draft.shifted(number, from, to)) <= limit.max(draft.pressure(to))
+    }
+}
+
+fn age_ms(draft: &Draft<'_>, at: Wall) -> i64 {
+    draft.facts.now.0.saturating_sub(at.0)
+}
+
+/// `disk_ends`: see [`may_take_replica`].
+pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &mut Limits, disk_ends: u64) {
+    // Others lead the partitions of such a node, so the preferred leaders do not tell where the traffic is.
+    let is_away = |slot: Slot| {
+        let node = draft.nodes[slot].node;
+        (!node.is_live() || node.intent == NodeIntent::Maintenance) && draft.pressure(slot) > 0
+    };
+    if !draft.facts.traffic.is_complete || (0..draft.nodes.len()).any(is_away) {
+        return;
+    }
+    let is_overloaded = |slot: &Slot| {
+        let pressure = draft.pressure(*slot);
+        pressure > limits.begins || pressure > limits.ends && draft.is_left_for(*slot, MoveCause::Traffic)
+    };
+    let mut overloaded: Vec<Slot> = (0..draft.nodes.len()).filter(is_overloaded).collect();
+    overloaded.sort_by_key(|slot| Reverse(draft.pressure(*slot)));
+    // Leaders first: that copies nothing.
+    for copies in [false, true] {
+        for from in overloaded.iter().copied() {
+            for number in candidates(draft, movable, from) {
+                if draft.pressure(from) <= limits.ends {
+                    break;
+                }
+                let slots = &draft.partitions[number].slots;
+                let is_possible = |to: &Slot| match slots.contains(to) {
+                    true => slots[0] == from,
+                    false => copies && may_take_replica(draft, number, from, *to, disk_ends),
+                };
+                let options = (0..draft.nodes.len()).filter(|to| *to != from && draft.nodes[*to].is_open);
+                let options = options.filter(is_possible).map(|to| draft.shifted(number, from, to));
+                let best = options.filter_map(|slots| Some((peak_after(draft, number, from, &slots)?, slots)));
+                if let Some((_, slots)) = best.min() {
+                    draft.assign(number, slots, MoveCause::Traffic);
+                    limits.reliefs[from].add(0);
+                }
+            }
+        }
+    }
+}
+
+/// The partitions that may relieve a node, the busiest first.
+fn candidates(draft: &Draft<'_>, movable: &[usize], from: Slot) -> Vec<usize> {
+    let traffic = |number: usize| draft.traffic_on(from, number, &draft.partitions[number].slots);
+    let has_rested = |(at, _)| age_ms(draft, at) >= MOVE_PAUSE_MS || planted!(TrafficNeverPauses);
+    let is_candidate = |number: &usize| {
+        let partition = &draft.partitions[*number];
+        partition.cause.is_none()
+            && traffic(*number) > 0
+            && partition.partition.moved_for_traffic.is_none_or(has_rested)
+    };
+    let mut candidates: Vec<usize> = movable.iter().copied().filter(is_candidate).collect();
+    candidates.sort_by_cached_key(|number| Reverse(traffic(*number)));
+    let mut negligible = draft.nodes[from].traffic / 100 * NEGLIGIBLE;
+    while let Some(quietest) = candidates.pop_if(|number| traffic(*number) <= negligible) {
+        negligible -= traffic(quietest);
+    }
+    candidates
+}
+
+/// The highest pressure of the nodes that gain traffic if the partition gets these nodes. `None`: the move is not worth it.
+fn peak_after(draft: &Draft<'_>, number: usize, from: Slot, slots: &[Slot]) -> Option<u64> {
+    let (partition, before) = (&draft.partitions[number], draft.pressure(from));
+    let shed = before.saturating_sub(draft.pressure_with(from, number, slots));
+    let changes = slots.iter().map(|slot| (draft.pressure(*slot), draft.pressure_with(*slot, number, slots)));
+    let peak = changes.filter(|(before, after)| after > before).map(|(_, after)| after).max()?;
+    let spared = draft.traffic_on(from, number, &partition.slots).saturating_mul(PAYBACK_SECONDS);
+    let pays_back = slots.contains(&from) || spared >= partition.bytes;
+    // Without a margin, a single busy partition would only carry the overload to the next node.
+    (pays_back && shed > 0 && peak.saturating_add(shed.div_ceil(4)) <= before).then_some(peak)
+}
