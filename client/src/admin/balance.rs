@@ -84,6 +84,9 @@ pub struct NodeStatus {
     /// Of its file system.
     pub total_bytes: Option<u64>,
     pub usable_bytes: Option<u64>,
+    /// Bytes of records per second that it receives and sends with the preferred leaders in place. `None`: the controller has
+    /// not measured it yet.
+    pub traffic: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +96,7 @@ pub struct Move {
     pub from: Vec<i32>,
     /// If no move can be planned: the nodes that can stay.
     pub to: Vec<i32>,
-    /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `replicas` or `leaders`.
+    /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
     pub cause: String,
     /// `None`: it has not started.
     pub running_for: Option<Duration>,
@@ -271,6 +274,7 @@ fn node_status(node: &BalanceNode) -> NodeStatus {
         bytes: unsigned(node.bytes),
         total_bytes: node.total_bytes.try_into().ok(),
         usable_bytes: node.usable_bytes.try_into().ok(),
+        traffic: node.traffic.try_into().ok(),
     }
 }
 

@@ -42,11 +42,24 @@ pub(super) fn nodes_table(balance: &Balance) -> String {
             node.leaders.to_string(),
             size(node.bytes),
             or_dash(disk),
+            or_dash(node.traffic.map(|rate| format!("{}/s", size(rate)))),
             or_dash(node.rack.clone()),
             or_dash(Some(node.peer_address.clone())),
         ]
     };
-    let head = ["NODE", "STATE", "INTENT", "METADATA", "REPLICAS", "LEADERS", "DATA", "DISK", "RACK", "PEER ADDRESS"];
+    let head = [
+        "NODE",
+        "STATE",
+        "INTENT",
+        "METADATA",
+        "REPLICAS",
+        "LEADERS",
+        "DATA",
+        "DISK",
+        "TRAFFIC",
+        "RACK",
+        "PEER ADDRESS",
+    ];
     table(head, balance.nodes.iter().map(row))
 }
 
@@ -106,6 +119,7 @@ fn reason(cause: &str) -> &str {
         "factor" => "it follows the default replication factor",
         "racks" => "its replicas can be in more racks",
         "disk" => "a disk is fuller than the others",
+        "traffic" => "a node has more traffic than the others",
         "replicas" => "replica counts are uneven",
         "leaders" => "leader counts are uneven",
         other => other,
@@ -127,6 +141,7 @@ pub(super) fn nodes_json(balance: &Balance) -> Value {
             "bytes": node.bytes,
             "disk_total_bytes": node.total_bytes,
             "disk_usable_bytes": node.usable_bytes,
+            "traffic_bytes_per_second": node.traffic,
             "rack": node.rack,
             "peer_address": node.peer_address,
         })

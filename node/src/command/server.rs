@@ -78,6 +78,15 @@ pub(super) struct Server {
     /// How long a node may be down before other nodes get its replicas [default: 1800000]
     #[arg(long, value_name = "MS")]
     replace_down_after_ms: Option<String>,
+    /// The traffic that this node can carry, relative to other nodes [default: 100]
+    #[arg(long, value_name = "N")]
+    capacity: Option<String>,
+    /// How long traffic is measured before partitions move for it [default: 600000]
+    #[arg(long, value_name = "MS")]
+    traffic_window_ms: Option<String>,
+    /// No partition moves to relieve a node with less traffic [default: 10485760]
+    #[arg(long, value_name = "BYTES")]
+    traffic_floor_bytes_per_second: Option<String>,
     /// Behave as a build that knows no higher feature level, to try an upgrade [default: the newest of this build]
     #[arg(long, value_name = "LEVEL")]
     newest_feature_level: Option<String>,
@@ -282,6 +291,9 @@ impl Server {
             .with_flag(Key::PeerAdvertised, self.peer_advertised)
             .with_flag(Key::Balance, self.balance)
             .with_flag(Key::ReplaceDownAfter, self.replace_down_after_ms)
+            .with_flag(Key::Capacity, self.capacity)
+            .with_flag(Key::TrafficWindow, self.traffic_window_ms)
+            .with_flag(Key::TrafficFloor, self.traffic_floor_bytes_per_second)
             .with_flag(Key::NewestFeatureLevel, self.newest_feature_level)
             .with_flag(Key::MoveBytesPerSecond, self.move_bytes_per_second)
             .with_flag(Key::Listen, self.listen)

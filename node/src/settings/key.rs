@@ -10,6 +10,9 @@ pub enum Key {
     PeerAdvertised,
     Balance,
     ReplaceDownAfter,
+    Capacity,
+    TrafficWindow,
+    TrafficFloor,
     NewestFeatureLevel,
     MoveBytesPerSecond,
     Listen,
@@ -66,7 +69,7 @@ pub(crate) enum Kind {
 }
 
 impl Key {
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 53] = [
         Self::Node,
         Self::DataDirectory,
         Self::Nodes,
@@ -74,6 +77,9 @@ impl Key {
         Self::PeerAdvertised,
         Self::Balance,
         Self::ReplaceDownAfter,
+        Self::Capacity,
+        Self::TrafficWindow,
+        Self::TrafficFloor,
         Self::NewestFeatureLevel,
         Self::MoveBytesPerSecond,
         Self::Listen,
@@ -129,6 +135,9 @@ impl Key {
             Self::PeerAdvertised => "peer_advertised",
             Self::Balance => "balance",
             Self::ReplaceDownAfter => "replace_down_after_ms",
+            Self::Capacity => "capacity",
+            Self::TrafficWindow => "traffic_window_ms",
+            Self::TrafficFloor => "traffic_floor_bytes_per_second",
             Self::NewestFeatureLevel => "newest_feature_level",
             Self::MoveBytesPerSecond => "move_bytes_per_second",
             Self::Listen => "listen",
@@ -199,6 +208,9 @@ impl Key {
             | Self::SegmentBytes
             | Self::ScrubBytesPerSecond
             | Self::ReplaceDownAfter
+            | Self::Capacity
+            | Self::TrafficWindow
+            | Self::TrafficFloor
             | Self::NewestFeatureLevel
             | Self::MoveBytesPerSecond
             | Self::GroupMaxSize

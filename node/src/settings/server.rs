@@ -134,6 +134,10 @@ impl ServerSettings {
         let after = values.optional(Key::ReplaceDownAfter, POSITIVE)?;
         config.replace_down_after =
             after.map_or(config.replace_down_after, |after: NonZeroU32| MILLISECOND * after.get());
+        config.capacity = values.optional(Key::Capacity, POSITIVE)?;
+        let window = values.optional(Key::TrafficWindow, POSITIVE)?;
+        config.traffic_window = window.map_or(config.traffic_window, |window: NonZeroU32| MILLISECOND * window.get());
+        values.replace(&mut config.traffic_floor, Key::TrafficFloor, "a number of bytes")?;
         let level = values.optional(Key::NewestFeatureLevel, POSITIVE)?;
         let level = level.and_then(|level: NonZeroU32| FeatureLevel::supported(level.get().try_into().ok()?));
         config.newest_level = level.unwrap_or(config.newest_level);
