@@ -142,6 +142,8 @@ kinds! {
     Unpinned = "unpinned",
     /// The balancer gave a partition another target.
     Balanced = "balanced",
+    /// It did so for traffic.
+    TrafficBalanced = "traffic_balanced",
     /// A node was cordoned.
     Cordoned = "cordoned",
     /// The maintenance of a node began.

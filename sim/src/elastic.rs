@@ -251,6 +251,7 @@ fn count_changes(old: &MetadataImage, new: &MetadataImage, bites: &mut Bites) {
     for partition in new.partitions() {
         let Some(before) = old.partition_of_group(partition.group) else { continue };
         bites.add_if(before.is_pinned && !partition.is_pinned, Bite::Unpinned);
+        bites.add_if(before.moved_for_traffic != partition.moved_for_traffic, Bite::TrafficBalanced);
         if let Some(moving) = partition.moving.as_ref().filter(|_| before.nodes() != partition.nodes()) {
             bites.add(match moving.cause {
                 MoveCause::Operator => Bite::Reassigned,

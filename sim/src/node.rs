@@ -306,6 +306,11 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     configuration.balance = plan.elastic.map_or(BalanceMode::Off, |elastic| elastic.balance);
     if let Some(elastic) = plan.elastic {
         configuration.replace_down_after = std::time::Duration::from_nanos(elastic.replace_down_after.0);
+        if elastic.traffic_window.0 > 0 {
+            configuration.traffic_window = std::time::Duration::from_nanos(elastic.traffic_window.0);
+            configuration.traffic_floor = 1000;
+            configuration.capacity = std::num::NonZeroU32::new(50).filter(|_| index % 3 == 2);
+        }
     }
     if plan.nodes[index].joins.is_some() {
         configure_join(&mut configuration, plan.nodes.len());

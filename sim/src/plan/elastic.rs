@@ -25,6 +25,8 @@ pub struct Elastic {
     pub replace_down_after: Span,
     /// What each node's file system has beside the budget of the WAL. It is reported, and not enforced.
     pub disk_bytes: u64,
+    /// Unless it is zero, the little traffic of a run is balanced with this window, and every third node has half the capacity.
+    pub traffic_window: Span,
 }
 
 /// What the operator asks of the cluster.
@@ -226,6 +228,7 @@ impl Plan {
             balance: if dice.below(4) == 0 { BalanceMode::Off } else { BalanceMode::Auto },
             replace_down_after: Span::seconds(*dice.pick(&[6, 6, 15, 30])),
             disk_bytes: *dice.pick(&[128 << 20, 1 << 30]),
+            traffic_window: Span::seconds(*Dice::new(self.seed, "plan traffic", 0, 0).pick(&[0, 5, 10])),
         });
         self.configuration.racks = *dice.pick(&[0, 0, 2, 3]);
         let voters = if shape.founders == 5 && dice.coin() { 5 } else { shape.founders.min(3) };

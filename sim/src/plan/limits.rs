@@ -118,8 +118,9 @@ pub(super) fn check(plan: &Plan) -> Result<(), OutOfRange> {
     let partitions = workload.topics.iter().map(|topic| u64::from(topic.partitions)).sum();
     whole.keep("the number of partitions", partitions, 1..=PARTITIONS_MAX)?;
     check_configuration(configuration)?;
-    if let Some(Elastic { balance: _, replace_down_after, disk_bytes }) = *elastic {
+    if let Some(Elastic { balance: _, replace_down_after, disk_bytes, traffic_window }) = *elastic {
         Part(&"elastic").keep("replace_down_after", replace_down_after, Span::seconds(3)..=TIME_MAX)?;
+        Part(&"elastic").keep("traffic_window", traffic_window, Span::ZERO..=TIME_MAX)?;
         Part(&"elastic").keep("disk_bytes", disk_bytes, 0..=DISK_BYTES_MAX)?;
     }
     check_network(network)?;

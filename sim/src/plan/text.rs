@@ -115,9 +115,13 @@ impl fmt::Display for Plan {
             write!(f, " racks={racks}")?;
         }
         writeln!(f)?;
-        if let Some(Elastic { balance, replace_down_after, disk_bytes }) = self.elastic {
+        if let Some(Elastic { balance, replace_down_after, disk_bytes, traffic_window }) = self.elastic {
             let balance = balance.name();
-            writeln!(f, "elastic balance={balance} replace_down_after={replace_down_after} disk_bytes={disk_bytes}")?;
+            write!(f, "elastic balance={balance} replace_down_after={replace_down_after} disk_bytes={disk_bytes}")?;
+            if traffic_window > Span::ZERO {
+                write!(f, " traffic_window={traffic_window}")?;
+            }
+            writeln!(f)?;
         }
         let PathQuality { delay, loss, fragment, bytes_per_microsecond } = &self.network.quality;
         writeln!(
@@ -509,6 +513,7 @@ impl Parts {
                     balance: f.take("balance")?,
                     replace_down_after: f.take("replace_down_after")?,
                     disk_bytes: f.take("disk_bytes")?,
+                    traffic_window: f.take_or("traffic_window", Span::ZERO)?,
                 };
                 once(&mut self.elastic, "elastic", elastic)?;
             }

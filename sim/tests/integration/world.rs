@@ -414,6 +414,7 @@ fn every_kind_of_fault_bites_in_some_seed() {
         Bite::Cancelled,
         Bite::Unpinned,
         Bite::Balanced,
+        Bite::TrafficBalanced,
         Bite::Cordoned,
         Bite::Maintenance,
         Bite::Leaving,

@@ -7,12 +7,13 @@
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
 //! - `planned_within_disk`: the balancer sends no node more than its free space, by the reports that it has.
 //! - `balance_evens`: moves for the sake of replica counts make no topic less even.
+//! - `traffic_moves_once`: a partition moves for traffic at most once in six hours, and only at the feature level for that.
 
 use std::collections::BTreeMap;
 
 use kauri_core::{
     broker::{Inspection, LoadInspection},
-    ids::{AssignmentNumber, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
+    ids::{AssignmentNumber, FeatureLevel, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
     metadata::{MetadataImage, MoveCause, NodeIntent, Partition, Topic},
     replication::group::Membership,
 };
@@ -61,6 +62,7 @@ impl Moves {
         for partition in new.partitions() {
             self.factors.entry(partition.group).or_default().insert(partition.assignment, partition.replicas.len());
             moves_to_active_nodes(&old, new, partition)?;
+            traffic_moves_once(&old, new, partition)?;
         }
         self.factors.retain(|group, _| !new.is_deleted(*group));
         self.memberships.retain(|group, _| !new.is_deleted(*group));
@@ -128,6 +130,17 @@ fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &P
             Err(Failure::new("moves_to_active_nodes", explanation))
         }
     }
+}
+
+fn traffic_moves_once(old: &MetadataImage, new: &MetadataImage, partition: &Partition) -> Result<(), Failure> {
+    const PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
+    let Some((at, _)) = partition.moved_for_traffic else { return Ok(()) };
+    let when = match old.partition_of_group(partition.group).and_then(|before| before.moved_for_traffic) {
+        Some((last, _)) if last != at && at.0 - last.0 < PAUSE_MS => format!("again after {} ms", at.0 - last.0),
+        _ if new.level() < FeatureLevel::TRAFFIC => format!("at feature level {}", new.level()),
+        _ => return Ok(()),
+    };
+    Err(Failure::new("traffic_moves_once", format!("group {} moves for traffic {when}", partition.group)))
 }
 
 fn balance_evens(old: &MetadataImage, topic: &Topic) -> Result<(), Failure> {
