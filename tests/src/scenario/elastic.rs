@@ -38,6 +38,37 @@ pub(super) fn run(extent: Extent) {
     one_to_three_to_one();
     join_with_a_cluster_key();
     upgrade_and_replace();
+    spread_traffic();
+}
+
+/// The counts are even, and node 1 leads all partitions that have producers.
+fn spread_traffic() {
+    let mut cluster = Cluster::start_with(3, "traffic_window_ms = 10000\ntraffic_floor_bytes_per_second = 100000");
+    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    for (number, nodes) in ["1,2,3", "2,3,1", "3,1,2"].iter().cycle().take(9).enumerate() {
+        client.create_topic(&format!("t{number}"), 1, 3);
+        kauri(&cluster, &format!("topic reassign t{number} --partition 0 --to {nodes}"), 0);
+    }
+    kauri(&cluster, "balance --mode suggest", 0);
+    kauri(&cluster, "balance --unpin", 0);
+    let busy = ["t0", "t3", "t6"];
+    let producers =
+        busy.map(|topic| spawn(&cluster, &format!("bench produce --topic {topic} --rate 200 --seconds 30")));
+    let traffic = |cluster: &Cluster| -> Vec<u64> {
+        balance(cluster).nodes.values().filter_map(|node| Some(node.traffic? >> 10)).collect()
+    };
+    until("two suggestions", PATIENCE, || (balance(&cluster).moves.len() >= 2).then_some(()));
+    assert!(kauri(&cluster, "balance", 0).contains("a node has more traffic than the others"));
+    let before = traffic(&cluster);
+    kauri(&cluster, "balance --mode auto --watch", 0);
+    let after = traffic(&cluster);
+    until("a busy partition on each node", PATIENCE, || {
+        let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+        (BTreeSet::from(busy.map(|topic| client.leader_id(topic, 0))).len() == 3).then_some(())
+    });
+    producers.into_iter().for_each(|producer| drop(finish(producer, "bench produce", 0)));
+    cluster.assert_all_running();
+    println!("traffic of each node in KiB/s: {before:?} with even counts, {after:?} after balancing");
 }
 
 /// The old build is this one with `newest_feature_level = 1`; `tests/soak operations` uses a real one.
@@ -182,21 +213,21 @@ fn grow_drain_and_shrink(idle_partitions: i32) {
     assert!(kauri(&cluster, "node remove 1 --dry-run", 0).contains("a node leaves"));
     assert_eq!(balance(&cluster).nodes[&1].intent, Some(NodeIntent::Active));
 
-    // The limit keeps the moves from ending before the kill.
+    // The limit keeps the moves from ending before the kills.
     kauri(&cluster, "balance --rate 1000", 0);
     let started = Instant::now();
     let removal = spawn(&cluster, "node remove 1");
-    let controller = until("a move under way", PATIENCE, || {
-        let balance = balance(&cluster);
-        balance.moves.iter().any(|it| it.running_for.is_some()).then_some(balance.controller)
-    });
-    cluster.node(controller).kill();
-    writer.wait_for(RECORDS, PATIENCE);
-    cluster.node(controller).start();
+    for id in 1..=4 {
+        until("a move under way", PATIENCE, || balance(&cluster).moves.iter().find_map(|it| it.running_for));
+        cluster.node(id).kill();
+        writer.wait_for(RECORDS, PATIENCE);
+        cluster.node(id).start();
+        cluster.wait_until_ready();
+    }
     kauri(&cluster, "balance --rate 0", 0);
     finish(removal, "node remove 1", 0);
     await_end(&mut cluster, 1);
-    println!("node 1 removed after {} ms, with kill -9 of node {controller}", started.elapsed().as_millis());
+    println!("node 1 removed after {} ms, with kill -9 of each node in turn", started.elapsed().as_millis());
     verify(&mut cluster, writer);
 }
 
