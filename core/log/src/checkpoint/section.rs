@@ -533,8 +533,9 @@ mod tests {
         }
         let longer = Bytes::from([&bytes[..], &[0]].concat());
         assert_eq!(GroupSection::decode(&longer), Err(SectionError::Trailing));
-        let newer = Bytes::from([&[4], &bytes[1..]].concat());
-        assert_eq!(GroupSection::decode(&newer), Err(SectionError::Version(4)));
+        let level = FeatureLevel::NEWEST.0 + 1;
+        let newer = Bytes::from([&[level], &bytes[1..]].concat());
+        assert_eq!(GroupSection::decode(&newer), Err(SectionError::Version(level)));
     }
 
     #[test]
