@@ -118,7 +118,13 @@ impl Group {
         let matches = self.node.raft.raft_log.match_term(position.index.0, position.term.0);
         let is_news = position.index > self.commit_index() && !matches;
         let repairs = matches && self.first_faulty().is_some_and(|first| first <= position.index);
-        (is_news || repairs) && position.term <= self.written.term && !self.queue.holds_unwritten() && !self.is_leader()
+        (is_news || repairs) && position.term <= self.written.term && !self.has_unwritten_state() && !self.is_leader()
+    }
+
+    /// The new group starts with the written term and vote. A message of this turn may have changed them before any `Ready`.
+    fn has_unwritten_state(&self) -> bool {
+        let written = (self.written.term, self.written.vote.map_or(raft::INVALID_ID, |vote| vote.0));
+        self.queue.holds_unwritten() || (self.term(), self.node.raft.vote) != written
     }
 
     /// What to start in place of this group, once the state at `position` is here and the record of the switch is
@@ -154,7 +160,7 @@ impl Group {
     pub fn restart(&self) -> Option<(SnapshotPosition, GroupStart)> {
         let position = SnapshotPosition { index: self.applied, term: self.log().log_term(self.applied) };
         let is_ahead = self.commit_index() > self.log().last_log_index();
-        if position.term > self.written.term || self.queue.holds_unwritten() || is_ahead || self.is_leader() {
+        if position.term > self.written.term || self.has_unwritten_state() || is_ahead || self.is_leader() {
             return None;
         }
         let start = GroupStart {

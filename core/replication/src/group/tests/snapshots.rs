@@ -4,7 +4,7 @@ use kauri_base::{
     ids::{AssignmentNumber, LogIndex, ReplicaId, Term},
     limits,
 };
-use raft::prelude::MessageType;
+use raft::prelude::{Message, MessageType};
 
 use super::{
     super::{MembershipStep, ReplicationState, Role, SnapshotError, SnapshotOffer, SnapshotOutcome, SnapshotPosition},
@@ -188,6 +188,19 @@ fn only_a_newer_state_of_a_known_term_is_switched_to() {
     assert!(!may(&mut cluster, 3, last, Term(term.0 + 1)), "a vote of that term could be forgotten");
     assert!(!may(&mut cluster, 1, LogIndex(last.0 + 1), term), "it leads");
     assert!(!may(&mut cluster, 2, last, term), "its log has the entry");
+}
+
+#[test]
+fn a_group_is_not_replaced_before_its_new_term_is_written() {
+    let mut cluster = behind();
+    let position = SnapshotPosition { index: cluster.group(1).last_index(), term: cluster.group(1).term() };
+    let mut heartbeat = Message { from: 2, to: 3, term: position.term.0 + 1, ..Message::default() };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    cluster.group(3).step(heartbeat).unwrap();
+    assert!(!cluster.group(3).may_switch(position) && cluster.group(3).restart().is_none());
+    cluster.member(3).pump();
+    assert!(cluster.group(3).may_switch(position));
+    assert_eq!(cluster.group(3).restart().unwrap().1.hard_state.term.0, position.term.0 + 1);
 }
 
 /// What this replica has already needs no transfer: raft-rs answers with what is committed.
