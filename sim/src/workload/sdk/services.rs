@@ -44,6 +44,7 @@ struct Common {
     cluster: ClusterConfig,
     rack: Option<String>,
     pause: Span,
+    producers_expire: Option<Span>,
     replicas: i16,
     assignor: Assignor,
     dice: RefCell<Dice>,
@@ -76,6 +77,7 @@ impl Services {
             cluster: ClusterConfig { request_timeout: cluster.request_timeout.min(Duration::from_secs(5)), ..cluster },
             rack: Racks::new(plan, "copiers", number).draw(),
             pause,
+            producers_expire: plan.configuration.producers_expire,
             replicas: plan.replication_factor(),
             assignor: *dice.pick(&[Assignor::Range, Assignor::CooperativeSticky]),
             dice: dice.into(),
@@ -284,6 +286,12 @@ impl Program {
         Builder::from(self.common.cluster.clone())
             .timeout(Duration::from_secs(5))
             .create_topics(false)
+            .producer_config(|config| {
+                // As docs/compatibility.md demands: a partition that has forgotten the producer would store a retry again.
+                if let Some(after) = self.common.producers_expire {
+                    config.delivery_timeout = Duration::from_nanos(after.0 / 2);
+                }
+            })
             .consumer_config(|config| config.rack.clone_from(&self.common.rack))
             .connect_lazy_on(self.runtime.clone())
     }
