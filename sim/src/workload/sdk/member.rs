@@ -152,7 +152,9 @@ impl Processor {
         // No answer comes later.
         let asked = Instant(at.0.saturating_sub(RESPONSE_MAX.0));
         let generation = self.consumer.membership().map(|(_, generation)| generation);
-        for (topic, index) in places {
+        // A busy application may hear of an assignment when it is revoked already. The member then has no position to judge.
+        let is_read = |(topic, index): &&(Str, i32)| self.consumer.assignment().any(|read| read == (topic, *index));
+        for (topic, index) in places.iter().filter(is_read) {
             let partition = self.partitions.find(topic, *index).expect("the group reads these topics");
             let known = generation.and_then(|generation| history.known_committed_before(partition, generation, asked));
             let committed = self.consumer.committed(topic, *index);
