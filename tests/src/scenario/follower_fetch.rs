@@ -9,15 +9,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_protocol::records::{BatchBuilder, Compression, Producer};
+use kauri_protocol::{
+    messages::{
+        FetchRequest,
+        fetch::{FetchPartition, FetchTopic},
+    },
+    records::{BatchBuilder, Compression, Producer},
+};
 
 use super::{
     members::{Member, Work},
     metrics,
 };
 use crate::{
-    cluster::{Cluster, Setup},
-    kafka::Client,
+    cluster::{Cluster, Node, Setup},
+    kafka::{Client, Connection},
     patience::until,
 };
 
@@ -67,7 +73,17 @@ fn lose_a_follower(commands: &[&[&str]], is_killed: bool) {
 
     // One round is there before the consumers, and they wait for the other one.
     let backlog = write(&mut client);
-    let first_leaders = leaders(&bootstrap);
+    // Leaders rightly serve consumers until the followers of a new partition have responded.
+    let first_leaders = until("a leader on each node that redirects to both followers", PATIENCE, || {
+        let leaders = leaders(&bootstrap);
+        let is_ready = |node: &Node| {
+            let Some((partition, _)) = (0..).zip(&leaders).find(|(_, leader)| **leader == node.id) else {
+                return false;
+            };
+            leaders.iter().all(|other| *other == node.id || redirect(node, partition, *other) == Some(*other))
+        };
+        cluster.nodes.iter().all(is_ready).then_some(leaders)
+    });
     let start = |(node, (command, work)): (usize, (&&[&str], &Work))| {
         let rack = format!("KAURI_CLIENT_RACK=rack-{node}");
         Member::start(&[&["env", &rack], *command].concat(), &bootstrap, TOPIC, &format!("rack-{node}"), work)
@@ -81,7 +97,12 @@ fn lose_a_follower(commands: &[&[&str]], is_killed: bool) {
         let followed = both.filter(|(first, last)| first == last && **last != node.id).count();
         let served = metrics::read(node, "kauri_follower_fetch_bytes_total", &[]);
         println!("node {} follows {followed} partitions and has served {served} bytes of them", node.id);
-        assert!(followed > 0 && served >= (2 * followed * batch.len()) as f64, "leaders have served some records");
+        assert!(
+            followed > 0 && served >= (2 * followed * batch.len()) as f64,
+            "leaders have served some records: they were {first_leaders:?} and {last_leaders:?}, and node {} has sent {} consumers back",
+            node.id,
+            metrics::read(node, "kauri_follower_fetch_refusals_total", &[])
+        );
     }
     // Later a member may lose its session with the stopped node, and rightly resume at its last commit.
     assert!(works.iter().all(|work| work.records().values().all(|times| *times == 1)), "each record is read once");
@@ -103,4 +124,13 @@ fn lose_a_follower(commands: &[&[&str]], is_killed: bool) {
 fn leaders(bootstrap: &str) -> Vec<i32> {
     let mut client = Client::new(bootstrap, PATIENCE);
     (0..PARTITIONS).map(|partition| client.leader_id(TOPIC, partition)).collect()
+}
+
+/// The preferred read replica that a leader names for the rack with this number.
+fn redirect(leader: &Node, partition: i32, rack: i32) -> Option<i32> {
+    let partitions = vec![FetchPartition { partition, ..Default::default() }];
+    let topics = vec![FetchTopic { topic: TOPIC.into(), partitions, ..Default::default() }];
+    let request = FetchRequest { topics, rack_id: format!("rack-{rack}").into(), ..Default::default() };
+    let response = Connection::open(&leader.address).ok()?.call(&request, 12).ok()?;
+    Some(response.responses.first()?.partitions.first()?.preferred_read_replica)
 }
