@@ -137,8 +137,8 @@ impl Part {
         chunk as u64 * CHUNK..((chunk as u64 + 1) * CHUNK).min(self.head.data_bytes)
     }
 
-    /// What another replica gets of a read from `at` on; `None` if batches are damaged. The tail comes from memory, so damage
-    /// there cannot block a copy, not even of the only replica.
+    /// What another replica gets of a read from `at` on; `None` if batches are damaged. The tail comes from memory, so wrong
+    /// bytes there do not reach the copy. The disk must still complete the read.
     pub(super) fn for_copy(&mut self, at: u64, read: Bytes) -> Option<Bytes> {
         let batches = usize::try_from(self.head.data_bytes.saturating_sub(at)).unwrap_or(usize::MAX).min(read.len());
         if self.verify(at..at + batches as u64, &read).is_some() {

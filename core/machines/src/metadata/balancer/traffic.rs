@@ -1,7 +1,7 @@
-//! The goal of even traffic, and what it forbids the goals for counts.
+//! Moves partitions off overloaded nodes (a *relief*), and keeps the balancing of counts from moving them back.
 //!
 //! A node's *traffic* is the bytes of records per second that it receives and sends with the preferred leaders in place. Its
-//! *pressure* is that traffic at the default capacity. Invariant: a move for traffic leaves every node that gains by it
+//! *pressure* is that traffic x 100 / its capacity. Invariant: a move for traffic leaves every node that gains by it
 //! clearly below the pressure that the relieved node had. Does not measure anything.
 
 use std::{cmp::Reverse, collections::BTreeMap};
@@ -23,7 +23,7 @@ const PAYBACK_SECONDS: u64 = 7 * 24 * 60 * 60;
 const NEGLIGIBLE: u64 = 2;
 /// For so many milliseconds after a relief, the rates tell which partitions may take the place of those that left.
 const RELIEF_IS_FRESH_MS: i64 = 60 * 60 * 1000;
-/// Until then the node keeps its lower counts, because busy partitions look quiet at night and on weekends.
+/// A relieved node keeps its lower counts for this long, because busy partitions look quiet at night and on weekends.
 const RELIEF_LASTS_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 
 /// The sustained traffic of the partitions that have any.
