@@ -1,7 +1,7 @@
 //! How fast this node fetches the replicas of all moves together, or serves them. A new node has no producers that a move could
 //! slow down, so the nodes that serve it have budgets too.
 //!
-//! The rate grows while moves use it and the node's WAL writes stay fast, and halves when they slow down. Invariant: it never
+//! The rate grows while it delays moves and the node's WAL writes stay fast, and halves when they slow down. Invariant: it never
 //! falls below a floor, so a removal ends; only an operator's limit can be lower.
 
 use std::time::Duration;
@@ -14,6 +14,10 @@ use crate::{
 
 const WINDOW: Duration = Duration::from_secs(5);
 const RATE_STEP: u64 = 8 << 20;
+/// Unused budget of this long is kept, so that the round trip of a request does not lower the rate.
+const CREDIT: Duration = Duration::from_millis(100);
+/// The rate grows if it has delayed moves for this long in a window. A node may serve moves for only a part of the time.
+const DELAY_TO_GROW: Duration = Duration::from_millis(500);
 /// WAL writes count as slow from one and a half times their usual time plus this.
 const WRITE_SLACK: Duration = Duration::from_millis(5);
 
@@ -25,6 +29,7 @@ pub(in crate::broker) struct MoveBudget {
     paid_at: Monotonic,
     window_start: Monotonic,
     window_bytes: u64,
+    window_delay: Duration,
     /// Count and time of all WAL writes at the start of the window.
     writes: (u64, Duration),
     /// The mean time of a WAL write in windows without moves.
@@ -34,8 +39,17 @@ pub(in crate::broker) struct MoveBudget {
 
 impl Default for MoveBudget {
     fn default() -> Self {
-        let (paid_at, window_start, window_bytes, writes, usual_write, total_bytes) = Default::default();
-        Self { rate: MOVE_RATE_FIRST, paid_at, window_start, window_bytes, writes, usual_write, total_bytes }
+        let (paid_at, window_start, window_bytes, window_delay, writes, usual_write, total_bytes) = Default::default();
+        Self {
+            rate: MOVE_RATE_FIRST,
+            paid_at,
+            window_start,
+            window_bytes,
+            window_delay,
+            writes,
+            usual_write,
+            total_bytes,
+        }
     }
 }
 
@@ -51,8 +65,12 @@ impl MoveBudget {
 
     pub(super) fn spend(&mut self, now: Monotonic, bytes: usize, limit: Option<u64>) {
         let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate(limit));
-        self.paid_at =
-            self.paid_at.max(now) + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX).min(1 << 56));
+        let delayed_until = self.paid_at.max(now);
+        self.paid_at = self.paid_at.max(now - CREDIT)
+            + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX).min(1 << 56));
+        if limit.is_none_or(|limit| self.rate < limit) {
+            self.window_delay += self.paid_at.since(delayed_until);
+        }
         self.window_bytes += bytes as u64;
         self.total_bytes += bytes as u64;
     }
@@ -74,10 +92,11 @@ impl MoveBudget {
             self.rate = (self.rate / 2).max(MOVE_RATE_FIRST);
         } else if mean.is_some_and(|mean| mean > self.usual_write * 3 / 2 + WRITE_SLACK) {
             self.rate = (self.rate / 2).max(MOVE_RATE_MIN);
-        } else if 2 * self.window_bytes >= self.rate * WINDOW.as_secs() {
+        } else if self.window_delay >= DELAY_TO_GROW {
             self.rate = (self.rate + RATE_STEP).min(TRANSFER_RATE_MAX);
         }
         (self.window_start, self.window_bytes, self.writes) = (now, 0, (writes.count(), writes.sum()));
+        self.window_delay = Duration::ZERO;
     }
 }
 
@@ -112,6 +131,20 @@ mod tests {
         assert!(fetch(&mut budget, &mut writes, 120, Duration::from_millis(1), None) > 10 << 10);
         fetch(&mut budget, &mut writes, 60, Duration::from_millis(50), None);
         assert_eq!(fetch(&mut budget, &mut writes, 100, Duration::from_millis(50), None), 400);
+    }
+
+    #[test]
+    fn round_trips_do_not_lower_the_rate_and_it_grows_no_further_than_moves_can_use() {
+        for (limit, expected) in [(Some(10 * MIB), 10), (None, 50)] {
+            let (mut budget, mut now) = (MoveBudget::default(), Monotonic(0));
+            while now.since(Monotonic(0)) < Duration::from_secs(1000) {
+                now = now.max(budget.ready_at()) + Duration::from_millis(20);
+                budget.spend(now, MIB as usize, limit);
+                budget.adapt(now, &Histogram::default());
+            }
+            assert_eq!((budget.total_bytes / MIB + 500) / 1000, expected);
+            assert!(budget.rate(None) <= expected * MIB + RATE_STEP);
+        }
     }
 
     #[test]
