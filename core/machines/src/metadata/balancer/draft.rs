@@ -12,6 +12,7 @@ use crate::metadata::{MetadataImage, MoveCause, Node, NodeIntent, Partition, Top
 /// A node by its position in [`Draft::nodes`].
 pub(super) type Slot = usize;
 
+#[derive(Clone)]
 pub(super) struct Draft<'a> {
     pub(super) image: &'a MetadataImage,
     pub(super) facts: &'a Facts<'a>,
@@ -25,6 +26,7 @@ pub(super) struct Draft<'a> {
     blocked: Vec<(usize, Slot, Obstacle)>,
 }
 
+#[derive(Clone)]
 pub(super) struct DraftNode<'a> {
     pub(super) node: &'a Node,
     /// Nodes that name no rack are racks of their own.
@@ -39,6 +41,7 @@ pub(super) struct DraftNode<'a> {
     capacity: u64,
 }
 
+#[derive(Clone)]
 pub(super) struct DraftPartition<'a> {
     pub(super) topic: &'a Topic,
     topic_number: usize,

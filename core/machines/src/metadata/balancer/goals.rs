@@ -8,6 +8,7 @@ use kauri_base::config::BalanceMode;
 
 use super::{
     Obstacle,
+    counts::even_out,
     draft::{Count, Draft, Slot},
     traffic::{self, Limits},
 };
@@ -42,10 +43,12 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
         raise_factor(draft, *number);
         spread_racks(draft, *number);
     }
-    relieve_disks(draft, &movable);
+    if any_needs_relief(draft) && !counts_relieve_disks(draft, &movable) {
+        relieve_disks(draft, &movable);
+    }
     let mut limits = Limits::of(draft);
     traffic::relieve_nodes(draft, &movable, &mut limits, disk_limit(draft, DISK_ENDS));
-    even_out(draft, &movable, Count::Replicas, &limits);
+    even_out(draft, &movable, Count::Replicas, &limits, disk_limit(draft, DISK_ENDS));
     // Moves change the preferred leaders, and each change of a leader costs its clients a retry.
     let is_own_move = |cause| !matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
     let is_moving = draft
@@ -54,7 +57,7 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
         .filter_map(|partition| partition.moving.as_ref())
         .any(|moving| is_own_move(moving.cause));
     if !draft.has_changes() && !is_moving {
-        even_out(draft, &movable, Count::Leaders, &limits);
+        even_out(draft, &movable, Count::Leaders, &limits, disk_limit(draft, DISK_ENDS));
     }
 }
 
@@ -176,12 +179,32 @@ fn disk_limit(draft: &Draft<'_>, (absolute, above_mean): (u64, u64)) -> u64 {
     mean.map_or(absolute, |mean| absolute.min(mean.saturating_add(above_mean)))
 }
 
+fn is_above(draft: &Draft<'_>, slot: Slot, limit: u64) -> bool {
+    draft.fill(slot, 0).is_some_and(|fill| fill > limit)
+}
+
+fn needs_relief(draft: &Draft<'_>, slot: Slot, (begins, ends): (u64, u64)) -> bool {
+    is_above(draft, slot, begins) || is_above(draft, slot, ends) && draft.is_left_for(slot, MoveCause::Disk)
+}
+
+fn any_needs_relief(draft: &Draft<'_>) -> bool {
+    let limits = (disk_limit(draft, DISK_BEGINS), disk_limit(draft, DISK_ENDS));
+    (0..draft.nodes.len()).any(|slot| needs_relief(draft, slot, limits))
+}
+
+/// Whether the moves for replica counts are enough, as they usually are after a node has joined. Moves for disks take the
+/// largest partitions, so they would fill the new node before it has its share of the replicas.
+fn counts_relieve_disks(draft: &Draft<'_>, movable: &[usize]) -> bool {
+    let mut trial = draft.clone();
+    even_out(&mut trial, movable, Count::Replicas, &Limits::of(draft), disk_limit(draft, DISK_ENDS));
+    !any_needs_relief(&trial)
+}
+
 fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
     let (begins, ends) = (disk_limit(draft, DISK_BEGINS), disk_limit(draft, DISK_ENDS));
-    let is_above = |draft: &Draft<'_>, slot, limit| draft.fill(slot, 0).is_some_and(|fill| fill > limit);
     for from in 0..draft.nodes.len() {
         let id = draft.nodes[from].node.id;
-        if !(is_above(draft, from, begins) || is_above(draft, from, ends) && draft.is_left_for(from, MoveCause::Disk)) {
+        if !needs_relief(draft, from, (begins, ends)) {
             continue;
         }
         // A partition that frees less than a thousandth of the disk is not worth a move.
@@ -207,81 +230,4 @@ fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
             }
         }
     }
-}
-
-/// Which counts one pass evens out.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
-    Topic,
-    /// The sum over all topics, where that makes no topic less even.
-    Cluster,
-}
-
-fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, limits: &Limits) {
-    let cause = if count == Count::Replicas { MoveCause::Replicas } else { MoveCause::Leaders };
-    let disk_ends = disk_limit(draft, DISK_ENDS);
-    for scope in [Scope::Topic, Scope::Cluster] {
-        // The first pass moves only from above the mean to below it, so that no node gives away what it has to get back.
-        for crosses_mean in [true, false] {
-            // The topic, or the cluster, that was last found even. Most are, and then no partition needs a look.
-            let mut even = None;
-            for number in movable.iter().copied() {
-                let counted = Some((scope == Scope::Topic).then_some(draft.partitions[number].topic.id));
-                if even == counted || is_even(draft, number, count, scope) {
-                    even = counted;
-                    continue;
-                }
-                while let Some((from, to)) =
-                    evening_move(draft, number, count, (scope, crosses_mean), disk_ends, limits)
-                {
-                    draft.shift(number, from, to, cause);
-                }
-            }
-        }
-    }
-}
-
-/// The counts of the open nodes.
-fn open_counts<'a>(draft: &'a Draft<'_>, number: usize, count: Count, scope: Scope) -> impl Iterator<Item = u32> + 'a {
-    let (of_topic, of_all) = draft.counts(number, count);
-    let counted = if scope == Scope::Topic { of_topic } else { of_all };
-    counted.iter().zip(&draft.nodes).filter(|(_, node)| node.is_open).map(|(count, _)| *count)
-}
-
-fn is_even(draft: &Draft<'_>, number: usize, count: Count, scope: Scope) -> bool {
-    let open = || open_counts(draft, number, count, scope);
-    open().max().zip(open().min()).is_none_or(|(most, least)| most <= least + 1)
-}
-
-/// Nodes from which and to which a replica or the preferred leader of this partition should go.
-fn evening_move(
-    draft: &Draft<'_>,
-    number: usize,
-    count: Count,
-    (scope, crosses_mean): (Scope, bool),
-    disk_ends: u64,
-    limits: &Limits,
-) -> Option<(Slot, Slot)> {
-    let (of_topic, of_all) = draft.counts(number, count);
-    let counted = if scope == Scope::Topic { of_topic } else { of_all };
-    let open = || open_counts(draft, number, count, scope);
-    let (sum, nodes) = (open().sum::<u32>() as usize, open().count());
-    let evens = |from: Slot, to: Slot| {
-        draft.nodes[from].is_open
-            && counted[from] > counted[to] + 1
-            && of_topic[from] > of_topic[to]
-            && (!crosses_mean || counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum)
-            && limits.allow(draft, number, from, to, counted[from] - counted[to])
-    };
-    let partition = &draft.partitions[number];
-    let load = |slot: Slot| (counted[slot], of_all[slot]);
-    if count == Count::Leaders {
-        let from = partition.slots[0];
-        let others = partition.slots.iter().copied().filter(|to| draft.nodes[*to].is_open && evens(from, *to));
-        return others.min_by_key(|to| load(*to)).map(|to| (from, to));
-    }
-    let is_allowed =
-        |&(from, to): &(Slot, Slot)| evens(from, to) && may_take_replica(draft, number, from, to, disk_ends);
-    let pairs = partition.slots.iter().flat_map(|from| draft.open_slots(number).map(|to| (*from, to)));
-    pairs.filter(is_allowed).min_by_key(|(from, to)| (load(*to), std::cmp::Reverse(load(*from))))
 }

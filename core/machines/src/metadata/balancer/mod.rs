@@ -6,6 +6,7 @@
 //!
 //! Does not move anything, and does not place new topics ([`super::placement`]).
 
+mod counts;
 mod draft;
 mod goals;
 mod traffic;
@@ -36,6 +37,9 @@ const MOVES_MAX: usize = 32;
 const LARGE_MOVES_MAX: usize = 2;
 const LARGE_URGENT_MOVES_MAX: usize = 8;
 const LARGE_BYTES: u64 = 16 << 20;
+/// More large moves run if they have no more bytes than this together. A move needs seconds to start and to end, so two moves
+/// of a few dozen MiB would leave most of the node's budget unused.
+const LARGE_TOGETHER_BYTES: u64 = MOVES_MAX as u64 * LARGE_BYTES;
 
 /// What the controller knows beside the image.
 pub struct Facts<'a> {
@@ -142,21 +146,39 @@ pub fn traffic_of_nodes(image: &MetadataImage, facts: &Facts<'_>) -> BTreeMap<No
     Draft::new(image, facts).nodes.iter().map(|known| (known.node.id, known.traffic)).collect()
 }
 
+/// The moves to and from one node.
+#[derive(Default)]
+struct Running {
+    all: usize,
+    large: usize,
+    bytes: u64,
+}
+
+impl Running {
+    fn add(&mut self, bytes: u64) {
+        self.all += 1;
+        self.large += usize::from(bytes >= LARGE_BYTES);
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+
+    fn admits(&self, bytes: u64, large_max: usize) -> bool {
+        self.all < MOVES_MAX
+            && (bytes < LARGE_BYTES
+                || self.large < large_max
+                || self.bytes.saturating_add(bytes) <= LARGE_TOGETHER_BYTES)
+    }
+}
+
 impl Plan {
     /// The moves that may start beside those under way.
     pub fn next(&self, image: &MetadataImage, facts: &Facts<'_>) -> Vec<Reassignment> {
-        // All moves of a node, and its large ones.
-        let mut running: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
-        let count = |running: &mut BTreeMap<NodeId, (usize, usize)>, node, is_large| {
-            let (all, large) = running.entry(node).or_default();
-            (*all, *large) = (*all + 1, *large + usize::from(is_large));
-        };
+        let mut running: BTreeMap<NodeId, Running> = BTreeMap::new();
         // A move that is stuck takes no bandwidth, and must not hold up the others.
         let moving = image.partitions().filter(|partition| partition.moving.is_some());
         for partition in moving.filter(|partition| facts.obstacle(image, partition).is_none()) {
-            let is_large = facts.bytes_of(partition) >= LARGE_BYTES;
+            let bytes = facts.bytes_of(partition);
             let leaving = partition.leaving().iter().map(|replica| replica.node);
-            partition.adding().chain(leaving).for_each(|node| count(&mut running, node, is_large));
+            partition.adding().chain(leaving).for_each(|node| running.entry(node).or_default().add(bytes));
         }
         // Later moves were planned on the result of earlier ones, so none overtakes a move that waits for one of its nodes.
         let mut waiting = BTreeSet::new();
@@ -172,18 +194,18 @@ impl Plan {
             let change = if cause == MoveCause::Cancellation {
                 Change::Cancel
             } else {
-                let is_large = facts.bytes_of(partition) >= LARGE_BYTES;
+                let bytes = facts.bytes_of(partition);
                 let large_max = if cause <= MoveCause::Removal { LARGE_URGENT_MOVES_MAX } else { LARGE_MOVES_MAX };
                 let nodes = || to.iter().chain(&from).copied().filter(|node| to.contains(node) != from.contains(node));
                 let is_busy = |node: NodeId| {
-                    let (all, large) = running.get(&node).copied().unwrap_or_default();
-                    waiting.contains(&node) || all >= MOVES_MAX || is_large && large >= large_max
+                    waiting.contains(&node)
+                        || running.get(&node).is_some_and(|running| !running.admits(bytes, large_max))
                 };
                 if nodes().any(is_busy) {
                     waiting.extend(nodes());
                     continue;
                 }
-                nodes().for_each(|node| count(&mut running, node, is_large));
+                nodes().for_each(|node| running.entry(node).or_default().add(bytes));
                 Change::To(to.clone(), cause)
             };
             next.push(Reassignment { group, change, planned_from: Some(partition.assignment) });

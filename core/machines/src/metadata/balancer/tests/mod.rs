@@ -17,6 +17,7 @@ use crate::metadata::{
     voters::choose_voters,
 };
 
+mod sizes;
 mod traffic;
 
 const MIB: u64 = 1 << 20;
@@ -26,8 +27,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Cluster {
     state: MetadataState,
     mode: BalanceMode,
-    /// Of every partition, and of every disk.
+    /// Of every partition that is not in `sizes`.
     partition_bytes: u64,
+    sizes: BTreeMap<GroupId, u64>,
     disks: BTreeMap<NodeId, u64>,
     down_for: Duration,
     /// Replicas that moves have created.
@@ -50,8 +52,8 @@ fn ids(nodes: &[i32]) -> Vec<NodeId> {
 impl Cluster {
     /// Node 1 forms it, and the others join.
     fn new(racks: &[&str]) -> Self {
-        let (state, mode, partition_bytes, disks, down_for, copies, traffic) = Default::default();
-        let mut cluster = Self { state, mode, partition_bytes, disks, down_for, copies, traffic, now: Wall(0) };
+        let (state, mode, partition_bytes, sizes, disks, down_for, copies, traffic) = Default::default();
+        let mut cluster = Self { state, mode, partition_bytes, sizes, disks, down_for, copies, traffic, now: Wall(0) };
         let first = registration(1, racks[0]);
         let member = GroupMember { replica: ReplicaId(1), node: first.node, directory: first.directory, voter: true };
         let form = FormCluster { cluster: ClusterId(Uuid([9; 16])), members: vec![member] };
@@ -112,12 +114,14 @@ impl Cluster {
                 None => partition.is_on(node),
             };
             let here =
-                self.image().partitions().filter(is_here).map(|partition| (partition.group, self.partition_bytes));
+                self.image().partitions().filter(is_here).map(|partition| {
+                    (partition.group, *self.sizes.get(&partition.group).unwrap_or(&self.partition_bytes))
+                });
             (node, here.collect::<BTreeMap<_, _>>().into_iter().collect::<Vec<_>>())
         };
         let stored: Vec<_> = self.image().nodes().map(|node| stored(node.id)).collect();
         let nodes = stored.iter().map(|(node, replicas)| {
-            let used = replicas.len() as u64 * self.partition_bytes;
+            let used: u64 = replicas.iter().map(|(_, bytes)| bytes).sum();
             let disk = self.disks.get(node).map(|total| DiskSpace { total_bytes: *total, free_bytes: total - used });
             let down_for = if self.image().is_live(*node) { Duration::ZERO } else { self.down_for };
             (*node, NodeFacts { down_for, disk, replicas, ..NodeFacts::default() })

@@ -1,0 +1,137 @@
+//! Evens the numbers of replicas and of preferred leaders. Of the moves that do so, it prefers those that even the bytes too.
+//!
+//! Invariant: every move lowers a sum of squares of counts. Plans no move for bytes alone.
+
+use std::cmp::Reverse;
+
+use super::{
+    draft::{Count, Draft, Slot},
+    goals::may_take_replica,
+    traffic::Limits,
+};
+use crate::metadata::MoveCause;
+
+/// Which counts one pass evens out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Topic,
+    /// The sum over all topics, where that makes no topic less even.
+    Cluster,
+}
+
+/// One walk over the partitions.
+#[derive(Clone, Copy)]
+struct Pass<'a> {
+    count: Count,
+    scope: Scope,
+    /// It moves only from above the mean to below it, so that no node gives away what it has to get back.
+    crosses_mean: bool,
+    limits: &'a Limits,
+    disk_ends: u64,
+}
+
+/// `movable` is sorted. `disk_ends`: see [`may_take_replica`].
+pub(super) fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, limits: &Limits, disk_ends: u64) {
+    for scope in [Scope::Topic, Scope::Cluster] {
+        let pass = Pass { count, scope, crosses_mean: true, limits, disk_ends };
+        let mut uneven = pass.uneven(draft, movable);
+        if count == Count::Replicas && !uneven.is_empty() {
+            pass.spread_bytes(draft, &uneven);
+            // The smallest partitions settle what is left of the counts.
+            uneven.sort_by_key(|number| draft.partitions[*number].bytes);
+        }
+        pass.spread_counts(draft, &uneven);
+        Pass { crosses_mean: false, ..pass }.spread_counts(draft, &uneven);
+    }
+}
+
+impl Pass<'_> {
+    /// Those of the partitions whose counts are not even. Most topics are even, so it looks at each topic once.
+    fn uneven(self, draft: &Draft<'_>, partitions: &[usize]) -> Vec<usize> {
+        let topic = |number: &usize| draft.partitions[*number].topic.id;
+        let counted_together = partitions.chunk_by(|a, b| self.scope == Scope::Cluster || topic(a) == topic(b));
+        counted_together.filter(|numbers| !self.is_even(draft, numbers[0])).flatten().copied().collect()
+    }
+
+    /// Takes the partitions from the largest to the smallest, and moves each towards the nodes that have the fewest bytes of
+    /// the larger ones (Graham's rule "longest processing time first").
+    fn spread_bytes(self, draft: &mut Draft<'_>, uneven: &[usize]) {
+        let mut by_size: Vec<usize> = (0..draft.partitions.len()).collect();
+        by_size.sort_by_key(|number| Reverse(draft.partitions[*number].bytes));
+        let mut bytes = vec![0u64; draft.nodes.len()];
+        for number in by_size {
+            let gain = |(from, to): &(Slot, Slot)| bytes[*from].saturating_sub(bytes[*to]);
+            // A move that evens a topic and not the cluster would need a second move.
+            let is_useful = |draft: &Draft<'_>, pair: &(Slot, Slot)| {
+                gain(pair) > 0 && Self { scope: Scope::Cluster, ..self }.crossing(draft, number)(*pair)
+            };
+            while uneven.binary_search(&number).is_ok()
+                && let Some((from, to)) =
+                    self.moves(draft, number).into_iter().filter(|pair| is_useful(draft, pair)).max_by_key(gain)
+            {
+                draft.shift(number, from, to, MoveCause::Replicas);
+            }
+            let partition = &draft.partitions[number];
+            partition.slots.iter().for_each(|slot| bytes[*slot] = bytes[*slot].saturating_add(partition.bytes));
+        }
+    }
+
+    fn spread_counts(self, draft: &mut Draft<'_>, uneven: &[usize]) {
+        let cause = if self.count == Count::Replicas { MoveCause::Replicas } else { MoveCause::Leaders };
+        for number in uneven.iter().copied() {
+            loop {
+                let load = |slot: Slot| (self.counted(draft, number)[slot], draft.counts(number, self.count).1[slot]);
+                let best =
+                    self.moves(draft, number).into_iter().min_by_key(|(from, to)| (load(*to), Reverse(load(*from))));
+                let Some((from, to)) = best else { break };
+                draft.shift(number, from, to, cause);
+            }
+        }
+    }
+
+    fn counted<'a>(self, draft: &'a Draft<'_>, number: usize) -> &'a [u32] {
+        let (of_topic, of_all) = draft.counts(number, self.count);
+        if self.scope == Scope::Topic { of_topic } else { of_all }
+    }
+
+    fn open_counts(self, draft: &Draft<'_>, number: usize) -> impl Iterator<Item = u32> {
+        self.counted(draft, number).iter().zip(&draft.nodes).filter(|(_, node)| node.is_open).map(|(count, _)| *count)
+    }
+
+    fn is_even(self, draft: &Draft<'_>, number: usize) -> bool {
+        let open = || self.open_counts(draft, number);
+        open().max().zip(open().min()).is_none_or(|(most, least)| most <= least + 1)
+    }
+
+    /// Tells whether a move goes from above the mean count to below it.
+    fn crossing(self, draft: &Draft<'_>, number: usize) -> impl Fn((Slot, Slot)) -> bool {
+        let counted = self.counted(draft, number);
+        let open = || self.open_counts(draft, number);
+        let (sum, nodes) = (open().sum::<u32>() as usize, open().count());
+        move |(from, to)| counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum
+    }
+
+    /// Nodes from which and to which a replica or the preferred leader of this partition can go to even the counts.
+    fn moves(self, draft: &Draft<'_>, number: usize) -> Vec<(Slot, Slot)> {
+        let (counted, (of_topic, _)) = (self.counted(draft, number), draft.counts(number, self.count));
+        let is_crossing = self.crossing(draft, number);
+        let evens = |&(from, to): &(Slot, Slot)| {
+            draft.nodes[from].is_open
+                && counted[from] > counted[to] + 1
+                && of_topic[from] > of_topic[to]
+                && (!self.crosses_mean || is_crossing((from, to)))
+                && self.limits.allow(draft, number, from, to, counted[from] - counted[to])
+        };
+        let slots = &draft.partitions[number].slots;
+        if self.count == Count::Leaders {
+            return slots
+                .iter()
+                .filter(|to| draft.nodes[**to].is_open)
+                .map(|to| (slots[0], *to))
+                .filter(evens)
+                .collect();
+        }
+        let pairs = slots.iter().flat_map(|from| draft.open_slots(number).map(|to| (*from, to)));
+        pairs.filter(evens).filter(|(from, to)| may_take_replica(draft, number, *from, *to, self.disk_ends)).collect()
+    }
+}
