@@ -461,6 +461,8 @@ pub const MOVE_RATE_MIN: u64 = 4 << 20;
 pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
 /// Of the [`TRANSFERS_MAX`], those for moves. The others are free for replicas that restore redundancy.
 pub const MOVE_TRANSFERS_MAX: usize = 6;
+/// Batches that all moves to a node have requested at a time. Large appends on the same link wait behind them.
+pub const MOVE_RESPONSES_BYTES_MAX: usize = 2 << 20;
 /// See [`crate::config::NodeConfig::replace_down_after`].
 pub const REPLACE_DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 /// See [`crate::config::NodeConfig::traffic_window`].

@@ -92,6 +92,8 @@ sites! {
         LogBegunAnew = "log-begun-anew",
         /// A state transfer ends without having been needed.
         TransferAbandoned = "transfer-abandoned",
+        /// The new replica of a move gets batches from a follower.
+        MoveServedByFollower = "move-served-by-follower",
         /// A replica is held before an entry that it cannot apply.
         ReplicaHeld = "replica-held",
         /// Damage of a segment is written over with what another replica has.

@@ -436,6 +436,12 @@ impl Broker {
                 budget.total_bytes as f64,
             ),
             Family::single(
+                Counter,
+                "kauri_move_served_bytes_total",
+                "Bytes that this node has sent for moves.",
+                self.transfers.serving_budget.total_bytes as f64,
+            ),
+            Family::single(
                 Gauge,
                 "kauri_move_budget_bytes",
                 "Bytes per second that this node may fetch for moves.",

@@ -15,7 +15,6 @@ use crate::{
     config::NodeConfig,
     ids::{ConnectionId, LeaderEpoch, NodeId, Offset},
     io::{FileName, Input, SegmentFile},
-    metrics::Value,
     security::Transport,
 };
 
@@ -106,11 +105,6 @@ impl Story {
         assert_eq!((data.error_code, data.preferred_read_replica), (ErrorCode::NotLeaderOrFollower, self.leader.0));
         assert!(values_of(data).is_empty() && !self.is_redirected());
     }
-
-    fn metric(&self, node: NodeId, name: &str) -> Value {
-        let families = self.world.nodes[&node].shard.as_ref().unwrap().measure(self.world.clocks());
-        families.iter().find(|family| family.name == name).unwrap().samples[0].value.clone()
-    }
 }
 
 #[test]
@@ -124,11 +118,8 @@ fn the_leader_redirects_at_once_and_the_follower_serves() {
     }
     let data = story.fetch(story.follower, 0);
     assert_eq!((values_of(&data), data.high_watermark, data.preferred_read_replica), (vec!["a".to_owned()], 1, -1));
-    assert_eq!(
-        story.metric(story.follower, "kauri_follower_fetch_bytes_total"),
-        Value::Number(batch(&["a"]).len() as f64)
-    );
-    assert_eq!(story.metric(story.leader, "kauri_follower_fetch_redirects_total"), Value::Number(2.0));
+    assert_eq!(story.world.metric(story.follower, "kauri_follower_fetch_bytes_total"), batch(&["a"]).len() as u64);
+    assert_eq!(story.world.metric(story.leader, "kauri_follower_fetch_redirects_total"), 2);
     story.world.assert_nothing_waits();
 }
 

@@ -177,7 +177,7 @@ fn the_throttle_of_kafkas_tool_is_accepted_for_any_number_of_partitions() {
     assert_eq!(&*balance(&mut world, &[]).mode, "suggest");
 }
 
-/// The MiB that a move copies in a second without a throttle, after WAL writes of the leader took `write` each during the move.
+/// The MiB that a move copies in a second without a throttle, after WAL writes of the old replicas took `write` each during the move.
 fn speed_of_a_move(write: Duration) -> u64 {
     fn throttle(world: &mut World, rate: u64) {
         let (name, value) = ("follower.replication.throttled.rate".into(), Some(rate.to_string().into()));
@@ -198,16 +198,16 @@ fn speed_of_a_move(write: Duration) -> u64 {
     for round in 0..60 {
         assert_eq!(world.produce(connection, batch_of_bytes(500_000, round)).error_code, ErrorCode::None);
     }
-    // It keeps the move going while the leader's budget adapts.
+    // It keeps the move going while the serving node's budget adapts.
     throttle(&mut world, 512 << 10);
     let mut target = replicas(&mut world);
     target.push(4);
     assert_eq!(reassign(&mut world, &reassign_request(TOPIC, 0, Some(&target))), ErrorCode::None);
     for _ in 0..160 {
-        world.nodes.get_mut(&leader).unwrap().disk_held = true;
+        world.nodes.values_mut().take(3).for_each(|node| node.disk_held = true);
         world.send(connection, &produce_request(-1, batch(&["a"])), 9);
         world.run_for(write);
-        world.nodes.get_mut(&leader).unwrap().disk_held = false;
+        world.nodes.values_mut().for_each(|node| node.disk_held = false);
         world.run_for(Duration::from_millis(100) - write);
         assert_eq!(only_part(world.wait::<ProduceRequest>(connection)).error_code, ErrorCode::None);
     }
@@ -224,6 +224,32 @@ fn speed_of_a_move(write: Duration) -> u64 {
 fn a_move_slows_down_when_the_wal_of_the_node_that_serves_it_gets_slow() {
     let (unhindered, slowed) = (speed_of_a_move(Duration::ZERO), speed_of_a_move(Duration::from_millis(50)));
     assert!(slowed > 0 && 2 * slowed <= unhindered, "{slowed} MiB/s with a slow WAL, {unhindered} MiB/s without");
+}
+
+#[test]
+fn a_replica_in_the_new_nodes_rack_serves_a_move_and_otherwise_a_follower() {
+    // Node 1 leads. Nodes 4 to 6 share the racks of nodes 1 to 3, and node 7 has its own.
+    for (new, servers) in [(4, &[1][..]), (5, &[2]), (6, &[3]), (7, &[2, 3])] {
+        let mut world = World::formed_with(7, |config| {
+            config.balance = BalanceMode::Off;
+            config.rack = Some(["a", "b", "c", "a", "b", "c", "d"][config.node.0 as usize - 1].into());
+        });
+        world.create_topic(3);
+        for nodes in [&[1][..], &[1, 2, 3]] {
+            assert_eq!(reassign(&mut world, &reassign_request(TOPIC, 0, Some(nodes))), ErrorCode::None);
+            await_moves(&mut world);
+        }
+        let connection = world.connect(NODE);
+        for round in 0..10 {
+            assert_eq!(world.produce(connection, batch_of_bytes(500_000, round)).error_code, ErrorCode::None);
+        }
+        world.run_for(Duration::from_secs(2));
+        assert_eq!(reassign(&mut world, &reassign_request(TOPIC, 0, Some(&[1, 2, 3, new]))), ErrorCode::None);
+        await_moves(&mut world);
+        let served = |node: &i32| world.metric(NodeId(*node), "kauri_move_served_bytes_total");
+        let fetched = world.metric(NodeId(new), "kauri_moved_bytes_total");
+        assert!(fetched >= 5_000_000 && servers.iter().map(served).sum::<u64>() >= fetched, "to node {new}");
+    }
 }
 
 #[test]

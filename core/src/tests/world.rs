@@ -261,6 +261,13 @@ impl World {
         connection
     }
 
+    pub(super) fn metric(&self, node: NodeId, name: &str) -> u64 {
+        let families = self.nodes[&node].shard.as_ref().unwrap().measure(self.clocks());
+        let value = &families.iter().find(|family| family.name == name).unwrap().samples[0].value;
+        let crate::metrics::Value::Number(number) = value else { panic!("{name} is a histogram") };
+        *number as u64
+    }
+
     pub(super) fn clocks(&self) -> Now {
         let wall = Wall(self.epoch + i64::try_from(self.now.0 / 1_000_000).unwrap());
         Now { monotonic: self.now, wall }

@@ -14,4 +14,5 @@
 pub mod message;
 pub mod receiver;
 pub mod sender;
+mod source_choice;
 mod throttle;

@@ -2,7 +2,7 @@
 //!
 //! Owns the order of a transfer (batches until little is missing, a snapshot, its image and the rest of its batches, the
 //! report of the switch), time limits, the pace and the size of answers. Invariant: one question is open at a time, and only its answer is
-//! taken; whatever is lost is asked again, of whoever leads then; what was appended is never fetched twice. So an
+//! taken; whatever is lost is asked again, of the leader; what was appended is never fetched twice. So an
 //! announcement that comes again, a new leader or a restart costs at most what was under way.
 //!
 //! Does not verify or store batches, nor judge whether the switch is possible: its caller does.
@@ -19,6 +19,7 @@ use kauri_base::{
 
 use super::{
     message::{Ask, LogEnd, PeerRequest, PeerResponse, Refusal, Reply, SnapshotHead},
+    source_choice::{Source, SourceChoice},
     throttle::Throttle,
 };
 use crate::group::SnapshotPosition;
@@ -33,6 +34,7 @@ pub struct Receiver {
     stage: Stage,
     open: Option<Open>,
     throttle: Throttle,
+    choice: SourceChoice,
     /// What one answer may hold: less after each one that did not come in time, as on a path that others fill, too.
     answer_bytes_max: usize,
     pause_until: Monotonic,
@@ -72,6 +74,8 @@ struct Open {
     number: u64,
     to: ReplicaId,
     at: Monotonic,
+    source: Source,
+    is_move: bool,
 }
 
 /// What the replica knows of itself.
@@ -86,6 +90,16 @@ pub struct Local {
     pub is_whole: bool,
     /// Whether there is memory for batches.
     pub room: bool,
+    /// `None`: the transfer restores redundancy. Only [`Receiver::poll`] reads this.
+    pub moving: Option<Move>,
+}
+
+/// A transfer that fills the new replica of a move. The caller paces its batches by [`Local::room`].
+#[derive(Clone, Copy, Debug)]
+pub struct Move {
+    /// Serves batches in place of the leader.
+    pub follower: Option<ReplicaId>,
+    pub response_bytes_max: usize,
 }
 
 /// What came of an answer.
@@ -132,6 +146,7 @@ impl Receiver {
             stage: Stage::Behind,
             open: None,
             throttle: Throttle::new(),
+            choice: SourceChoice::new(now),
             answer_bytes_max: TRANSFER_RESPONSE_BYTES_MAX,
             pause_until: now,
             progressed: now,
@@ -168,8 +183,8 @@ impl Receiver {
             self.wake = Some(open.at + TRANSFER_RESPONSE_TIMEOUT);
             return None;
         }
-        let source = local.source?;
-        let ask = self.ask(local)?;
+        let leader = local.source?;
+        let mut ask = self.ask(local)?;
         let at = match ask {
             Ask::Batches { .. } | Ask::Image { .. } => self.pause_until.max(self.throttle.ready_at()),
             Ask::Snapshot | Ask::Installed { .. } | Ask::GaveUp => self.pause_until,
@@ -178,21 +193,33 @@ impl Receiver {
             self.wake = Some(at);
             return None;
         }
+        let is_behind = matches!((&self.stage, ask), (Stage::Behind, Ask::Batches { .. }));
+        let follower = local.moving.and_then(|moving| moving.follower).filter(|_| is_behind);
+        let source = follower.map_or(Source::Leader, |_| self.choice.next(now));
+        let to = follower.filter(|_| source == Source::Follower).unwrap_or(leader);
+        if let (Ask::Batches { bytes_max, .. }, Some(moving)) = (&mut ask, local.moving) {
+            let most =
+                if source == Source::Keepalive { TRANSFER_RESPONSE_BYTES_MIN } else { moving.response_bytes_max };
+            *bytes_max = self.answer_bytes_max.min(most) as u32;
+        }
         *number += 1;
-        self.open = Some(Open { number: *number, to: source, at: now });
+        self.open = Some(Open { number: *number, to, at: now, source, is_move: local.moving.is_some() });
         self.wake = Some(now + TRANSFER_RESPONSE_TIMEOUT);
-        Some(PeerRequest { group: self.group, from: self.replica, to: source, number: *number, ask })
+        Some(PeerRequest { group: self.group, from: self.replica, to, number: *number, ask })
     }
 
     /// Gives up what a former leader was asked, and what took too long.
     fn follow(&mut self, now: Monotonic, local: &Local) {
         let is_late = |open: &mut Open| now.since(open.at) >= TRANSFER_RESPONSE_TIMEOUT;
-        if let Some(late) = self.open.take_if(is_late)
-            && local.source == Some(late.to)
-        {
-            self.answer_bytes_max = (self.answer_bytes_max / 2).max(TRANSFER_RESPONSE_BYTES_MIN);
+        if let Some(late) = self.open.take_if(is_late) {
+            if late.source == Source::Follower {
+                self.choice.fall_back(now);
+            } else if local.source == Some(late.to) {
+                self.answer_bytes_max = (self.answer_bytes_max / 2).max(TRANSFER_RESPONSE_BYTES_MIN);
+            }
         }
-        self.open.take_if(|open| local.source.is_some_and(|source| source != open.to));
+        self.open
+            .take_if(|open| open.source != Source::Follower && local.source.is_some_and(|source| source != open.to));
         let Some(source) = local.source else { return };
         // What a former leader keeps is a state that was committed, but nobody holds the log behind it for us any more.
         if let Stage::Delta(delta) = &self.stage
@@ -229,13 +256,10 @@ impl Receiver {
 
     /// Takes an answer; nothing if it is not the answer to the open question.
     pub fn answer(&mut self, now: Monotonic, local: &Local, answer: PeerResponse) -> Option<Taken> {
-        let open = self.open.as_ref()?;
-        if (answer.group, answer.from, answer.to, answer.number) != (self.group, open.to, self.replica, open.number) {
-            return None;
-        }
+        let open = self.open.take_if(|open| {
+            (answer.group, answer.from, answer.to, answer.number) == (self.group, open.to, self.replica, open.number)
+        })?;
         let asked = self.ask(local);
-        let source = open.to;
-        self.open = None;
         self.answer_bytes_max = (self.answer_bytes_max + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
         match (answer.reply, asked) {
             (Reply::Batches { from, end, batches }, Some(Ask::Batches { from: asked, bytes_max, .. }))
@@ -249,10 +273,15 @@ impl Receiver {
                     self.reject(now);
                     return Some(Taken::Nothing);
                 }
-                Some(self.batches(now, local, from, end, batches))
+                self.batches(now, local, &open, end, batches.len());
+                Some(if batches.is_empty() { Taken::Nothing } else { Taken::Append { from, batches } })
+            }
+            (reply, _) if open.source == Source::Follower => {
+                self.follower_declined(now, &reply);
+                Some(Taken::Nothing)
             }
             (Reply::Snapshot(head), Some(Ask::Snapshot)) => {
-                self.snapshot(now, local, source, *head);
+                self.snapshot(now, local, open.to, *head);
                 Some(Taken::Nothing)
             }
             (Reply::Image { snapshot, offset, bytes }, Some(Ask::Image { snapshot: of, offset: at, bytes_max }))
@@ -282,22 +311,40 @@ impl Receiver {
         }
     }
 
-    fn batches(&mut self, now: Monotonic, local: &Local, from: Offset, end: LogEnd, batches: Bytes) -> Taken {
+    fn batches(&mut self, now: Monotonic, local: &Local, open: &Open, end: LogEnd, bytes: usize) {
         let log = local.log.expect("a group without segments asks for no batches");
-        let gap = end.bytes.saturating_sub(log.bytes + batches.len() as u64);
-        self.throttle.fetched(now, batches.len(), gap);
+        let gap = end.bytes.saturating_sub(log.bytes + bytes as u64);
+        if !open.is_move {
+            self.throttle.fetched(now, bytes, gap);
+        }
         match &self.stage {
+            // The follower may be far behind, so only the leader can tell that little is missing.
+            _ if open.source == Source::Follower && (bytes == 0 || gap == 0) => self.choice.fall_back(now),
+            _ if open.source == Source::Follower => self.choice.follower_served(),
             Stage::Behind if !local.is_whole => {
-                if batches.is_empty() {
+                if bytes == 0 {
                     self.pause_until = now + TRANSFER_PAUSE;
                 }
             }
-            Stage::Behind if gap <= TRANSFER_DELTA_BYTES_MAX || batches.is_empty() => self.stage = Stage::Snapshot,
+            Stage::Behind if gap <= TRANSFER_DELTA_BYTES_MAX || bytes == 0 => self.stage = Stage::Snapshot,
             // It promised more: whoever leads there knows why.
-            Stage::Delta(_) if batches.is_empty() => self.pause_until = now + TRANSFER_PAUSE,
+            Stage::Delta(_) if bytes == 0 => self.pause_until = now + TRANSFER_PAUSE,
             Stage::Behind | Stage::Snapshot | Stage::Delta(_) | Stage::Switching | Stage::Reporting { .. } => {}
         }
-        if batches.is_empty() { Taken::Nothing } else { Taken::Append { from, batches } }
+    }
+
+    /// A follower has responded without batches that can be appended.
+    fn follower_declined(&mut self, now: Monotonic, reply: &Reply) {
+        match reply {
+            // Only the leader decides where this log begins.
+            Reply::Begins(_) => self.choice.ask_leader_once(),
+            // Batches come here if memory has become short since the request.
+            Reply::Refused(Refusal::Busy) | Reply::Batches { .. } => {
+                self.choice.follower_busy(now);
+                self.pause_until = now + TRANSFER_PAUSE;
+            }
+            Reply::Refused(_) | Reply::Snapshot(_) | Reply::Image { .. } | Reply::Noted => self.choice.fall_back(now),
+        }
     }
 
     fn snapshot(&mut self, now: Monotonic, local: &Local, source: ReplicaId, head: SnapshotHead) {
@@ -367,6 +414,12 @@ impl Receiver {
 
     /// What was to be appended is not what it should be.
     pub fn reject(&mut self, now: Monotonic) {
+        self.choice.fall_back(now);
+        self.pause(now);
+    }
+
+    /// The caller cannot use the last response yet. The request is repeated after a pause.
+    pub fn pause(&mut self, now: Monotonic) {
         self.pause_until = now + TRANSFER_PAUSE;
     }
 

@@ -6,15 +6,16 @@ use slog::{error, info, warn};
 use super::{REQUEST, Transfers};
 use crate::{
     broker::{Broker, Replica},
+    codec,
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
-    limits::{MOVE_TRANSFERS_MAX, SEGMENT_WRITE_BYTES_MAX},
+    limits::{MOVE_RESPONSES_BYTES_MAX, MOVE_TRANSFERS_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::AheadError,
     metadata::MetadataImage,
     replication::{
         group::SnapshotOffer,
         transfer::{
             message::{Announcement, LogEnd, PeerRequest, PeerResponse},
-            receiver::{Local, Receiver, Standing, Taken},
+            receiver::{Local, Move, Receiver, Standing, Taken},
         },
     },
     time::{Monotonic, Now},
@@ -64,12 +65,14 @@ impl Broker {
 
     /// Transfers that restore redundancy go before moves, which may be throttled for long.
     fn next_waiting(&mut self) -> Option<(GroupId, LogIndex)> {
-        let Transfers { waiting, waiting_moves, receivers, .. } = &mut self.transfers;
-        let is_move = |id: &&GroupId| self.replicas.get(id).is_some_and(|replica| is_moving_here(&self.image, replica));
-        waiting.pop_first().or_else(|| {
-            let first = waiting_moves.first_entry()?;
-            (receivers.keys().filter(is_move).count() < MOVE_TRANSFERS_MAX).then(|| first.remove_entry())
-        })
+        let has_room = self.moves_fetching() < MOVE_TRANSFERS_MAX;
+        let Transfers { waiting, waiting_moves, .. } = &mut self.transfers;
+        waiting.pop_first().or_else(|| has_room.then(|| waiting_moves.pop_first())?)
+    }
+
+    fn moves_fetching(&self) -> usize {
+        let replicas = self.transfers.receivers.keys().filter_map(|id| self.replicas.get(id));
+        replicas.filter(|replica| is_moving_here(&self.image, replica)).count()
     }
 
     fn start_waiting(&mut self, now: Now) {
@@ -90,15 +93,18 @@ impl Broker {
     pub(super) fn advance_receivers(&mut self, now: Now) {
         let ids: Vec<GroupId> = self.transfers.receivers.keys().copied().collect();
         self.transfers.is_throttled = false;
+        let response_bytes_max = MOVE_RESPONSES_BYTES_MAX / self.moves_fetching().max(1);
         for id in ids {
             let Some(replica) = self.replicas.get(&id) else {
                 self.transfers.receivers.remove(&id);
                 continue;
             };
-            let is_throttled =
-                self.transfers.move_budget.ready_at() > now.monotonic && is_moving_here(&self.image, replica);
+            let moving = is_moving_here(&self.image, replica)
+                .then(|| Move { follower: self.follower_for_move(replica), response_bytes_max });
+            let is_throttled = self.transfers.move_budget.ready_at() > now.monotonic && moving.is_some();
             self.transfers.is_throttled |= is_throttled;
-            let local = local(replica, self.source(now.monotonic, replica), is_throttled || self.logs.is_memory_full());
+            let must_wait = is_throttled || self.logs.is_memory_full();
+            let local = Local { moving, ..local(replica, self.source(now.monotonic, replica), must_wait) };
             if self.transfers.switching.contains_key(&id) {
                 continue;
             }
@@ -151,6 +157,23 @@ impl Broker {
         others.get(turn.checked_rem(others.len())?).copied()
     }
 
+    /// The in-sync follower that serves a move to this replica, in this node's rack if possible. `None`: there is none, or only
+    /// the leader is in this rack.
+    fn follower_for_move(&self, replica: &Replica) -> Option<ReplicaId> {
+        let id = replica.creation.group;
+        let (leader, partition) = (self.leaders.leader(id)?, self.image.partition_of_group(id)?);
+        let rack = |node| self.image.node(node).and_then(|node| node.rack());
+        let is_far = |node| rack(node) != rack(self.config.node);
+        let candidates = replica.places.ranked().filter(|(_, node)| {
+            leader.in_sync.contains(node) && self.peers.is_up(*node) && partition.adding().all(|new| new != *node)
+        });
+        // The hash spreads the moves of different partitions over their followers.
+        let rank = |(member, node): &(ReplicaId, NodeId)| {
+            (is_far(*node), *node == leader.node, codec::hash(&member.0.to_be_bytes()))
+        };
+        candidates.min_by_key(rank).map(|(member, _)| member).filter(|member| Some(*member) != replica.group.leader())
+    }
+
     fn send_question(&mut self, now: Now, question: &PeerRequest) -> bool {
         let node = self.replicas.get(&question.group).and_then(|replica| replica.node_of(question.to));
         node.is_some_and(|node| self.peers.send_control(now, node, REQUEST, question.encode()).is_ok())
@@ -172,6 +195,7 @@ impl Broker {
         if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
             return;
         }
+        let is_from_follower = replica.group.leader().is_some_and(|leader| leader != answer.from);
         let local = local(replica, None, self.logs.is_memory_full());
         let batches = match receiver.answer(now.monotonic, &local, answer) {
             Some(Taken::Append { from: _, batches }) => batches,
@@ -179,6 +203,9 @@ impl Broker {
             Some(Taken::Nothing) | None => return,
         };
         if is_moving_here(&self.image, replica) {
+            if is_from_follower {
+                sometimes!(MoveServedByFollower);
+            }
             self.transfers.move_budget.spend(now.monotonic, batches.len(), self.config.move_bytes_per_second);
         }
         let appended = self.logs.appending(replica, |replica| {
@@ -228,5 +255,6 @@ fn local(replica: &Replica, source: Option<ReplicaId>, must_wait: bool) -> Local
         log: log.map(|log| LogEnd { next_offset: log.next_offset(), bytes: log.bytes() }),
         is_whole: replica.partition().is_none_or(|partition| partition.log.lacks_before().is_none()),
         room: !must_wait && log.is_none_or(|log| log.unwritten_bytes() < SEGMENT_WRITE_BYTES_MAX as u64),
+        moving: None,
     }
 }

@@ -1,5 +1,7 @@
 //! Answering replicas that fetch what they missed.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use slog::{debug, error, info, warn};
 
@@ -89,7 +91,16 @@ impl Broker {
         // that was committed.
         let others_lead = !replica.group.is_leader() && replica.group.leader().is_some();
         let reply = if others_lead {
-            Some(Reply::Refused(Refusal::NotLeader))
+            // The image proves that the replica is wanted. This follower may not have applied its addition yet.
+            let is_intact = !replica.suspended && !self.transfers.is_receiving(question.group);
+            if let Ask::Batches { from: offset, upper, bytes_max } = question.ask
+                && is_intact
+                && self.is_for_move(question.group, question.from)
+            {
+                self.batches_for(now.monotonic, from, &question, offset..upper, bytes_max)
+            } else {
+                Some(Reply::Refused(Refusal::NotLeader))
+            }
         } else if replica.suspended {
             Some(Reply::Refused(Refusal::Busy))
         } else if !replica.group.membership().contains(question.from) {
@@ -113,11 +124,7 @@ impl Broker {
         match question.ask {
             Ask::Batches { from, upper, bytes_max } => {
                 sender.asked(now, asking);
-                // A receiver that is refused pauses, so the budget may be ahead by more than that without a loss of speed.
-                if self.is_for_move(id, asking) && self.transfers.serving_budget.ready_at() > now + 2 * TRANSFER_PAUSE {
-                    return Some(Reply::Refused(Refusal::Busy));
-                }
-                self.batches_for(node, question, from, upper, bytes_max)
+                self.batches_for(now, node, question, from..upper, bytes_max)
             }
             Ask::Snapshot => {
                 sender.asked(now, asking);
@@ -158,12 +165,18 @@ impl Broker {
 
     fn batches_for(
         &mut self,
+        now: Monotonic,
         node: NodeId,
         question: &PeerRequest,
-        from: Offset,
-        upper: Offset,
+        Range { start: from, end: upper }: Range<Offset>,
         bytes_max: u32,
     ) -> Option<Reply> {
+        // A receiver that is refused pauses, so the budget may be ahead by more than that without a loss of speed.
+        if self.is_for_move(question.group, question.from)
+            && self.transfers.serving_budget.ready_at() > now + 2 * TRANSFER_PAUSE
+        {
+            return Some(Reply::Refused(Refusal::Busy));
+        }
         let busy = self.transfers.reads >= TRANSFER_READS_MAX;
         let replica = self.replicas.get_mut(&question.group).expect("the caller looked it up");
         let Some(partition) = replica.partition_mut() else { return Some(Reply::Refused(Refusal::NoBatches)) };

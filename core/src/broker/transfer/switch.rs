@@ -96,7 +96,7 @@ impl Broker {
         else {
             // It is asked for again, and told again. What is under way comes to its end meanwhile.
             self.logs.wake(id);
-            self.transfers.receivers.get_mut(&id).expect("the caller looked it up").reject(now.monotonic);
+            self.transfers.receivers.get_mut(&id).expect("the caller looked it up").pause(now.monotonic);
             return;
         };
         sometimes!(LogBegunAnew);

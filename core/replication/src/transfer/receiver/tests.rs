@@ -14,6 +14,8 @@ use crate::{
     },
 };
 
+mod moves;
+
 const GROUP: GroupId = GroupId(7);
 const OWN: ReplicaId = ReplicaId(3);
 /// Where the state stands that was announced first.
@@ -42,7 +44,14 @@ impl Pair {
         Self {
             now,
             receiver: Receiver::new(now, GROUP, OWN, TARGET),
-            local: Local { source: Some(ReplicaId(1)), commit: LogIndex(1), log, is_whole: true, room: true },
+            local: Local {
+                source: Some(ReplicaId(1)),
+                commit: LogIndex(1),
+                log,
+                is_whole: true,
+                room: true,
+                moving: None,
+            },
             numbers: 0,
             end,
             image: Bytes::from_static(image),

@@ -1,0 +1,62 @@
+//! Transfers for moves, which a follower serves.
+
+use kauri_base::limits::TRANSFER_SILENCE;
+
+use super::*;
+
+const FOLLOWER: ReplicaId = ReplicaId(2);
+const BATCHES: u64 = 2000;
+const ROUND_TRIP: Duration = Duration::from_millis(10);
+
+/// Completes a move. `follower` turns the leader's reply into the follower's. Returns the time, and the requests to the leader.
+fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize) {
+    let mut pair = Pair::new(BATCHES, b"image");
+    pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
+    let (start, mut leader_asked) = (pair.now, pair.now);
+    while pair.standing() == Standing::UnderWay {
+        assert!(pair.now.since(leader_asked) < TRANSFER_SILENCE, "the leader would end the transfer");
+        let request = pair.ask();
+        pair.now = pair.now + ROUND_TRIP;
+        let Some(request) = request else { continue };
+        let mut reply = Some(pair.reply(request.ask));
+        if request.to == FOLLOWER {
+            assert!(matches!(request.ask, Ask::Batches { .. }));
+            reply = reply.and_then(&follower);
+        } else {
+            leader_asked = pair.now;
+            let missing = BATCHES * MIB - pair.local.log.unwrap().bytes;
+            assert!(request.ask != Ask::Snapshot || missing <= TRANSFER_DELTA_BYTES_MAX, "a snapshot pins the WAL");
+        }
+        let taken = reply.and_then(|reply| pair.deliver(&request, reply));
+        assert!(!matches!(taken, Some(Taken::Begin(_))), "the leader has all batches");
+    }
+    assert_eq!((pair.standing(), pair.local.log.unwrap().bytes), (Standing::Complete, BATCHES * MIB));
+    (pair.now.since(start), pair.asked.iter().filter(|request| request.to != FOLLOWER).count())
+}
+
+#[test]
+fn a_follower_serves_nearly_everything_as_fast_as_the_caller_allows() {
+    let (took, to_leader) = complete_move(Some);
+    assert!(took.as_secs() == 20 && to_leader < 20, "{took:?}, {to_leader} requests to the leader");
+}
+
+#[test]
+fn the_leader_serves_what_the_follower_does_not() {
+    let behind = |reply| {
+        let Reply::Batches { from, .. } = reply else { return None };
+        Some(Reply::Batches { from, end: LogEnd::default(), batches: Vec::new() })
+    };
+    let followers: [fn(Reply) -> Option<Reply>; 6] = [
+        |_| None,
+        // An older build.
+        |_| Some(Reply::Refused(Refusal::NotLeader)),
+        |_| Some(Reply::Refused(Refusal::Busy)),
+        |_| Some(Reply::Refused(Refusal::Unreadable)),
+        |_| Some(Reply::Begins(LogEnd { next_offset: Offset(BATCHES as i64), bytes: BATCHES * MIB })),
+        behind,
+    ];
+    for (number, follower) in followers.into_iter().enumerate() {
+        let (took, _) = complete_move(follower);
+        assert!(took.as_secs() <= 40, "follower {number}: {took:?}");
+    }
+}

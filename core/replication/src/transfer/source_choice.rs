@@ -1,0 +1,72 @@
+//! Whether a move fetches its next batches from a follower or from the leader. Applied batches are equal on all replicas.
+//!
+//! Invariants: the leader gets a request often enough to keep the transfer open, and serves everything that the follower does
+//! not. Does not choose the follower.
+
+use std::time::Duration;
+
+use kauri_base::{
+    limits::{TRANSFER_RESPONSE_TIMEOUT, TRANSFER_SILENCE},
+    time::Monotonic,
+};
+
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The leader serves for this long after the follower could not.
+const FALLBACK: Duration = Duration::from_secs(20);
+const _: () =
+    assert!(KEEPALIVE_INTERVAL.as_nanos() + 2 * TRANSFER_RESPONSE_TIMEOUT.as_nanos() < TRANSFER_SILENCE.as_nanos());
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Follower,
+    Leader,
+    /// The leader, for as few bytes as possible.
+    Keepalive,
+}
+
+#[derive(Debug)]
+pub(super) struct SourceChoice {
+    keepalive_at: Monotonic,
+    fallback_until: Monotonic,
+    is_leader_next: bool,
+    /// The first of the follower's refusals in a row.
+    busy_since: Option<Monotonic>,
+}
+
+impl SourceChoice {
+    pub(super) fn new(now: Monotonic) -> Self {
+        Self { keepalive_at: now + KEEPALIVE_INTERVAL, fallback_until: now, is_leader_next: false, busy_since: None }
+    }
+
+    /// For the request that is sent now.
+    pub(super) fn next(&mut self, now: Monotonic) -> Source {
+        let source = if std::mem::take(&mut self.is_leader_next) || now < self.fallback_until {
+            Source::Leader
+        } else if now >= self.keepalive_at {
+            Source::Keepalive
+        } else {
+            return Source::Follower;
+        };
+        self.keepalive_at = now + KEEPALIVE_INTERVAL;
+        source
+    }
+
+    pub(super) fn follower_served(&mut self) {
+        self.busy_since = None;
+    }
+
+    /// A follower's budget refuses requests for a moment. A stalled disk refuses them for long.
+    pub(super) fn follower_busy(&mut self, now: Monotonic) {
+        if now.since(*self.busy_since.get_or_insert(now)) >= KEEPALIVE_INTERVAL {
+            self.fall_back(now);
+        }
+    }
+
+    pub(super) fn ask_leader_once(&mut self) {
+        self.is_leader_next = true;
+    }
+
+    pub(super) fn fall_back(&mut self, now: Monotonic) {
+        (self.fallback_until, self.busy_since) = (now + FALLBACK, None);
+    }
+}
