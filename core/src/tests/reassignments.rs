@@ -230,11 +230,13 @@ fn a_move_slows_down_when_the_wal_of_the_node_that_serves_it_gets_slow() {
 fn a_replica_in_the_new_nodes_rack_serves_a_move_and_otherwise_a_follower() {
     // Node 1 leads. Nodes 4 to 6 share the racks of nodes 1 to 3, and node 7 has its own.
     for (new, servers) in [(4, &[1][..]), (5, &[2]), (6, &[3]), (7, &[2, 3])] {
-        let mut world = World::formed_with(7, |config| {
+        let mut world = World::formed_with(3, |config| {
             config.balance = BalanceMode::Off;
             config.rack = Some(["a", "b", "c", "a", "b", "c", "d"][config.node.0 as usize - 1].into());
         });
         world.create_topic(3);
+        world.join(NodeId(new));
+        world.run_until_formed();
         for nodes in [&[1][..], &[1, 2, 3]] {
             assert_eq!(reassign(&mut world, &reassign_request(TOPIC, 0, Some(nodes))), ErrorCode::None);
             await_moves(&mut world);

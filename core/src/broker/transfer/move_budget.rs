@@ -135,7 +135,8 @@ mod tests {
 
     #[test]
     fn round_trips_do_not_lower_the_rate_and_it_grows_no_further_than_moves_can_use() {
-        for (limit, expected) in [(Some(10 * MIB), 10), (None, 50)] {
+        // The round trips allow 50 MiB/s. At the step of 48 MiB/s the budget delays requests too little to grow.
+        for (limit, expected) in [(Some(10 * MIB), 10), (None, 48)] {
             let (mut budget, mut now) = (MoveBudget::default(), Monotonic(0));
             while now.since(Monotonic(0)) < Duration::from_secs(1000) {
                 now = now.max(budget.ready_at()) + Duration::from_millis(20);
