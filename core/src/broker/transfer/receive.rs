@@ -165,7 +165,10 @@ impl Broker {
         let rack = |node| self.image.node(node).and_then(|node| node.rack());
         let is_far = |node| rack(node) != rack(self.config.node);
         let candidates = replica.places.ranked().filter(|(_, node)| {
-            leader.in_sync.contains(node) && self.peers.is_up(*node) && partition.adding().all(|new| new != *node)
+            *node != self.config.node
+                && leader.in_sync.contains(node)
+                && self.peers.is_up(*node)
+                && partition.adding().all(|new| new != *node)
         });
         // The hash spreads the moves of different partitions over their followers.
         let rank = |(member, node): &(ReplicaId, NodeId)| {
