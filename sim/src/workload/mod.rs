@@ -44,6 +44,10 @@ pub(crate) fn clients_after_disaster(plan: &Plan) -> Vec<Option<Box<dyn Client>>
     clients.map(|(site, client)| (!goes_on(site)).then_some(client)).collect()
 }
 
+/// What a consumer that reads everything again after the chaos requests of each partition at least. With one batch in each
+/// response, that can take more round trips than fit into the time after the chaos.
+const AGAIN_BYTES_MIN: u32 = 4 << 10;
+
 /// Whether the client with this number is the first of its kind, or goes on in its place after a disaster.
 fn is_first(plan: &Plan, number: usize) -> bool {
     number.is_multiple_of(plan.clients())

@@ -16,7 +16,7 @@ use kauri_protocol::{
 
 use super::{
     super::{
-        is_first,
+        AGAIN_BYTES_MIN, is_first,
         partitions::Partitions,
         racks::{RACK_VERSION, Racks},
     },
@@ -281,6 +281,7 @@ impl Client for Reader {
             self.next.fill(Offset(0));
             self.high_watermarks.fill(None);
             self.number = READS_AGAIN;
+            self.bytes_max = self.bytes_max.max(AGAIN_BYTES_MIN);
         }
         self.kafka.handle(input, history);
     }

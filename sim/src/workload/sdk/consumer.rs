@@ -9,7 +9,7 @@ use kauri_client::{
 use kauri_core::ids::Offset;
 
 use super::{
-    super::{is_first, partitions::Partitions, racks::Racks},
+    super::{AGAIN_BYTES_MIN, is_first, partitions::Partitions, racks::Racks},
     Sockets, cluster_config, duration, instant, now,
 };
 use crate::{
@@ -41,8 +41,6 @@ pub(in crate::workload) struct Reader {
 /// On average.
 const BETWEEN_RESTS: Span = Span::seconds(10);
 const REST: Span = Span::seconds(2);
-/// With one batch in each response, reading everything again can take more round trips than fit into the time after the chaos.
-const AGAIN_BYTES_MIN: usize = 4 << 10;
 
 fn reads_all(cluster: &ClusterConfig, config: &ConsumerConfig, partitions: &Partitions, start: Start) -> Consumer {
     let mut consumer = Consumer::new(cluster.clone(), config.clone());
@@ -69,7 +67,7 @@ impl Reader {
         let cluster = cluster_config(&mut dice, plan.nodes.len(), &name);
         let partitions = Partitions::of(&plan.workload);
         let start = if dice.coin() { Start::Earliest } else { Start::Offset(0) };
-        let larger = bytes.max(AGAIN_BYTES_MIN);
+        let larger = bytes.max(AGAIN_BYTES_MIN as usize);
         let faster = ConsumerConfig { fetch_bytes: larger * 4, partition_bytes: larger, ..config.clone() };
         let again = is_first(plan, number).then(|| reads_all(&cluster, &faster, &partitions, start));
         let consumer = reads_all(&cluster, &config, &partitions, start);
