@@ -297,6 +297,8 @@ impl Receiver {
             (Reply::Begins(at), Some(Ask::Batches { from: asked, .. })) if at.next_offset > asked => {
                 // What belonged to a snapshot may be gone, too.
                 self.stage = Stage::Behind;
+                // The log is reset only while it is at rest, and a follower may still serve the obsolete batches.
+                self.choice.ask_leader_once();
                 Some(Taken::Begin(at))
             }
             (Reply::Refused(refusal), _) => {

@@ -60,3 +60,23 @@ fn the_leader_serves_what_the_follower_does_not() {
         assert!(took.as_secs() <= 40, "follower {number}: {took:?}");
     }
 }
+
+#[test]
+fn a_follower_is_not_asked_for_batches_that_the_leader_has_deleted() {
+    let mut pair = Pair::new(BATCHES, b"image");
+    pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
+    let begins = LogEnd { next_offset: Offset(BATCHES as i64), bytes: BATCHES * MIB };
+    let mut told = 0;
+    while told < 10 {
+        pair.now = pair.now + ROUND_TRIP;
+        let Some(request) = pair.ask() else { continue };
+        if request.to == FOLLOWER {
+            assert_eq!(told, 0, "the follower would keep the log from coming to rest");
+            pair.deliver(&request, pair.reply(request.ask));
+        } else {
+            assert_eq!(pair.deliver(&request, Reply::Begins(begins)), Some(Taken::Begin(begins)));
+            pair.receiver.pause(pair.now);
+            told += 1;
+        }
+    }
+}
