@@ -459,7 +459,7 @@ pub const MOVE_RATE_FIRST: u64 = 16 << 20;
 pub const MOVE_RATE_MIN: u64 = 4 << 20;
 /// See [`crate::config::NodeConfig::formation_delay`]. Other nodes dial at least twice meanwhile.
 pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
-/// Of the [`TRANSFERS_MAX`], those for moves. The others are free for replicas that restore redundancy.
+/// Of the [`TRANSFERS_MAX`], those for moves. One repair or removal may run beyond them; the rest restore redundancy.
 pub const MOVE_TRANSFERS_MAX: usize = 6;
 /// Batches that all moves to a node have requested at a time. Large appends on the same link wait behind them.
 pub const MOVE_RESPONSES_BYTES_MAX: usize = 2 << 20;

@@ -88,6 +88,11 @@ impl MoveCause {
         Self::Traffic,
     ];
 
+    /// Whether the move does not wait for moves with other causes.
+    pub fn is_urgent(self) -> bool {
+        self <= Self::Removal
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Repair => "repair",

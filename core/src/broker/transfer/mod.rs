@@ -5,6 +5,7 @@
 //! nothing of the new state is shown, and nothing of it acknowledged, before that.
 
 mod move_budget;
+mod queue;
 mod receive;
 mod send;
 mod switch;
@@ -12,11 +13,14 @@ mod switch;
 use std::collections::BTreeMap;
 
 pub(super) use self::send::PendingResponse;
-use self::{move_budget::MoveBudget, switch::Switching};
+use self::{
+    move_budget::MoveBudget,
+    queue::{Purpose, TransferQueue},
+    switch::Switching,
+};
 use super::Broker;
 use crate::{
     ids::{GroupId, LogIndex, NodeId},
-    limits::TRANSFERS_MAX,
     replication::{
         peer::ControlKind,
         transfer::{message::PeerResponse, receiver::Receiver, sender::Sender},
@@ -29,12 +33,9 @@ pub(super) const RESPONSE: ControlKind = ControlKind(33);
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
-    /// To this node, at most [`TRANSFERS_MAX`].
+    /// To this node, at most [`TRANSFERS_MAX`](crate::limits::TRANSFERS_MAX).
     receivers: BTreeMap<GroupId, Receiver>,
-    /// Announced, and waiting for their turn; where the announced states stand.
-    waiting: BTreeMap<GroupId, LogIndex>,
-    /// The same for moves.
-    waiting_moves: BTreeMap<GroupId, LogIndex>,
+    waiting: TransferQueue,
     /// Groups whose new state is on its way into the WAL.
     switching: BTreeMap<GroupId, Switching>,
     /// From this node.
@@ -74,14 +75,13 @@ impl Transfers {
 
     /// Whether the group's replica on this node needs a snapshot.
     pub(super) fn is_receiving(&self, group: GroupId) -> bool {
-        self.receivers.contains_key(&group) || self.waiting.contains_key(&group)
+        self.receivers.contains_key(&group) || self.waiting.contains(group, Purpose::Redundancy)
     }
 
     /// The group is gone from this node.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.receivers.remove(&group);
-        self.waiting.remove(&group);
-        self.waiting_moves.remove(&group);
+        self.waiting.remove(group);
         self.switching.remove(&group);
         self.senders.remove(&group);
     }
@@ -89,10 +89,6 @@ impl Transfers {
     /// This node does not lead the group any more: a later leadership announces anew.
     pub(super) fn stop_sending(&mut self, group: GroupId) {
         self.senders.remove(&group);
-    }
-
-    fn has_room(&self) -> bool {
-        self.receivers.len() < TRANSFERS_MAX
     }
 }
 

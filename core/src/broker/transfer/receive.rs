@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use slog::{error, info, warn};
 
-use super::{REQUEST, Transfers};
+use super::{REQUEST, Transfers, queue::Purpose};
 use crate::{
     broker::{Broker, Replica},
     codec,
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
-    limits::{MOVE_RESPONSES_BYTES_MAX, MOVE_TRANSFERS_MAX, SEGMENT_WRITE_BYTES_MAX},
+    limits::{MOVE_RESPONSES_BYTES_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::AheadError,
     metadata::MetadataImage,
     replication::{
@@ -44,11 +44,8 @@ impl Broker {
         }
         info!(self.logger, "a replica is behind its leader's log: fetching a snapshot"; "group" => id.0,
             "leader" => offer.from.0, "index" => target.0, "next_offset" => announcement.end.next_offset.0);
-        let is_move = self.replicas.get(&id).is_some_and(|replica| is_moving_here(&self.image, replica));
-        let Transfers { waiting, waiting_moves, .. } = &mut self.transfers;
-        waiting.remove(&id);
-        waiting_moves.remove(&id);
-        if is_move { waiting_moves } else { waiting }.insert(id, target);
+        let purpose = self.purpose_of(id);
+        self.transfers.waiting.push(id, purpose, target);
         self.start_waiting(now);
     }
 
@@ -59,26 +56,27 @@ impl Broker {
         }
         info!(self.logger, "no replica has a lost entry in its log: fetching a snapshot"; "group" => id.0,
             "index" => index.0);
-        self.transfers.waiting.insert(id, index);
+        self.transfers.waiting.push(id, Purpose::Redundancy, index);
         self.start_waiting(now);
     }
 
-    /// Transfers that restore redundancy go before moves, which may be throttled for long.
-    fn next_waiting(&mut self) -> Option<(GroupId, LogIndex)> {
-        let has_room = self.moves_fetching() < MOVE_TRANSFERS_MAX;
-        let Transfers { waiting, waiting_moves, .. } = &mut self.transfers;
-        waiting.pop_first().or_else(|| has_room.then(|| waiting_moves.pop_first())?)
+    fn purpose_of(&self, id: GroupId) -> Purpose {
+        let is_move = self.replicas.get(&id).is_some_and(|replica| is_moving_here(&self.image, replica));
+        match self.image.partition_of_group(id).and_then(|partition| partition.moving.as_ref()).filter(|_| is_move) {
+            Some(moving) if moving.cause.is_urgent() => Purpose::UrgentMove,
+            Some(_) => Purpose::Move,
+            None => Purpose::Redundancy,
+        }
     }
 
-    fn moves_fetching(&self) -> usize {
-        let replicas = self.transfers.receivers.keys().filter_map(|id| self.replicas.get(id));
-        replicas.filter(|replica| is_moving_here(&self.image, replica)).count()
+    fn running_transfers(&self) -> Vec<Purpose> {
+        self.transfers.receivers.keys().map(|id| self.purpose_of(*id)).collect()
     }
 
     fn start_waiting(&mut self, now: Now) {
-        while self.transfers.has_room()
-            && let Some((id, target)) = self.next_waiting()
-        {
+        loop {
+            let running = self.running_transfers();
+            let Some((id, target)) = self.transfers.waiting.pop(&running) else { return };
             // Raft may have brought it meanwhile.
             if let Some(replica) = self.replicas.get(&id)
                 && reached(replica) < target
@@ -93,7 +91,8 @@ impl Broker {
     pub(super) fn advance_receivers(&mut self, now: Now) {
         let ids: Vec<GroupId> = self.transfers.receivers.keys().copied().collect();
         self.transfers.is_throttled = false;
-        let response_bytes_max = MOVE_RESPONSES_BYTES_MAX / self.moves_fetching().max(1);
+        let moves = ids.iter().filter(|id| self.purpose_of(**id) != Purpose::Redundancy).count();
+        let response_bytes_max = MOVE_RESPONSES_BYTES_MAX / moves.max(1);
         for id in ids {
             let Some(replica) = self.replicas.get(&id) else {
                 self.transfers.receivers.remove(&id);

@@ -146,15 +146,38 @@ pub fn traffic_of_nodes(image: &MetadataImage, facts: &Facts<'_>) -> BTreeMap<No
     Draft::new(image, facts).nodes.iter().map(|known| (known.node.id, known.traffic)).collect()
 }
 
-/// The moves to and from one node.
+/// The moves to and from one node. Repairs and removals count only each other, so other moves never delay them.
 #[derive(Default)]
 struct Running {
+    any: Tally,
+    urgent: Tally,
+}
+
+#[derive(Default)]
+struct Tally {
     all: usize,
     large: usize,
     bytes: u64,
 }
 
 impl Running {
+    fn add(&mut self, bytes: u64, cause: MoveCause) {
+        self.any.add(bytes);
+        if cause.is_urgent() {
+            self.urgent.add(bytes);
+        }
+    }
+
+    fn admits(&self, bytes: u64, cause: MoveCause) -> bool {
+        if cause.is_urgent() {
+            self.urgent.admits(bytes, LARGE_URGENT_MOVES_MAX)
+        } else {
+            self.any.admits(bytes, LARGE_MOVES_MAX)
+        }
+    }
+}
+
+impl Tally {
     fn add(&mut self, bytes: u64) {
         self.all += 1;
         self.large += usize::from(bytes >= LARGE_BYTES);
@@ -174,11 +197,11 @@ impl Plan {
     pub fn next(&self, image: &MetadataImage, facts: &Facts<'_>) -> Vec<Reassignment> {
         let mut running: BTreeMap<NodeId, Running> = BTreeMap::new();
         // A move that is stuck takes no bandwidth, and must not hold up the others.
-        let moving = image.partitions().filter(|partition| partition.moving.is_some());
-        for partition in moving.filter(|partition| facts.obstacle(image, partition).is_none()) {
+        let moving = image.partitions().filter_map(|partition| Some((partition, partition.moving.as_ref()?.cause)));
+        for (partition, cause) in moving.filter(|(partition, _)| facts.obstacle(image, partition).is_none()) {
             let bytes = facts.bytes_of(partition);
             let leaving = partition.leaving().iter().map(|replica| replica.node);
-            partition.adding().chain(leaving).for_each(|node| running.entry(node).or_default().add(bytes));
+            partition.adding().chain(leaving).for_each(|node| running.entry(node).or_default().add(bytes, cause));
         }
         // Later moves were planned on the result of earlier ones, so none overtakes a move that waits for one of its nodes.
         let mut waiting = BTreeSet::new();
@@ -195,17 +218,15 @@ impl Plan {
                 Change::Cancel
             } else {
                 let bytes = facts.bytes_of(partition);
-                let large_max = if cause <= MoveCause::Removal { LARGE_URGENT_MOVES_MAX } else { LARGE_MOVES_MAX };
                 let nodes = || to.iter().chain(&from).copied().filter(|node| to.contains(node) != from.contains(node));
                 let is_busy = |node: NodeId| {
-                    waiting.contains(&node)
-                        || running.get(&node).is_some_and(|running| !running.admits(bytes, large_max))
+                    waiting.contains(&node) || running.get(&node).is_some_and(|running| !running.admits(bytes, cause))
                 };
                 if nodes().any(is_busy) {
                     waiting.extend(nodes());
                     continue;
                 }
-                nodes().for_each(|node| running.entry(node).or_default().add(bytes));
+                nodes().for_each(|node| running.entry(node).or_default().add(bytes, cause));
                 Change::To(to.clone(), cause)
             };
             next.push(Reassignment { group, change, planned_from: Some(partition.assignment) });

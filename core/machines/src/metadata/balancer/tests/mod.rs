@@ -301,6 +301,17 @@ fn no_node_is_planned_beyond_its_disk_and_few_large_moves_run_at_once() {
 }
 
 #[test]
+fn a_removal_does_not_wait_for_moves_that_balance() {
+    let mut cluster = Cluster::new(&[""; 3]);
+    cluster.create(&Demand::numbers(100, 3));
+    cluster.join("");
+    cluster.partition_bytes = 2 * LARGE_BYTES;
+    assert_eq!((cluster.start_moves(), cluster.start_moves()), (16, 0));
+    cluster.set_intent(&[1], NodeIntent::Leaving, false).unwrap();
+    assert_eq!((cluster.start_moves(), cluster.start_moves()), (16, 0));
+}
+
+#[test]
 fn a_small_disk_is_relieved_and_counts_do_not_fill_it_again() {
     let mut cluster = Cluster::new(&[""; 3]);
     cluster.create(&Demand::numbers(90, 1));
