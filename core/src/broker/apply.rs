@@ -10,7 +10,7 @@ use super::{
     traffic_meter::Flow,
 };
 use crate::{
-    command::Entry,
+    command::{Entry, WaiterToken},
     coordinator::transaction::Reply,
     ids::{GroupId, Term},
     time::Now,
@@ -30,6 +30,9 @@ impl Broker {
             }
         };
         let own = replica.group.replica();
+        if id != GroupId::METADATA && entry.header.token != WaiterToken::NONE {
+            self.transfers.note_client_write();
+        }
         match applied {
             Applied::Metadata(out) => {
                 self.image_moved = true;
@@ -87,7 +90,7 @@ impl Broker {
     }
 
     /// Whoever waits for this very command: same token, same term.
-    fn take_origin(&mut self, id: GroupId, token: crate::command::WaiterToken, term: Term) -> Option<ProposalOrigin> {
+    fn take_origin(&mut self, id: GroupId, token: WaiterToken, term: Term) -> Option<ProposalOrigin> {
         let replica = self.replicas.get_mut(&id)?;
         let proposed = replica.proposed.get(&token).filter(|proposed| proposed.term == term)?;
         let owner = proposed.owner;

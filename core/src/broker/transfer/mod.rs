@@ -78,6 +78,12 @@ impl Transfers {
         self.receivers.contains_key(&group) || self.waiting.contains(group, Purpose::Redundancy)
     }
 
+    /// This node has applied an entry that a client waits for, here or on the leader.
+    pub(super) fn note_client_write(&mut self) {
+        self.move_budget.note_client_write();
+        self.serving_budget.note_client_write();
+    }
+
     /// The group is gone from this node.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.receivers.remove(&group);

@@ -1,8 +1,8 @@
 //! How fast this node fetches the replicas of all moves together, or serves them. A new node has no producers that a move could
 //! slow down, so the nodes that serve it have budgets too.
 //!
-//! The rate grows while it delays moves and the node's WAL writes stay fast, and halves when they slow down. Invariant: it never
-//! falls below a floor, so a removal ends; only an operator's limit can be lower.
+//! The rate grows while it delays moves, and halves when WAL writes that clients wait for slow down. Invariant: it never falls
+//! below a floor, so a removal ends; only an operator's limit can be lower.
 
 use std::time::Duration;
 
@@ -30,6 +30,8 @@ pub(in crate::broker) struct MoveBudget {
     window_start: Monotonic,
     window_bytes: u64,
     window_delay: Duration,
+    /// A client has waited for this node's WAL in the window.
+    has_clients: bool,
     /// Count and time of all WAL writes at the start of the window.
     writes: (u64, Duration),
     /// The mean time of a WAL write in windows without moves.
@@ -46,6 +48,7 @@ impl Default for MoveBudget {
             window_start,
             window_bytes,
             window_delay,
+            has_clients: false,
             writes,
             usual_write,
             total_bytes,
@@ -80,6 +83,10 @@ impl MoveBudget {
         self.paid_at = Monotonic(0);
     }
 
+    pub(super) fn note_client_write(&mut self) {
+        self.has_clients = true;
+    }
+
     /// Called periodically with the times of all WAL writes.
     pub(in crate::broker) fn adapt(&mut self, now: Monotonic, writes: &Histogram) {
         if now.since(self.window_start) < WINDOW {
@@ -90,13 +97,13 @@ impl MoveBudget {
         if self.window_bytes == 0 {
             self.usual_write = mean.map_or(self.usual_write, |mean| (self.usual_write + mean) / 2);
             self.rate = (self.rate / 2).max(MOVE_RATE_FIRST);
-        } else if mean.is_some_and(|mean| mean > self.usual_write * 3 / 2 + WRITE_SLACK) {
+        } else if self.has_clients && mean.is_some_and(|mean| mean > self.usual_write * 3 / 2 + WRITE_SLACK) {
             self.rate = (self.rate / 2).max(MOVE_RATE_MIN);
         } else if self.window_delay >= DELAY_TO_GROW {
             self.rate = (self.rate + RATE_STEP).min(TRANSFER_RATE_MAX);
         }
         (self.window_start, self.window_bytes, self.writes) = (now, 0, (writes.count(), writes.sum()));
-        self.window_delay = Duration::ZERO;
+        (self.window_delay, self.has_clients) = (Duration::ZERO, false);
     }
 }
 
@@ -119,6 +126,7 @@ mod tests {
         while now < end {
             budget.spend(now, MIB as usize, limit);
             writes.record(write);
+            budget.note_client_write();
             budget.adapt(now, writes);
             now = budget.ready_at();
         }
@@ -131,6 +139,20 @@ mod tests {
         assert!(fetch(&mut budget, &mut writes, 120, Duration::from_millis(1), None) > 10 << 10);
         fetch(&mut budget, &mut writes, 60, Duration::from_millis(50), None);
         assert_eq!(fetch(&mut budget, &mut writes, 100, Duration::from_millis(50), None), 400);
+    }
+
+    /// A new node writes its WAL only at the end of each move, while its disk is busy with that move.
+    #[test]
+    fn slow_writes_that_no_client_waits_for_do_not_lower_the_rate() {
+        let (mut budget, mut writes) = (MoveBudget::default(), Histogram::default());
+        budget.note_client_write();
+        while budget.total_bytes < 10_000 * MIB {
+            let now = budget.ready_at();
+            budget.spend(now, MIB as usize, None);
+            writes.record(Duration::from_millis(50));
+            budget.adapt(now, &writes);
+        }
+        assert!(budget.ready_at().since(Monotonic(0)) < Duration::from_secs(120));
     }
 
     #[test]
