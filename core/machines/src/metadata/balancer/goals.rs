@@ -21,6 +21,8 @@ pub(super) const MOVE_PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
 /// In thousandths of a disk: the absolute limit, and the limit above the mean.
 const DISK_BEGINS: (u64, u64) = (800, 100);
 const DISK_ENDS: (u64, u64) = (750, 50);
+/// A disk above this does not wait for the moves that even the replica counts.
+const DISK_CRITICAL: u64 = 900;
 /// Disks that differ by no more are equally full, as are those of nodes that share one.
 const DISK_TOLERANCE: u64 = 10;
 
@@ -43,9 +45,7 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
         raise_factor(draft, *number);
         spread_racks(draft, *number);
     }
-    if any_needs_relief(draft) && !counts_relieve_disks(draft, &movable) {
-        relieve_disks(draft, &movable);
-    }
+    relieve_disks(draft, &movable);
     let mut limits = Limits::of(draft);
     traffic::relieve_nodes(draft, &movable, &mut limits, disk_limit(draft, DISK_ENDS));
     even_out(draft, &movable, Count::Replicas, &limits, disk_limit(draft, DISK_ENDS));
@@ -183,28 +183,29 @@ fn is_above(draft: &Draft<'_>, slot: Slot, limit: u64) -> bool {
     draft.fill(slot, 0).is_some_and(|fill| fill > limit)
 }
 
-fn needs_relief(draft: &Draft<'_>, slot: Slot, (begins, ends): (u64, u64)) -> bool {
-    is_above(draft, slot, begins) || is_above(draft, slot, ends) && draft.is_left_for(slot, MoveCause::Disk)
-}
-
-fn any_needs_relief(draft: &Draft<'_>) -> bool {
-    let limits = (disk_limit(draft, DISK_BEGINS), disk_limit(draft, DISK_ENDS));
-    (0..draft.nodes.len()).any(|slot| needs_relief(draft, slot, limits))
-}
-
-/// Whether the moves for replica counts are enough, as they usually are after a node has joined. Moves for disks take the
-/// largest partitions, so they would fill the new node before it has its share of the replicas.
-fn counts_relieve_disks(draft: &Draft<'_>, movable: &[usize]) -> bool {
-    let mut trial = draft.clone();
-    even_out(&mut trial, movable, Count::Replicas, &Limits::of(draft), disk_limit(draft, DISK_ENDS));
-    !any_needs_relief(&trial)
+/// The nodes whose disks are too full.
+fn crowded(draft: &Draft<'_>) -> Vec<Slot> {
+    let (begins, ends) = (disk_limit(draft, DISK_BEGINS), disk_limit(draft, DISK_ENDS));
+    let needs_relief = |slot: &Slot| {
+        is_above(draft, *slot, begins) || is_above(draft, *slot, ends) && draft.is_left_for(*slot, MoveCause::Disk)
+    };
+    (0..draft.nodes.len()).filter(needs_relief).collect()
 }
 
 fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
-    let (begins, ends) = (disk_limit(draft, DISK_BEGINS), disk_limit(draft, DISK_ENDS));
-    for from in 0..draft.nodes.len() {
+    let (crowded_now, ends) = (crowded(draft), disk_limit(draft, DISK_ENDS));
+    if crowded_now.is_empty() {
+        return;
+    }
+    // After a node has joined, the moves for replica counts relieve most disks. Moves for disks take the largest partitions,
+    // so they would fill the new node before it has its share of the replicas.
+    let mut trial = draft.clone();
+    even_out(&mut trial, movable, Count::Replicas, &Limits::of(draft), ends);
+    let crowded_afterwards = crowded(&trial);
+    for from in crowded_now {
         let id = draft.nodes[from].node.id;
-        if !needs_relief(draft, from, (begins, ends)) {
+        let goal = if crowded_afterwards.contains(&from) { ends } else { DISK_CRITICAL };
+        if !is_above(draft, from, goal) {
             continue;
         }
         // A partition that frees less than a thousandth of the disk is not worth a move.
@@ -223,7 +224,7 @@ fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
                 keeps_racks(draft, number, from, to)
                     && draft.fill(to, draft.partitions[number].bytes).is_some_and(|fill| fill <= ends)
             };
-            if is_above(draft, from, ends)
+            if is_above(draft, from, goal)
                 && let Some(to) = best_slot(draft, number, Some(from), fits)
             {
                 draft.shift(number, from, to, MoveCause::Disk);

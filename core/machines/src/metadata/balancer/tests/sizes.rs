@@ -39,3 +39,38 @@ fn a_fourth_node_evens_the_disks_to_five_points() {
         }
     }
 }
+
+/// Three nodes whose disks are so full, with 300 partitions of different sizes, and an empty fourth node.
+fn grown(percent: u64) -> Cluster {
+    let mut cluster = Cluster::new(&[""; 3]);
+    cluster.create(&Demand::numbers(300, 3));
+    cluster.sizes =
+        cluster.image().partitions().zip(4..).map(|(partition, rank)| (partition.group, GIB / rank)).collect();
+    let disk = cluster.sizes.values().sum::<u64>() * 100 / percent;
+    cluster.disks = (1..=4).map(|node| (NodeId(node), disk)).collect();
+    cluster.join("");
+    cluster
+}
+
+#[test]
+fn a_disk_that_cannot_be_relieved_does_not_change_the_plan_for_the_others() {
+    let mut cluster = grown(70);
+    cluster.join("");
+    cluster.create(&Demand::assigned([&[5][..]]));
+    cluster.partition_bytes = GIB;
+    cluster.disks.insert(NodeId(5), GIB);
+    cluster.set_intent(&[5], NodeIntent::Cordoned, false).unwrap();
+    cluster.settle();
+    assert_eq!((cluster.replicas(), cluster.copies), (vec![225, 225, 225, 225, 1], 225));
+}
+
+#[test]
+fn a_disk_that_is_nearly_full_is_relieved_first() {
+    let mut cluster = grown(70);
+    let used: u64 = cluster.sizes.values().sum();
+    cluster.disks = (1..=4).map(|node| (NodeId(node), used * 100 / if node == 3 { 97 } else { 78 })).collect();
+    let first = cluster.plan().moves.remove(0);
+    assert_eq!((first.cause, first.to.contains(&NodeId(3))), (MoveCause::Disk, false));
+    cluster.settle();
+    assert_eq!(cluster.replicas(), [225; 4]);
+}
