@@ -60,15 +60,15 @@ impl Pass<'_> {
         by_size.sort_by_key(|number| Reverse(draft.partitions[*number].bytes));
         let mut bytes = vec![0u64; draft.nodes.len()];
         for number in by_size {
-            let gain = |(from, to): &(Slot, Slot)| bytes[*from].saturating_sub(bytes[*to]);
-            // A move that evens a topic and not the cluster would need a second move.
-            let is_useful = |draft: &Draft<'_>, pair: &(Slot, Slot)| {
-                gain(pair) > 0 && Self { scope: Scope::Cluster, ..self }.crossing(draft, number)(*pair)
-            };
-            while uneven.binary_search(&number).is_ok()
-                && let Some((from, to)) =
-                    self.moves(draft, number).into_iter().filter(|pair| is_useful(draft, pair)).max_by_key(gain)
-            {
+            while uneven.binary_search(&number).is_ok() {
+                let best = {
+                    // A move that evens a topic and not the cluster would need a second move.
+                    let evens_cluster = Self { scope: Scope::Cluster, ..self }.crossing(draft, number);
+                    self.best_move(draft, number, |from, to| {
+                        (bytes[from] > bytes[to] && evens_cluster(from, to)).then(|| Reverse(bytes[from] - bytes[to]))
+                    })
+                };
+                let Some((from, to)) = best else { break };
                 draft.shift(number, from, to, MoveCause::Replicas);
             }
             let partition = &draft.partitions[number];
@@ -81,8 +81,7 @@ impl Pass<'_> {
         for number in uneven.iter().copied() {
             loop {
                 let load = |slot: Slot| (self.counted(draft, number)[slot], draft.counts(number, self.count).1[slot]);
-                let best =
-                    self.moves(draft, number).into_iter().min_by_key(|(from, to)| (load(*to), Reverse(load(*from))));
+                let best = self.best_move(draft, number, |from, to| Some((load(to), Reverse(load(from)))));
                 let Some((from, to)) = best else { break };
                 draft.shift(number, from, to, cause);
             }
@@ -104,34 +103,45 @@ impl Pass<'_> {
     }
 
     /// Tells whether a move goes from above the mean count to below it.
-    fn crossing(self, draft: &Draft<'_>, number: usize) -> impl Fn((Slot, Slot)) -> bool {
+    fn crossing(self, draft: &Draft<'_>, number: usize) -> impl Fn(Slot, Slot) -> bool {
         let counted = self.counted(draft, number);
-        let open = || self.open_counts(draft, number);
-        let (sum, nodes) = (open().sum::<u32>() as usize, open().count());
-        move |(from, to)| counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum
+        let (sum, nodes) =
+            self.open_counts(draft, number).fold((0, 0), |(sum, nodes), it| (sum + it as usize, nodes + 1));
+        move |from, to| counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum
     }
 
-    /// Nodes from which and to which a replica or the preferred leader of this partition can go to even the counts.
-    fn moves(self, draft: &Draft<'_>, number: usize) -> Vec<(Slot, Slot)> {
+    /// The nodes from which and to which a replica or the preferred leader of this partition goes to even the counts. It is the
+    /// pair with the lowest `rank`; one without a rank is not taken.
+    fn best_move<R: Ord>(
+        self,
+        draft: &Draft<'_>,
+        number: usize,
+        rank: impl Fn(Slot, Slot) -> Option<R>,
+    ) -> Option<(Slot, Slot)> {
         let (counted, (of_topic, _)) = (self.counted(draft, number), draft.counts(number, self.count));
-        let is_crossing = self.crossing(draft, number);
-        let evens = |&(from, to): &(Slot, Slot)| {
-            draft.nodes[from].is_open
-                && counted[from] > counted[to] + 1
-                && of_topic[from] > of_topic[to]
-                && (!self.crosses_mean || is_crossing((from, to)))
-                && self.limits.allow(draft, number, from, to, counted[from] - counted[to])
-        };
+        let least = self.open_counts(draft, number).min()?;
         let slots = &draft.partitions[number].slots;
-        if self.count == Count::Leaders {
-            return slots
-                .iter()
-                .filter(|to| draft.nodes[**to].is_open)
-                .map(|to| (slots[0], *to))
-                .filter(evens)
-                .collect();
+        let is_replica = self.count == Count::Replicas;
+        let givers = if is_replica { &slots[..] } else { &slots[..1] };
+        let mut best = None;
+        for &from in givers.iter().filter(|from| draft.nodes[**from].is_open && counted[**from] > least + 1) {
+            let is_crossing = self.crossing(draft, number);
+            for (to, node) in draft.nodes.iter().enumerate() {
+                // The plan runs on the controller's event loop, so the expensive conditions come last.
+                if node.is_open
+                    && counted[from] > counted[to] + 1
+                    && of_topic[from] > of_topic[to]
+                    && (!self.crosses_mean || is_crossing(from, to))
+                    && slots.contains(&to) != is_replica
+                    && let Some(rank) = rank(from, to)
+                    && best.as_ref().is_none_or(|(best, _)| rank < *best)
+                    && self.limits.allow(draft, number, from, to, counted[from] - counted[to])
+                    && (!is_replica || may_take_replica(draft, number, from, to, self.disk_ends))
+                {
+                    best = Some((rank, (from, to)));
+                }
+            }
         }
-        let pairs = slots.iter().flat_map(|from| draft.open_slots(number).map(|to| (*from, to)));
-        pairs.filter(evens).filter(|(from, to)| may_take_replica(draft, number, *from, *to, self.disk_ends)).collect()
+        best.map(|(_, pair)| pair)
     }
 }

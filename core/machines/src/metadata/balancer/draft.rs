@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kauri_base::{ids::NodeId, limits::DEFAULT_CAPACITY};
+use kauri_base::{ids::NodeId, io::DiskSpace, limits::DEFAULT_CAPACITY};
 
 use super::{Facts, Obstacle, Plan, PlannedMove, Rates};
 use crate::metadata::{MetadataImage, MoveCause, Node, NodeIntent, Partition, Topic};
@@ -33,6 +33,7 @@ pub(super) struct DraftNode<'a> {
     rack: usize,
     /// It may get replicas.
     pub(super) is_open: bool,
+    disk: Option<DiskSpace>,
     /// Bytes on their way to it, and bytes that will leave it.
     incoming: u64,
     outgoing: u64,
@@ -79,6 +80,7 @@ impl<'a> Draft<'a> {
                 node,
                 rack: node.rack().map_or(slot, |rack| *racks.entry(rack).or_insert(slot)),
                 is_open: takes_replicas && node.is_live() && !facts.node(node.id).was_full,
+                disk: facts.node(node.id).disk,
                 incoming: 0,
                 outgoing: 0,
                 traffic: 0,
@@ -214,14 +216,13 @@ impl<'a> Draft<'a> {
     /// The partition grows while it is copied, so it needs a fifth more than it has.
     pub(super) fn has_room(&self, number: usize, slot: Slot) -> bool {
         let (node, bytes) = (&self.nodes[slot], self.partitions[number].bytes);
-        let disk = self.facts.node(node.node.id).disk;
-        disk.is_none_or(|disk| disk.free_bytes.saturating_sub(node.incoming) >= bytes.saturating_add(bytes / 5))
+        node.disk.is_none_or(|disk| disk.free_bytes.saturating_sub(node.incoming) >= bytes.saturating_add(bytes / 5))
     }
 
     /// How full the node's disk will be with so many more bytes, in thousandths. `None`: its size is unknown.
     pub(super) fn fill(&self, slot: Slot, more: u64) -> Option<u64> {
         let node = &self.nodes[slot];
-        let disk = self.facts.node(node.node.id).disk?;
+        let disk = node.disk?;
         let used =
             u128::from(disk.total_bytes.saturating_sub(disk.free_bytes)) + u128::from(node.incoming) + u128::from(more);
         let fill = (used.saturating_sub(node.outgoing.into()) * 1000).checked_div(disk.total_bytes.into())?;
