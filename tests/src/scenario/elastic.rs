@@ -301,7 +301,7 @@ pub(super) fn measure_a_move(extent: Extent) {
     let rate = number(&filled, "records_per_second") / 2.0;
     let load = format!("bench produce --topic load --rate {rate:.0} --seconds {SAMPLE_SECONDS} --json");
     let p99 = |cluster: &Cluster| number(&kauri(cluster, &load, 0), "p99");
-    let before = [p99(&cluster), p99(&cluster), p99(&cluster)];
+    let mut before: Vec<f64> = (0..if extent == Extent::Full { 6 } else { 3 }).map(|_| p99(&cluster)).collect();
 
     cluster.join("balance = \"suggest\"");
     until("a plan", PATIENCE, || (!balance(&cluster).moves.is_empty()).then_some(()));
@@ -323,6 +323,13 @@ pub(super) fn measure_a_move(extent: Extent) {
     println!(
         "p99 of produce at {rate:.0} records/s in ms, each of {SAMPLE_SECONDS} s: before {before:.1?}, during {during:.1?}"
     );
+    for samples in [&mut before, &mut during] {
+        samples.sort_by(f64::total_cmp);
+    }
+    for (name, percent) in [("median", 50), ("worst", 100)] {
+        let [before, during] = [&before, &during].map(|samples| samples[(samples.len() - 1) * percent / 100]);
+        println!("{name} sample: {before:.1} ms before, {during:.1} ms during; the goal is {:.1}", 1.5 * before + 5.0);
+    }
     println!("bytes fetched: {:.3} times those needed", moved / needed);
     assert!(moved <= 1.05 * needed, "{moved} bytes were fetched, and {needed} needed");
     cluster.assert_all_running();
