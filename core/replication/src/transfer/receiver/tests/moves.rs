@@ -72,7 +72,8 @@ fn a_follower_is_not_asked_for_batches_that_the_leader_has_deleted() {
         let Some(request) = pair.ask() else { continue };
         if request.to == FOLLOWER {
             assert_eq!(told, 0, "the follower would keep the log from coming to rest");
-            pair.deliver(&request, pair.reply(request.ask));
+            let reply = pair.reply(request.ask);
+            pair.deliver(&request, reply);
         } else {
             assert_eq!(pair.deliver(&request, Reply::Begins(begins)), Some(Taken::Begin(begins)));
             pair.receiver.pause(pair.now);
