@@ -467,6 +467,17 @@ impl<'a> Platters<'a> {
 }
 
 impl Piece {
+    fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Entry(one), Self::Entry(other)) => (one.group, one.index) == (other.group, other.index),
+            (Self::Segment { file, offset, bytes, .. }, Self::Segment { file: of, offset: at, bytes: more, .. }) => {
+                file == of && *offset < at + more.len() as u64 && *at < offset + bytes.len() as u64
+            }
+            (Self::Compacted { group, .. }, Self::Compacted { group: of, .. }) => group == of,
+            _ => false,
+        }
+    }
+
     fn group(&self) -> GroupId {
         match self {
             Self::Entry(entry) => entry.group,
@@ -558,10 +569,22 @@ impl Copies {
         self.keepers = Some(keepers);
     }
 
-    /// Whether a node has an intact copy that will stay.
-    fn keeps(&self, platters: &Platters<'_>, node: usize, piece: &Piece) -> bool {
-        self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(piece.group(), node)))
-            && platters.has(node, piece)
+    fn is_keeper(&self, node: usize, group: GroupId) -> bool {
+        self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(group, node)))
+    }
+
+    /// The intact copies that stay, without that of `lost`. A move may replace an intact voter by a learner whose copy was
+    /// damaged after it had arrived, so each such copy costs one.
+    fn copies_left(&self, platters: &Platters<'_>, lost: usize, piece: &Piece) -> usize {
+        let group = piece.group();
+        let is_damaged = |node: usize| {
+            let mut damage = self.pieces.iter().filter(|(hurt, hit)| *hurt == node && hit.overlaps(piece));
+            damage.any(|(_, hit)| !platters.holds(node, hit))
+        };
+        let others = (0..platters.disks.len()).filter(|node| *node != lost && !self.spent.contains(node));
+        let intact = others.filter(|node| self.is_keeper(*node, group) && platters.has(*node, piece)).count();
+        let learners = platters.holders(group).filter(|node| *node != lost && !self.is_keeper(*node, group));
+        intact.saturating_sub(learners.filter(|node| is_damaged(*node)).count())
     }
 
     fn settle(&mut self, excess: Option<Excess>) -> Result<(), Excess> {
@@ -580,9 +603,8 @@ impl Copies {
     /// Pieces of which no other node would be left with an intact copy.
     fn missing(&self, platters: &Platters<'_>, node: usize, pieces: &[Piece]) -> Option<Excess> {
         let is_missing = |piece: &&Piece| {
-            !(0..platters.disks.len())
-                .any(|other| other != node && !self.spent.contains(&other) && self.keeps(platters, other, piece))
-                && !platters.is_outvoted(node, piece)
+            let needed = if self.is_keeper(node, piece.group()) { 1 } else { 2 };
+            self.copies_left(platters, node, piece) < needed && !platters.is_outvoted(node, piece)
         };
         let missing: Vec<&Piece> = pieces.iter().filter(is_missing).collect();
         let first = missing.first()?;
@@ -618,13 +640,11 @@ impl Copies {
 
     /// What was damaged elsewhere needs a copy that does not lie here.
     fn last_copies(&self, platters: &Platters<'_>, node: usize, reason: &str) -> Option<Excess> {
-        let spent = |other: usize| other == node || self.spent.contains(&other);
         let mut groups = BTreeSet::new();
         let mut why = String::new();
         for (hurt, piece) in &self.pieces {
             let piece = &platters.now(*hurt, piece);
-            let is_left = |other: usize| !spent(other) && self.keeps(platters, other, piece);
-            if *hurt != node && platters.holds(node, piece) && !(0..platters.disks.len()).any(is_left) {
+            if *hurt != node && platters.holds(node, piece) && self.copies_left(platters, node, piece) == 0 {
                 groups.insert(piece.group());
                 why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");
             }
