@@ -241,7 +241,6 @@ impl Membership {
         config: &GroupConfig,
         owned: Option<&dyn Fn() -> BTreeSet<Place>>,
     ) -> Result<(), GroupError> {
-        self.watch_topics(now, cluster);
         if let Some(call) = &self.call {
             if call.step != Step::Join || now.monotonic < self.check_at {
                 return Ok(());
@@ -304,7 +303,7 @@ impl Membership {
     }
 
     /// A leader has the group come together again when topics have come, gone, or changed.
-    fn watch_topics(&mut self, now: Now, cluster: &mut Cluster) {
+    pub(super) fn watch_topics(&mut self, now: Now, cluster: &mut Cluster) {
         let (Phase::Member, Some(lead)) = (self.phase, &mut self.lead) else { return };
         let generation = cluster.metadata_generation();
         if lead.compared != generation {

@@ -641,10 +641,16 @@ impl GroupConsumer {
             return self.commits.give_up();
         }
         self.look_after_application(now);
+        // Before the release: an eager member gives everything back before it joins, also when it calls the group itself.
+        self.membership.watch_topics(now, self.consumer.cluster_mut());
         self.commit_if_due(now);
         self.go_on_with_release(now);
         let may_join = self.presence == Presence::Here && self.release.is_none();
-        let owned = || self.reading.keys().chain(&self.starting).cloned().collect();
+        let owned = || {
+            let owned: BTreeSet<Place> = self.reading.keys().chain(&self.starting).cloned().collect();
+            assert!(owned.is_empty() || self.config.is_cooperative(), "an eager member joins without partitions");
+            owned
+        };
         let owned: Option<&dyn Fn() -> BTreeSet<Place>> = if may_join { Some(&owned) } else { None };
         let cluster = self.consumer.cluster_mut();
         let coordinator = &mut self.coordinator;

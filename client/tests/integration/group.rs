@@ -273,6 +273,24 @@ fn a_topic_that_comes_later_is_found_soon() {
 }
 
 /// The coordinator keeps the first assignment of a generation.
+/// An eager assignor gives partitions to others at once. A late commit of their old owner would move their offsets back.
+#[test]
+fn an_eager_leader_gives_everything_back_before_it_joins_for_a_new_topic() {
+    for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky] {
+        let mut world = world();
+        let mut member = member(GroupConfig { assignors: vec![assignor], ..GroupConfig::new("g", ["t", "u"]) });
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2")));
+        process(&mut world, &mut member, 3);
+        let joins = group(&mut world).joins;
+        world.brokers.create("u", 1);
+        world.run(&mut member, 10 * SECOND);
+        assert_eq!(group(&mut world).joins, joins, "{assignor:?}: the application still works on a record");
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(places("t0 t1 t2")));
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2 u0")));
+        assert_eq!(committed(&mut world), 4);
+    }
+}
+
 #[test]
 fn a_topic_that_comes_while_the_leader_repeats_its_assignment_is_read() {
     let mut world = world();
