@@ -4,6 +4,7 @@ use std::{
     fs,
     io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
+    os::unix::fs::symlink,
     path::Path,
     process::{Child, Command, Output, Stdio},
     time::Duration,
@@ -134,19 +135,30 @@ fn a_cluster_grows_at_a_start_and_outlives_the_removal_of_a_node() {
     prints(&alone, "hello\n", &["produce", "greetings"]);
     alone.stop();
 
+    // The link keeps the files of node 1 from being deleted.
+    let (link, files) = (root.path().join("node-1"), root.path().join("files"));
+    fs::rename(&link, &files).unwrap();
+    symlink(&files, &link).unwrap();
+
     let grown = Cluster::start(&["--nodes", "4", "--data-dir", directory]);
     // The command outlives the only node that it was told of.
     run(&grown, "node remove 1");
     grown.stop();
+    // Its directory stays if Ctrl-C comes before it has heard of its removal.
+    if !link.exists() {
+        symlink(&files, &link).unwrap();
+    }
 
     let again = Cluster::start(&["--data-dir", directory]);
     assert_eq!(again.bootstrap.len(), 3);
+    again.bootstrap.iter().for_each(|address| is_served(address));
     assert_eq!(run(&again, "consume greetings --offset earliest --exit"), "hello\n");
     run(&again, "topic reassign greetings --replication-factor 2");
     assert!(run(&again, "balance --watch").contains("nothing moves"));
     let described = run(&again, "topic describe greetings");
     assert_eq!(described.split("replicas ").nth(1).unwrap().split(' ').next().unwrap().split(',').count(), 2);
     again.stop();
+    assert!(!link.exists());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! Each node has its own listeners, data directory and threads; they talk through real sockets.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     net::TcpListener,
     path::{Path, PathBuf},
@@ -94,7 +94,8 @@ impl Dev {
         let log = Log::to_standard_error(self.log_format, self.log_level.0).map_err(Failure::System)?;
         let mut running = Running::new(log.logger.clone());
         let removed = running.outlive_removals();
-        let bootstrap: Vec<String> = configs.iter().map(|config| config.advertised.to_string()).collect();
+        let addresses: BTreeMap<NodeId, String> =
+            configs.iter().map(|it| (it.node, it.advertised.to_string())).collect();
         for ((mut config, client_listener), peer_listener) in
             configs.into_iter().zip(client_listeners).zip(peer_listeners)
         {
@@ -117,7 +118,11 @@ impl Dev {
             running.start(config, setup, new_core.clone())?;
         }
         let result = running.run(
-            || say(&directory.greeting(&bootstrap, key.as_ref())),
+            // A node that was stopped before it heard of its removal starts once more, and ends.
+            |nodes| match nodes.iter().map(|node| addresses[node].clone()).collect::<Vec<_>>().as_slice() {
+                [] => Ok(()),
+                bootstrap => say(&directory.greeting(bootstrap, key.as_ref())),
+            },
             |nodes| {
                 let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
                 slog::warn!(log.logger, "still waiting for nodes to serve"; "nodes" => nodes.join(","));

@@ -71,11 +71,11 @@ impl Running {
         Ok(())
     }
 
-    /// Runs until a signal comes or a node ends, then ends all nodes. `when_serving` is called once all nodes serve,
-    /// `when_slow` if that takes long.
+    /// Runs until a signal comes or a node ends, then ends all nodes. `when_serving` gets the nodes that serve, once
+    /// every node serves or is removed. `when_slow` gets the others if that takes long.
     pub(crate) fn run(
         self,
-        when_serving: impl FnOnce() -> Result<(), Failure>,
+        when_serving: impl FnOnce(&[NodeId]) -> Result<(), Failure>,
         when_slow: impl FnOnce(&[NodeId]),
     ) -> Result<(), Failure> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::System)?;
@@ -98,14 +98,14 @@ impl Running {
     async fn until_asked_to_stop(
         &self,
         signals: &mut Signals,
-        when_serving: impl FnOnce() -> Result<(), Failure>,
+        when_serving: impl FnOnce(&[NodeId]) -> Result<(), Failure>,
         when_slow: impl FnOnce(&[NodeId]),
     ) -> Result<(), Failure> {
         const SLOW: Duration = Duration::from_secs(10);
         let mut ends = self.ends();
         let all_serve = async {
             for (_, node) in &self.nodes {
-                // A node that ends instead is the other branch's.
+                // The other branch reports a node that ends, unless it was removed.
                 drop(node.state().wait_for(|state| state.serving).await);
             }
         };
@@ -117,12 +117,8 @@ impl Running {
                 event = next_event(signals, &mut ends) => break Some(event),
                 () = &mut all_serve => break None,
                 () = tokio::time::sleep(SLOW), if when_slow.is_some() => {
-                    let waited_for: Vec<NodeId> = self.nodes.iter()
-                        .filter(|(_, node)| !node.state().borrow().serving)
-                        .map(|(id, _)| *id)
-                        .collect();
                     if let Some(when_slow) = when_slow.take() {
-                        when_slow(&waited_for);
+                        when_slow(&self.alive(|state| !state.serving));
                     }
                 }
             }
@@ -130,7 +126,7 @@ impl Running {
         let event = match event {
             Some(event) => event,
             None => {
-                when_serving()?;
+                when_serving(&self.alive(|state| state.serving))?;
                 next_event(signals, &mut ends).await
             }
         };
@@ -144,6 +140,12 @@ impl Running {
                 Err(self.failure(node, end))
             }
         }
+    }
+
+    /// The nodes in such a state that have not ended.
+    fn alive(&self, is_wanted: impl Fn(&NodeState) -> bool) -> Vec<NodeId> {
+        let states = self.nodes.iter().map(|(id, node)| (*id, node.state().borrow().clone()));
+        states.filter(|(_, state)| state.end.is_none() && is_wanted(state)).map(|(id, _)| id).collect()
     }
 
     /// Ends all nodes that did not end by themselves.

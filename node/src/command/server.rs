@@ -259,7 +259,7 @@ impl Server {
         };
         running.start(config, setup, new_core)?;
         let result = running.run(
-            || {
+            |_| {
                 info!(logger, "serving");
                 Ok(())
             },
