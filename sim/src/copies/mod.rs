@@ -8,6 +8,9 @@
 //! crash had torn it. In runs over budget it is dealt all the same, and the groups that it breaks are *forfeited*, with
 //! the reason: these and no others may stop, and none may answer wrongly.
 //!
+//! While replicas move, only the copies of voters that the target names count for rule (1). Each damaged copy of a learner
+//! counts against one of them, because the move may put that learner in the place of an intact voter.
+//!
 //! Invariant: what is intact is read off the platters whenever it is asked for, never remembered, so that repair counts
 //! as soon as it is durable. Does not damage anything.
 
@@ -600,7 +603,7 @@ impl Copies {
         }
     }
 
-    /// Pieces of which no other node would be left with an intact copy.
+    /// Pieces of which no other node is sure to keep an intact copy.
     fn missing(&self, platters: &Platters<'_>, node: usize, pieces: &[Piece]) -> Option<Excess> {
         let is_missing = |piece: &&Piece| {
             let needed = if self.is_keeper(node, piece.group()) { 1 } else { 2 };
@@ -610,7 +613,7 @@ impl Copies {
         let first = missing.first()?;
         Some(Excess {
             groups: missing.iter().map(|piece| piece.group()).collect(),
-            reason: format!("no other node has an intact copy of {first}"),
+            reason: format!("no other node keeps an intact copy of {first}"),
         })
     }
 

@@ -137,6 +137,25 @@ fn the_last_intact_copy_of_an_entry_is_not_damaged() {
 }
 
 #[test]
+fn a_damaged_learner_counts_against_an_intact_voter() {
+    let mut disks = disks();
+    let (entry, ..) = common_entry(&disks);
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    let (file, at) = place_of(&disks, 2, &entry);
+    let voter = place_of(&disks, 0, &entry);
+    // Node 2 is a learner of this group alone.
+    let keepers = (0..1000).flat_map(|group| (0..3).map(move |node| (GroupId(group), node)));
+    copies.set_keepers(keepers.filter(|keeper| *keeper != (entry.group, 2)).collect());
+    assert_eq!(copies.deal_place(&platters(&disks), 2, (file, at), Harm::Flipped), Ok(()));
+    flip(&mut disks[2], file, at);
+    let excess = copies.deal_place(&platters(&disks), 0, voter, Harm::Flipped).unwrap_err();
+    assert!(excess.groups.contains(&entry.group));
+    // The learner is repaired.
+    flip(&mut disks[2], file, at);
+    assert_eq!(copies.deal_place(&platters(&disks), 0, voter, Harm::Flipped), Ok(()));
+}
+
+#[test]
 fn the_last_intact_copy_of_a_batch_is_not_damaged() {
     // Records come to lie in segments when a checkpoint is due and shall not carry them.
     let mut disks = disks_of(|plan| {
@@ -168,7 +187,7 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
         flip(&mut disks[node], file, at);
     }
     let excess = copies.deal_place(&platters(&disks), 2, (file, boundary), Harm::Flipped).unwrap_err();
-    assert!(excess.reason.contains("no other node has an intact copy"), "{excess}");
+    assert!(excess.reason.contains("no other node keeps an intact copy"), "{excess}");
 }
 
 #[test]
