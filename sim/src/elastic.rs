@@ -74,7 +74,11 @@ impl<C: Core> World<C> {
             count_changes(&old, image, &mut self.bites);
             let is_moved =
                 |new: &Partition| old.partition_of_group(new.group).is_some_and(|it| it.assignment != new.assignment);
-            if image.partitions().any(is_moved) || old.metadata_assignment() != image.metadata_assignment() {
+            let have_nodes_changed = old.metadata_assignment() != image.metadata_assignment();
+            if have_nodes_changed {
+                self.history.change_nodes(self.schedule.now());
+            }
+            if image.partitions().any(is_moved) || have_nodes_changed {
                 state.changed_at = self.schedule.now();
             }
         }

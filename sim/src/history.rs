@@ -206,6 +206,8 @@ pub struct History {
     kept: BTreeSet<(Partition, Offset, Value)>,
     /// After this time without a batch a partition may forget a producer, and store again what it repeats.
     producers_expire: Option<Span>,
+    /// When a node last joined or left the cluster, or the voters of the metadata changed.
+    nodes_changed: Option<Instant>,
     /// For a trace, if someone listens. No part of what is judged.
     told: Option<Vec<Event>>,
 }
@@ -523,6 +525,15 @@ impl History {
 
     pub(crate) fn take_told(&mut self) -> Vec<Event> {
         self.told.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// A node has joined or left the cluster, or the voters of the metadata have changed.
+    pub(crate) fn change_nodes(&mut self, at: Instant) {
+        self.nodes_changed = Some(at);
+    }
+
+    pub(crate) fn nodes_changed(&self) -> Option<Instant> {
+        self.nodes_changed
     }
 
     /// A client was told something that no correct client should be told.

@@ -50,6 +50,8 @@ use crate::{
     time::{Instant, Span},
 };
 
+/// After this, a node that has joined has its replicas, and one that was removed has ended.
+const NODES_SETTLE: Span = Span::seconds(1);
 /// `max.in.flight.requests.per.connection`: the most with which idempotence works.
 const IN_FLIGHT_MAX: usize = 5;
 /// Beyond this nothing new is written to a partition until something is delivered.
@@ -511,12 +513,14 @@ impl PipelinedProducer {
     /// not retry rely on the answer.
     fn announced(&mut self, now: Instant, name: &Str, metadata: &MetadataResponse, history: &mut History) {
         let told = metadata.topics.first();
+        // A node that joins creates its replicas late, so elections may collide. One that is removed reaches no leader.
+        let nodes_change = history.nodes_changed().is_some_and(|at| now.since(at) < NODES_SETTLE);
         let has_leaders = told.is_some_and(|topic| {
             let is_led = |leader| metadata.brokers.iter().any(|broker| broker.node_id == leader);
             topic.error_code == ErrorCode::None
                 && topic.partitions.iter().all(|partition| {
                     is_led(partition.leader_id)
-                        || self.leaders_move && partition.error_code == ErrorCode::LeaderNotAvailable
+                        || (self.leaders_move || nodes_change) && partition.error_code == ErrorCode::LeaderNotAvailable
                 })
         });
         if !has_leaders {
