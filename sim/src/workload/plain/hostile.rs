@@ -44,6 +44,10 @@ pub(in crate::workload) struct Hostile {
     dice: Dice,
     pause: Span,
     attack_at: Instant,
+    /// Whether some of its fetches get records.
+    reads: bool,
+    /// Not if traffic is balanced: the balancer follows random fetches, so the placement could not come to rest.
+    reads_after_chaos: bool,
     next_socket: u64,
     /// What is sent once a connection stands.
     dialled: Vec<(ClientSocket, Vec<Bytes>)>,
@@ -63,6 +67,8 @@ impl Hostile {
             dice: Dice::new(plan.seed, "hostile", number, 0),
             pause: hostile.pause,
             attack_at: Instant::default() + Span::seconds(1),
+            reads: true,
+            reads_after_chaos: plan.elastic.is_none_or(|elastic| elastic.traffic_window == Span::ZERO),
             next_socket: 0,
             dialled: Vec::new(),
             open: VecDeque::new(),
@@ -150,10 +156,11 @@ impl Hostile {
             0 => self.frame(&ApiVersionsRequest::default()),
             1 => self.frame(&MetadataRequest { topics: Some(Vec::new()), ..Default::default() }),
             2 => {
+                let first = if self.reads { 0 } else { -2 };
                 let partition = FetchPartition {
                     partition: index,
                     partition_max_bytes: i32::MAX,
-                    fetch_offset: *self.dice.pick(&[i64::MIN, -1, 0, i64::MAX]),
+                    fetch_offset: *self.dice.pick(&[i64::MIN, -1, first, i64::MAX]),
                     ..Default::default()
                 };
                 let topics = vec![FetchTopic { topic, partitions: vec![partition], ..Default::default() }];
@@ -201,7 +208,8 @@ impl Client for Hostile {
                 self.dialled.retain(|(dialled, _)| *dialled != socket);
                 self.open.retain(|open| *open != socket);
             }
-            ClientInput::Frame { .. } | ClientInput::Heal => {}
+            ClientInput::Heal => self.reads = self.reads_after_chaos,
+            ClientInput::Frame { .. } => {}
         }
     }
 
