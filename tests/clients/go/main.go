@@ -184,30 +184,56 @@ func administer(ctx context.Context, admin *kadm.Client, topic string, middle in
 	must(gone.Error())
 }
 
-// reassign takes a replica from a partition, and gives it back.
+// reassign takes replicas from a partition and gives them back, cancels a throttled move, and elects the preferred leader.
 func reassign(ctx context.Context, admin *kadm.Client, topic string, nodes []int32) {
-	for _, target := range [][]int32{{nodes[2], nodes[0]}, nodes} {
-		var request kadm.AlterPartitionAssignmentsReq
-		request.Assign(topic, 0, target)
-		altered, err := admin.AlterPartitionAssignments(ctx, request)
+	first := kadm.TopicsSet{topic: {0: {}}}
+	// A nil target cancels.
+	alter := func(target []int32) error {
+		altered, err := admin.AlterPartitionAssignments(ctx, kadm.AlterPartitionAssignmentsReq{topic: {0: target}})
 		must(err)
-		must(altered.Error())
+		return altered.Error()
+	}
+	// Returns the leader, once the partition has these replicas and does not move.
+	await := func(replicas []int32) int32 {
 		for {
-			moving, err := admin.ListPartitionReassignments(ctx, kadm.TopicsSet{topic: {0: {}}})
+			moving, err := admin.ListPartitionReassignments(ctx, first)
 			must(err)
 			topics, err := admin.ListTopics(ctx, topic)
 			must(err)
-			if len(moving[topic]) == 0 && slices.Equal(topics[topic].Partitions[0].Replicas, target) {
-				break
+			if partition := topics[topic].Partitions[0]; len(moving[topic]) == 0 && slices.Equal(partition.Replicas, replicas) {
+				return partition.Leader
 			}
 			time.Sleep(50 * time.Millisecond)
 		}
 	}
-	var request kadm.AlterPartitionAssignmentsReq
-	request.CancelAssign(topic, 0)
-	cancelled, err := admin.AlterPartitionAssignments(ctx, request)
+	throttle := func(operation kadm.IncrementalOp) {
+		rate := kadm.AlterConfig{Op: operation, Name: "follower.replication.throttled.rate", Value: kadm.StringPtr("1000")}
+		changed, err := admin.AlterBrokerConfigs(ctx, []kadm.AlterConfig{rate}, nodes[0])
+		must(err)
+		must(changed[0].Err)
+	}
+
+	must(alter(nodes[2:]))
+	await(nodes[2:])
+	throttle(kadm.SetConfig)
+	must(alter([]int32{nodes[2], nodes[0]}))
+	moving, err := admin.ListPartitionReassignments(ctx, first)
 	must(err)
-	check(cancelled.Error() == kerr.NoReassignmentInProgress, "a cancellation of nothing: %v", cancelled.Error())
+	check(slices.Equal(moving[topic][0].AddingReplicas, nodes[:1]), "the throttled move: %v", moving)
+	must(alter(nil))
+	await(nodes[2:])
+	check(alter(nil) == kerr.NoReassignmentInProgress, "a cancellation of nothing")
+	throttle(kadm.DeleteConfig)
+
+	// Without an election, the preferred leader would take over after 15 s.
+	must(alter(nodes))
+	check(await(nodes) == nodes[2], "the only replica leads no more")
+	elected, err := admin.ElectLeaders(ctx, kadm.ElectPreferredReplica, first)
+	must(err)
+	check(len(elected[topic]) == 1 && elected[topic][0].Err == nil, "the election: %v", elected)
+	for await(nodes) != nodes[0] {
+		time.Sleep(50 * time.Millisecond)
+	}
 }
 
 // read reads all partitions by assignment, each from an offset to its end.
