@@ -191,18 +191,22 @@ fn grow_drain_and_shrink(idle_partitions: i32) {
     assert_eq!(replicas, [even; 4], "replicas of each node");
     println!("a fourth node joined: {replicas:?} replicas after {} ms", started.elapsed().as_millis());
 
-    until("leaders on node 2", PATIENCE, || (balance(&cluster).nodes[&2].leaders > 0).then_some(()));
+    let leader = client.leader_id(TOPIC, 0);
     writer.report();
     let started = Instant::now();
-    kauri(&cluster, "node maintenance 2", 0);
+    kauri(&cluster, &format!("node maintenance {leader}"), 0);
+    until("no leader on the node in maintenance", DRAIN_MAX, || {
+        let has_moved = (0..PARTITIONS).all(|partition| client.leader_id(TOPIC, partition) != leader);
+        (has_moved && balance(&cluster).nodes[&leader].leaders == 0).then_some(())
+    });
     let drained = started.elapsed();
-    assert!(drained <= DRAIN_MAX, "node 2 led partitions for {drained:?}");
+    assert!(drained <= DRAIN_MAX, "node {leader} led partitions for {drained:?}");
     assert!(kauri(&cluster, "doctor", 0).contains("node-in-maintenance"));
-    assert!(cluster.node(2).terminate().success());
+    assert!(cluster.node(leader).terminate().success());
     let gap = writer.wait_for(RECORDS, PATIENCE).into_iter().max().unwrap_or_default();
-    cluster.node(2).start();
+    cluster.node(leader).start();
     cluster.wait_until_ready();
-    assert_eq!(balance(&cluster).nodes[&2].intent, Some(NodeIntent::Active), "a start ends the maintenance");
+    assert_eq!(balance(&cluster).nodes[&leader].intent, Some(NodeIntent::Active), "a start ends the maintenance");
     println!(
         "maintenance: no leader after {} ms; longest wait of a producer {} ms",
         drained.as_millis(),
