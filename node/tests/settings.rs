@@ -157,6 +157,25 @@ fn a_node_that_joins_derives_its_peer_address() {
     assert_eq!(place(&[(Key::PeerAdvertised, "outer:7"), (Key::PeerListen, "0.0.0.0:8")]), "0.0.0.0:8 outer:7");
 }
 
+/// A node that loses its disk gets its id back only if every build derives the same one.
+#[test]
+fn an_automatic_id_is_listed_or_derived_from_the_peer_address() {
+    let file = FILE.replace("node = 2", "node = \"auto\"");
+    let id = |flags: &[(Key, &str)]| settings(&file, &[], flags).map(|settings| settings.config.node.0);
+    assert_eq!(id(&[(Key::Listen, "three:9092")]).unwrap(), 3);
+    let join = (Key::Join, "one:9192");
+    assert_eq!(id(&[(Key::Listen, "four:9092"), join]).unwrap(), 678_925);
+    assert_eq!(
+        id(&[(Key::Listen, "0.0.0.0:1"), (Key::Advertised, "a:1"), (Key::PeerAdvertised, "four:9192"), join]).unwrap(),
+        678_925
+    );
+    assert_eq!(id(&[(Key::Listen, "five:9092"), join]).unwrap(), 648_334);
+    assert_eq!(
+        id(&[(Key::Listen, "four:9092")]).unwrap_err().to_string(),
+        "node is auto, and nodes does not list this node's peer address four:9192: add it there, or set join"
+    );
+}
+
 #[test]
 fn flags_override_the_environment_which_overrides_the_file() {
     let file = format!("rack = \"file\"\nlisten = \"127.0.0.1:1\"\nlog_level = \"error\"\n{FILE}");

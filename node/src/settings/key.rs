@@ -63,6 +63,7 @@ pub enum Key {
 pub(crate) enum Kind {
     Text,
     Number,
+    NumberOrAuto,
     Switch,
     List,
     Nodes,
@@ -199,8 +200,8 @@ impl Key {
             Self::Nodes => Kind::Nodes,
             Self::Join => Kind::List,
             Self::AutoCreateTopics | Self::Insecure | Self::AllowWithoutAcl | Self::AuditAll => Kind::Switch,
-            Self::Node
-            | Self::MaxConnectionsPerAddress
+            Self::Node => Kind::NumberOrAuto,
+            Self::MaxConnectionsPerAddress
             | Self::DefaultPartitions
             | Self::DefaultReplicationFactor
             | Self::WalFileBytes
@@ -255,6 +256,7 @@ impl Kind {
         match self {
             Self::Text => "a text",
             Self::Number => "a whole number",
+            Self::NumberOrAuto => "a whole number or \"auto\"",
             Self::Switch => "true or false",
             Self::List => "a list of texts, written [\"...\", \"...\"]",
             Self::Nodes => "a list of tables, written [[nodes]]",

@@ -9,6 +9,7 @@ mod file;
 mod key;
 mod layer;
 mod nearest;
+mod node_id;
 mod security;
 mod server;
 

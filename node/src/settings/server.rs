@@ -18,6 +18,7 @@ use slog::Level;
 use super::{
     key::Key,
     layer::{Layer, Origin},
+    node_id::{self, NodeSetting},
     security::SecuritySettings,
 };
 
@@ -75,6 +76,8 @@ pub enum SettingsError {
          that exists needs --join instead"
     )]
     NoCluster,
+    #[error("node is auto, and nodes does not list this node's peer address {address}: add it there, or set join")]
+    AutoWithoutJoin { address: Endpoint },
     #[error(
         "join: the nodes at {join} cannot reach this one at {own}; give --listen an address of this machine that they \
          reach, or set peer_listen and peer_advertised"
@@ -108,7 +111,7 @@ impl ServerSettings {
         layers.into_iter().for_each(|upper| layer.overlay(upper));
         let values = Values(layer);
 
-        let node = NodeId(values.required(Key::Node, "a number from 0 to 2147483647")?);
+        let node = values.required(Key::Node, "a number from 0 to 2147483647, or auto")?;
         let mut peers: Vec<PeerConfig> = values.all(Key::Nodes, "ID=HOST:PORT or ID=HOST:PORT/learner")?;
         let join = values.all_with(Key::Join, DIALLED, dialled)?;
         if peers.is_empty() && join.is_empty() {
@@ -125,6 +128,17 @@ impl ServerSettings {
             Some(advertised) => advertised,
             None if !can_be_dialled(&listen) => return Err(SettingsError::AdvertisedMissing { listen }),
             None => listen.clone(),
+        };
+        let node = match node {
+            NodeSetting::Id(node) => node,
+            NodeSetting::Auto => {
+                let (_, address) = values.own_peer_endpoints(&listen, &advertised)?;
+                match node_id::known_id(&data_directory, &address, &peers) {
+                    Some(node) => node,
+                    None if join.is_empty() => return Err(SettingsError::AutoWithoutJoin { address }),
+                    None => node_id::derived_id(&address),
+                }
+            }
         };
         let peer_listen = values.place_among_peers(node, &mut peers, &listen, &advertised)?;
 
@@ -257,6 +271,19 @@ impl Values {
         if !self.has(Key::Join) {
             return Err(ConfigError::SelfMissing(node).into());
         }
+        let (peer_listen, address) = self.own_peer_endpoints(listen, advertised)?;
+        peers.push(PeerConfig { node, address: address.to_string(), voter: false });
+        Ok(peer_listen)
+    }
+
+    /// Returns where the node listens for peers and where they dial it, without regard to `nodes`.
+    fn own_peer_endpoints(
+        &self,
+        listen: &Endpoint,
+        advertised: &Endpoint,
+    ) -> Result<(Endpoint, Endpoint), SettingsError> {
+        let peer_listen: Option<Endpoint> = self.optional(Key::PeerListen, ENDPOINT)?;
+        let told = self.with(Key::PeerAdvertised, DIALLED, dialled)?;
         let beside_clients = || {
             let port = listen.port.checked_add(PEER_PORT_OFFSET).filter(|_| listen.port != 0)?;
             Some(Endpoint { host: listen.host.clone(), port })
@@ -268,8 +295,7 @@ impl Values {
         if !can_be_dialled(&address) {
             return Err(missing(Key::PeerAdvertised));
         }
-        peers.push(PeerConfig { node, address: address.to_string(), voter: false });
-        Ok(peer_listen)
+        Ok((peer_listen, address))
     }
 
     /// Whether peers can dial each node where it is said to be, and find that node there and no other.

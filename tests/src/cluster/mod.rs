@@ -87,14 +87,19 @@ impl Cluster {
     }
 
     pub fn join_unchecked(&mut self, configuration: &str) {
+        self.configure_joining(configuration).start();
+    }
+
+    /// Adds a node like [`Self::join`], and does not start it.
+    pub fn configure_joining(&mut self, configuration: &str) -> &mut Node {
         let (id, ports) = (self.nodes.last().expect("a cluster has nodes").id + 1, free_ports(2));
         let (join, own) = (&self.nodes[0].peer_address, ports[1]);
         let configuration = format!("join = [\"{join}\"]\npeer_listen = \"127.0.0.1:{own}\"\n{configuration}");
         let mut node =
             Node::configure(self.directory(), id, ports[0], &[], &Setup { configuration, ..Setup::default() });
         node.peer_address = format!("127.0.0.1:{own}");
-        node.start();
         self.nodes.push(node);
+        self.node(id)
     }
 
     /// On ports that are proposed anew for each attempt: those of clients first, then those of peers.

@@ -20,7 +20,7 @@ pub struct Node {
     /// Where clients reach it.
     pub address: String,
     /// Where peers reach it.
-    pub(super) peer_address: String,
+    pub peer_address: String,
     /// Where it tells how it is, by HTTP: its port for clients on another address of this machine.
     pub metrics: String,
     pub data_directory: PathBuf,

@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     process::{Child, Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -16,7 +17,7 @@ use super::{
     Extent,
     feed::{runtime, sdk_client},
     metrics,
-    wipe::verify_log,
+    wipe::{in_sync, verify_log},
     writer::Writer,
 };
 use crate::{
@@ -36,6 +37,7 @@ const SAMPLE_SECONDS: &str = "10";
 pub(super) fn run(extent: Extent) {
     grow_drain_and_shrink(if extent == Extent::Full { 296 } else { 12 });
     one_to_three_to_one();
+    join_with_automatic_ids();
     join_with_a_cluster_key();
     upgrade_and_replace();
     spread_traffic();
@@ -260,6 +262,48 @@ fn one_to_three_to_one() {
     // Only now: a client that loses all connections goes back to its bootstrap address, and the writer's is that of node 1.
     cluster.node(3).start();
     kauri(&cluster, &format!("bench produce --topic {TOPIC} --records {RECORDS}"), 0);
+}
+
+/// Three nodes start together with `--node auto`. The harness keeps calling them 4, 5 and 6.
+fn join_with_automatic_ids() {
+    const AUTO: [&str; 2] = ["--node", "auto"];
+    let mut cluster = Cluster::start(3);
+    kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
+    let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
+    writer.wait_for(RECORDS, PATIENCE);
+    (4..=6).for_each(|_| cluster.configure_joining("").start_with(&AUTO));
+    let settled_ids = |cluster: &mut Cluster| -> Vec<i32> {
+        cluster.wait_until_ready();
+        kauri(cluster, "balance --watch", 0);
+        let nodes = balance(cluster).nodes;
+        assert!(nodes.values().all(|node| node.replicas == 2 && node.down_for.is_none()), "{nodes:?}");
+        nodes.into_keys().collect()
+    };
+    let ids = settled_ids(&mut cluster);
+    assert_eq!(ids.len(), 6);
+
+    // Node 1 and node 4 lose their disks, one after the other. Node 5 gets another peer address.
+    for id in [1, 4] {
+        cluster.node(id).kill();
+        fs::remove_dir_all(&cluster.node(id).data_directory).expect("a data directory can be removed");
+        let peer_address = cluster.node(id).peer_address.clone();
+        cluster.node(id).start_with(&[&AUTO[..], &["--peer-listen", &peer_address]].concat());
+        assert_eq!(settled_ids(&mut cluster), ids, "node {id} is the same node with a new disk");
+        let address = &cluster.node(id).address;
+        until("all replicas in sync", PATIENCE, || {
+            (ids.iter().map(|id| in_sync(address, TOPIC, *id)).sum::<usize>() == 12).then_some(())
+        });
+        writer.wait_for(RECORDS, PATIENCE);
+    }
+    assert!(cluster.node(5).terminate().success());
+    let elsewhere = format!("127.0.0.1:{}", cluster::free_ports(1)[0]);
+    cluster.node(5).start_with(&[&AUTO[..], &["--peer-listen", &elsewhere]].concat());
+    assert_eq!(settled_ids(&mut cluster), ids, "the data directory keeps its id");
+
+    kauri(&cluster, "node remove 1 2 3", 0);
+    (1..=3).for_each(|id| await_end(&mut cluster, id));
+    println!("nodes {:?} joined together with automatic ids, kept them, and took over", &ids[3..]);
+    verify(&mut cluster, writer);
 }
 
 fn join_with_a_cluster_key() {

@@ -1,0 +1,47 @@
+//! The setting `node`: an id, or `auto`.
+//!
+//! Invariant: `auto` gives the same id at every start, also with an empty directory at the same peer address. It asks no
+//! other node, so nodes that start together need no coordination. The controller refuses an id that is taken.
+
+use std::{fs, ops::Range, path::Path};
+
+use kauri_core::{
+    config::{Endpoint, PeerConfig},
+    ids::NodeId,
+    io::FileName,
+    log::identity::Identity,
+};
+use ring::digest::{SHA256, digest};
+
+use super::server::Parse;
+
+/// Six digits: above the ids that operators choose, and short enough to type.
+const DERIVED_IDS: Range<i32> = 100_000..1_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NodeSetting {
+    Id(NodeId),
+    Auto,
+}
+
+impl Parse for NodeSetting {
+    fn parse(text: &str) -> Option<Self> {
+        if text == "auto" { Some(Self::Auto) } else { text.parse().ok().map(|id| Self::Id(NodeId(id))) }
+    }
+}
+
+/// The id that the data directory has, or else the id that `peers` lists for this peer address.
+pub(super) fn known_id(data_directory: &Path, address: &Endpoint, peers: &[PeerConfig]) -> Option<NodeId> {
+    // The broker reads the file again, and refuses to start if it is damaged or names another node.
+    let bytes = fs::read(data_directory.join(FileName::Identity.path())).unwrap_or_default();
+    let stored = Identity::decode(&bytes.into()).ok().map(|identity| identity.node);
+    stored.or_else(|| peers.iter().find(|peer| peer.address == address.to_string()).map(|peer| peer.node))
+}
+
+/// The id of a new node with this peer address. FNV gave numbered host names five times as many collisions.
+pub(super) fn derived_id(address: &Endpoint) -> NodeId {
+    let hash = digest(&SHA256, address.to_string().as_bytes());
+    let hash = u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
+    let offset = hash % u64::from(DERIVED_IDS.end.abs_diff(DERIVED_IDS.start));
+    NodeId(DERIVED_IDS.start + i32::try_from(offset).expect("the range holds it"))
+}
