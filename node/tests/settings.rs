@@ -160,7 +160,8 @@ fn a_node_that_joins_derives_its_peer_address() {
 /// A node that loses its disk gets its id back only if every build derives the same one.
 #[test]
 fn an_automatic_id_is_listed_or_derived_from_the_peer_address() {
-    let file = FILE.replace("node = 2", "node = \"auto\"");
+    let empty = tempfile::tempdir().unwrap();
+    let file = FILE.replace("node = 2", "node = \"auto\"").replace("/var/lib/kauri", empty.path().to_str().unwrap());
     let id = |flags: &[(Key, &str)]| settings(&file, &[], flags).map(|settings| settings.config.node.0);
     assert_eq!(id(&[(Key::Listen, "three:9092")]).unwrap(), 3);
     let join = (Key::Join, "one:9192");
@@ -172,7 +173,7 @@ fn an_automatic_id_is_listed_or_derived_from_the_peer_address() {
     assert_eq!(id(&[(Key::Listen, "five:9092"), join]).unwrap(), 648_334);
     assert_eq!(
         id(&[(Key::Listen, "four:9092")]).unwrap_err().to_string(),
-        "node is auto, and nodes does not list this node's peer address four:9192: add it there, or set join"
+        "node = \"auto\": [[nodes]] does not list this node's peer address four:9192; add it there, or set join"
     );
 }
 

@@ -76,7 +76,7 @@ pub enum SettingsError {
          that exists needs --join instead"
     )]
     NoCluster,
-    #[error("node is auto, and nodes does not list this node's peer address {address}: add it there, or set join")]
+    #[error("node = \"auto\": [[nodes]] does not list this node's peer address {address}; add it there, or set join")]
     AutoWithoutJoin { address: Endpoint },
     #[error(
         "join: the nodes at {join} cannot reach this one at {own}; give --listen an address of this machine that they \
