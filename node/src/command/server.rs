@@ -31,7 +31,7 @@ use crate::{
                         kauri server --config /etc/kauri.toml\n  \
                         kauri server --config /etc/kauri.toml --check-config\n  \
                         kauri server --node 1 --nodes 1=127.0.0.1:9192 --data-dir /var/lib/kauri\n  \
-                        kauri server --node auto --data-dir /var/lib/kauri --listen four:9092 --join one:9192 --cluster-key cluster.key")]
+                        kauri server --node 4 --data-dir /var/lib/kauri --listen four:9092 --join one:9192 --cluster-key cluster.key")]
 pub(super) struct Server {
     /// The configuration file (TOML)
     #[arg(long, value_name = "FILE")]

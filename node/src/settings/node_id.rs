@@ -1,7 +1,7 @@
 //! The setting `node`: an id, or `auto`.
 //!
-//! Invariant: `auto` gives the same id at every start, also with an empty directory at the same peer address. It asks no
-//! other node, so nodes that start together need no coordination. The controller refuses an id that is taken.
+//! Invariant: a data directory keeps its id, and every build derives the same id from a peer address. Does not contact the
+//! cluster, so it does not know whether a derived id is taken.
 
 use std::{fs, ops::Range, path::Path};
 
@@ -38,7 +38,7 @@ pub(super) fn known_id(data_directory: &Path, address: &Endpoint, peers: &[PeerC
     stored.or_else(|| peers.iter().find(|peer| peer.address == address.to_string()).map(|peer| peer.node))
 }
 
-/// The id of a new node with this peer address. FNV gave numbered host names five times as many collisions.
+/// The id of a new node with this peer address. Uses SHA-256, because `codec::hash` collides often on numbered host names.
 pub(super) fn derived_id(address: &Endpoint) -> NodeId {
     let hash = digest(&SHA256, address.to_string().as_bytes());
     let hash = u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
