@@ -144,6 +144,8 @@ kinds! {
     Balanced = "balanced",
     /// It did so for traffic.
     TrafficBalanced = "traffic_balanced",
+    /// A partition has regained a replica that a removal took.
+    FactorRestored = "factor_restored",
     /// A node was cordoned.
     Cordoned = "cordoned",
     /// The maintenance of a node began.

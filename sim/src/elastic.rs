@@ -260,6 +260,7 @@ fn count_changes(old: &MetadataImage, new: &MetadataImage, bites: &mut Bites) {
             bites.add(match moving.cause {
                 MoveCause::Operator => Bite::Reassigned,
                 MoveCause::Cancellation => Bite::Cancelled,
+                MoveCause::Restore => Bite::FactorRestored,
                 _ => Bite::Balanced,
             });
         }

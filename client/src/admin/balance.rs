@@ -96,7 +96,7 @@ pub struct Move {
     pub from: Vec<i32>,
     /// If no move can be planned: the nodes that can stay.
     pub to: Vec<i32>,
-    /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
+    /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
     pub cause: String,
     /// `None`: it has not started.
     pub running_for: Option<Duration>,

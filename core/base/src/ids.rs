@@ -77,8 +77,10 @@ impl FeatureLevel {
     pub const OWNERS: Self = Self(3);
     /// Nodes report their traffic, and partitions move for it.
     pub const TRAFFIC: Self = Self(4);
+    /// A maintenance keeps a cordon or a removal, and a partition regains the replicas that a removal took.
+    pub const INTENTS: Self = Self(5);
     /// The highest level that this build reads and writes.
-    pub const NEWEST: Self = Self::TRAFFIC;
+    pub const NEWEST: Self = Self::INTENTS;
 
     /// The level with this number, if this build supports it.
     pub fn supported(number: u8) -> Option<Self> {

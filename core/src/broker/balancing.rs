@@ -278,7 +278,11 @@ impl Broker {
 
     fn next_moves(&mut self, now: Now) -> Option<MetadataCommand> {
         let is_shrinking = self.image.staying_nodes().count() < self.image.nodes().len();
-        if self.config.balance != BalanceMode::Auto && !is_shrinking && self.balancing.moving.is_empty() {
+        if self.config.balance != BalanceMode::Auto
+            && !is_shrinking
+            && self.balancing.moving.is_empty()
+            && !self.image.partitions().any(Partition::is_lowered)
+        {
             self.balancing.has_work = false;
             return None;
         }

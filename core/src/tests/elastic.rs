@@ -263,6 +263,22 @@ fn an_undone_removal_restores_the_voters() {
 }
 
 #[test]
+fn an_undone_removal_restores_the_replicas_also_after_a_restart() {
+    let mut world = World::unbalanced(3);
+    world.create_topic(3);
+    world.append("a");
+    world.set_intent(&[2, 3], NodeIntent::Leaving);
+    world.catch("replicas are dropped", |world| world.image().partition_of_group(GROUP).unwrap().replicas.len() == 1);
+    world.set_intent(&[2], NodeIntent::Active);
+    world.run_until_removed(&[3]);
+    world.run_until_on(&[1, 2]);
+    world.restart_running();
+    world.join(NodeId(4));
+    world.run_until_on(&[1, 2, 4]);
+    assert_eq!(world.read_all(), ["a"]);
+}
+
+#[test]
 fn the_node_that_formed_a_cluster_alone_returns_to_it_with_an_empty_disk() {
     let mut world = World::formed_with(1, |config| config.formation_delay = crate::limits::FORMATION_DELAY);
     world.create_topic(-1);

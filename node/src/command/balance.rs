@@ -2,7 +2,7 @@
 
 use clap::Args;
 use kauri_client::admin::{Balance, ConfigResource, NodeIntent, Operations};
-use kauri_core::config::BalanceMode;
+use kauri_core::{config::BalanceMode, metadata::MoveCause};
 use tokio::time::sleep;
 
 use super::{
@@ -89,7 +89,7 @@ impl BalanceCommand {
 /// Whether the cluster has something to do without a further command.
 fn is_busy(balance: &Balance) -> bool {
     let is_auto = balance.mode == BalanceMode::Auto.name();
-    balance.moves.iter().any(|it| is_auto || it.running_for.is_some())
+    balance.moves.iter().any(|it| is_auto || it.running_for.is_some() || it.cause == MoveCause::Restore.name())
         || balance.nodes.values().any(|node| node.intent == Some(NodeIntent::Leaving))
 }
 
@@ -103,10 +103,10 @@ fn text(balance: &Balance, rows: usize) -> String {
     }
     match balance.mode.parse() {
         Ok(BalanceMode::Suggest) => {
-            lines.push("  only removals start; `kauri balance --mode auto` starts all".to_owned());
+            lines.push("  only removals and restores start; `kauri balance --mode auto` starts all".to_owned());
         }
         Ok(BalanceMode::Off) => {
-            lines.push("  only removals are planned; `kauri balance --mode suggest` plans all".to_owned());
+            lines.push("  only removals and restores are planned; `kauri balance --mode suggest` plans all".to_owned());
         }
         Ok(BalanceMode::Auto) | Err(_) => {}
     }

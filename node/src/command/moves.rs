@@ -114,6 +114,7 @@ fn reason(cause: &str) -> &str {
     match cause {
         "repair" => "a node is down for too long",
         "removal" => "a node leaves",
+        "restore" => "a removal took a replica",
         "operator" => "an operator asked for it",
         "cancellation" => "its move was cancelled",
         "factor" => "it follows the default replication factor",

@@ -2,7 +2,8 @@
 //!
 //! Nothing is marked as moving, and every node is active. Each group has exactly the replicas of its target, and all of them
 //! know that membership. No node has a replica or a file of a partition that is not on it. The voters of the metadata group
-//! are the chosen ones. With `balance = auto` a partition that no operator placed is in as many racks as it can be.
+//! are the chosen ones. A partition has the replicas again that a removal took, as far as there are nodes. With
+//! `balance = auto` a partition that no operator placed is in as many racks as it can be.
 
 use std::collections::BTreeSet;
 
@@ -51,6 +52,13 @@ fn check_targets(image: &MetadataImage, is_balanced: bool) -> Result<(), String>
     let chosen = choose_voters(image, |_| false);
     if voters != chosen {
         return Err(format!("the voters of the metadata group are {voters:?}, and should be {chosen:?}"));
+    }
+    if let Some(it) = image.partitions().find(|it| it.is_lowered() && it.replicas.len() < image.nodes().len()) {
+        return Err(format!(
+            "group {} still lacks a replica that a removal took, and is on {:?}",
+            it.group,
+            it.nodes()
+        ));
     }
     let racks = |nodes: &mut dyn Iterator<Item = &Node>| nodes.filter_map(Node::rack).collect::<BTreeSet<_>>().len();
     for partition in image.partitions().filter(|partition| is_balanced && !partition.is_pinned) {

@@ -415,6 +415,7 @@ fn every_kind_of_fault_bites_in_some_seed() {
         Bite::Unpinned,
         Bite::Balanced,
         Bite::TrafficBalanced,
+        Bite::FactorRestored,
         Bite::Cordoned,
         Bite::Maintenance,
         Bite::Leaving,

@@ -30,6 +30,9 @@ pub struct Partition {
     pub moved_for_disk: Option<Wall>,
     /// When the balancer last moved it for traffic, and the node that this relieved.
     pub moved_for_traffic: Option<(Wall, NodeId)>,
+    /// Its replication factor before a removal of nodes lowered it. It counts until an operator sets another one. From
+    /// [`kauri_base::ids::FeatureLevel::INTENTS`] on.
+    pub factor_before_removal: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,10 +75,12 @@ pub enum MoveCause {
     Leaders = 8,
     /// A node has much more traffic than others. From [`kauri_base::ids::FeatureLevel::TRAFFIC`] on.
     Traffic = 9,
+    /// It regains replicas that a removal took. From [`kauri_base::ids::FeatureLevel::INTENTS`] on.
+    Restore = 10,
 }
 
 impl MoveCause {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Repair,
         Self::Removal,
         Self::Operator,
@@ -86,6 +91,7 @@ impl MoveCause {
         Self::Replicas,
         Self::Leaders,
         Self::Traffic,
+        Self::Restore,
     ];
 
     /// Whether the move does not wait for moves with other causes.
@@ -105,6 +111,7 @@ impl MoveCause {
             Self::Replicas => "replicas",
             Self::Leaders => "leaders",
             Self::Traffic => "traffic",
+            Self::Restore => "restore",
         }
     }
 
@@ -129,7 +136,13 @@ impl Partition {
             is_pinned,
             moved_for_disk,
             moved_for_traffic,
+            factor_before_removal: None,
         }
+    }
+
+    /// Whether the target lacks replicas that a removal of nodes took.
+    pub fn is_lowered(&self) -> bool {
+        self.factor_before_removal.is_some_and(|factor| self.replicas.len() < factor.into())
     }
 
     /// The replicas that the group was created with: they, and nobody else, start with that membership.
@@ -217,8 +230,12 @@ impl Partition {
         out.put_u64(self.assignment.0);
         out.put_u64(self.settled.0);
         out.put_bool(self.is_pinned);
-        // No state below the feature level of traffic has the second bit.
-        out.put_u8(u8::from(self.moved_for_disk.is_some()) | u8::from(self.moved_for_traffic.is_some()) << 1);
+        // A state has the second and the third bit only from the feature levels of their fields on.
+        out.put_u8(
+            u8::from(self.moved_for_disk.is_some())
+                | u8::from(self.moved_for_traffic.is_some()) << 1
+                | u8::from(self.factor_before_removal.is_some()) << 2,
+        );
         if let Some(at) = self.moved_for_disk {
             out.put_i64(at.0);
         }
@@ -226,6 +243,7 @@ impl Partition {
             out.put_i64(at.0);
             out.put_i32(node.0);
         }
+        out.extend(self.factor_before_removal);
         out.put_bool(self.moving.is_some());
         if let Some(moving) = &self.moving {
             out.put_u8(moving.cause as u8);
@@ -244,7 +262,7 @@ impl Partition {
         }
         let (assignment, settled) = (AssignmentNumber(from.u64()?), AssignmentNumber(from.u64()?));
         let (is_pinned, moved_for) = (from.bool()?, from.u8()?);
-        if moved_for > 0b11 {
+        if moved_for > 0b111 {
             return Err(CodecError::Value("the last moves of a partition"));
         }
         Ok(Self {
@@ -253,6 +271,7 @@ impl Partition {
             is_pinned,
             moved_for_disk: if moved_for & 1 != 0 { Some(Wall(from.i64()?)) } else { None },
             moved_for_traffic: if moved_for & 2 != 0 { Some((Wall(from.i64()?), NodeId(from.i32()?))) } else { None },
+            factor_before_removal: if moved_for & 4 != 0 { Some(from.u8()?) } else { None },
             moving: if from.bool()? {
                 Some(Box::new(Move {
                     cause: MoveCause::decode(from)?,

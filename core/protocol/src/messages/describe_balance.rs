@@ -71,7 +71,7 @@ structure! {
         from: Vec<i32> [0..],
         /// If no move can be planned: the nodes that can stay.
         to: Vec<i32> [0..],
-        /// `repair`, `removal`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
+        /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
         cause: Str [0..],
         /// -1 if it has not started.
         running_ms: i64 [0..] = -1,

@@ -37,6 +37,7 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
         evacuate(draft, MoveCause::Repair, |id, intent| intent != NodeIntent::Maintenance && is_dead(id, intent));
     }
     evacuate(draft, MoveCause::Removal, |_, intent| intent == NodeIntent::Leaving);
+    (0..draft.partitions.len()).for_each(|number| restore_factor(draft, number));
     if !is_on {
         return;
     }
@@ -102,6 +103,22 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(kauri_base
                 draft.block(number, from, if has_nodes { Obstacle::NoRoom } else { Obstacle::NoNode });
             }
         }
+    }
+}
+
+/// Gives a partition the replicas back that a removal took: after the removal was undone, or after other nodes have joined.
+fn restore_factor(draft: &mut Draft<'_>, number: usize) {
+    let partition = draft.partitions[number].partition;
+    let is_other_move = partition.moving.as_ref().is_some_and(|moving| moving.cause != MoveCause::Removal);
+    let factor = partition.factor_before_removal.filter(|_| !is_other_move).map_or(0, usize::from);
+    while draft.partitions[number].slots.len() < factor {
+        let slots = &draft.partitions[number].slots;
+        // A replica that the move under way has not dropped yet needs no copy and no leader.
+        let stays = |slot: &Slot| draft.nodes[*slot].node.intent != NodeIntent::Leaving && !slots.contains(slot);
+        let kept = partition.moving.iter().flat_map(|moving| draft.slots(&moving.from)).find(stays);
+        let new = || best_slot(draft, number, None, |_| (draft.facts.has_leader)(partition.group));
+        let Some(to) = kept.or_else(new) else { return };
+        draft.assign(number, slots.iter().copied().chain([to]).collect(), MoveCause::Restore);
     }
 }
 

@@ -208,7 +208,7 @@ impl Plan {
         let mut next = Vec::new();
         for planned in &self.moves {
             let PlannedMove { group, ref to, cause } = *planned;
-            let is_required = matches!(cause, MoveCause::Removal | MoveCause::Cancellation);
+            let is_required = matches!(cause, MoveCause::Removal | MoveCause::Restore | MoveCause::Cancellation);
             if facts.mode != BalanceMode::Auto && !is_required || next.len() == REASSIGNMENTS_MAX {
                 continue;
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{AssignmentNumber, GroupId, ImageVersion, NodeId},
+    ids::{AssignmentNumber, FeatureLevel, GroupId, ImageVersion, NodeId},
     limits::REPLICAS_MAX,
     time::Wall,
 };
@@ -135,6 +135,13 @@ impl Reassignment {
             partition.moved_for_traffic = relieved.map(|node| (at, *node));
         }
         let changes_factor = cause == MoveCause::Operator && nodes.len() != before.len();
+        if changes_factor {
+            partition.factor_before_removal = None;
+        }
+        if cause == MoveCause::Removal && nodes.len() < before.len() && state.image.level >= FeatureLevel::INTENTS {
+            let factor = u8::try_from(before.len()).expect("a partition has few replicas");
+            partition.factor_before_removal = partition.factor_before_removal.max(Some(factor));
+        }
         if nodes.len() != before.len() || nodes.iter().any(|node| !before.contains(node)) {
             let new = || Box::new(Move { cause, from: before, was_pinned, leaving: Vec::new(), since: at });
             partition.moving.get_or_insert_with(new).cause = cause;

@@ -238,6 +238,39 @@ fn a_partition_loses_replicas_only_with_consent() {
 }
 
 #[test]
+fn a_partition_regains_the_replicas_that_a_removal_took() {
+    let factors = |cluster: &Cluster| cluster.image().partitions().map(|it| it.replicas.len()).collect::<Vec<_>>();
+    for mode in [BalanceMode::Auto, BalanceMode::Off] {
+        let mut cluster = Cluster::new(&[""; 3]);
+        cluster.mode = mode;
+        cluster.create(&Demand::numbers(1, 3));
+        cluster.create(&Demand::assigned([&[3, 2, 1][..]]));
+        cluster.create(&Demand::assigned([&[1, 2][..]]));
+
+        cluster.set_intent(&[2, 3], NodeIntent::Leaving, true).unwrap();
+        cluster.start_moves();
+        assert_eq!(factors(&cluster), [1, 1, 1]);
+        cluster.set_intent(&[2, 3], NodeIntent::Active, false).unwrap();
+        cluster.settle();
+        assert_eq!((factors(&cluster), cluster.copies), (vec![3, 3, 2], 0), "no replica was dropped yet");
+
+        cluster.set_intent(&[2, 3], NodeIntent::Leaving, true).unwrap();
+        cluster.settle();
+        cluster.set_intent(&[2], NodeIntent::Active, false).unwrap();
+        cluster.settle();
+        assert_eq!(factors(&cluster), [2, 2, 2]);
+
+        let group = cluster.image().topic_by_name("t2").unwrap().partitions[0].group;
+        let change = Change::To(ids(&[1]), MoveCause::Operator);
+        let partitions = vec![Reassignment { group, change, planned_from: None }];
+        cluster.apply(MetadataCommand::Reassign(Reassign { at: cluster.now, partitions })).unwrap();
+        cluster.join("");
+        cluster.settle();
+        assert_eq!(factors(&cluster), [3, 1, 2], "the operator's factor counts");
+    }
+}
+
+#[test]
 fn only_topics_without_a_factor_grow_and_pinned_ones_stay() {
     let mut cluster = Cluster::new(&[""]);
     for demand in [Demand::default_factor(3, 1), Demand::numbers(3, 1), Demand::assigned([&[1][..], &[1], &[1]])] {
