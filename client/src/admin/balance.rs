@@ -20,12 +20,12 @@ use kauri_protocol::{
 use super::{Admin, AdminAnswer, AdminError, OperationId, Task, security::AnyBroker};
 use crate::io::Now;
 
-/// What an operator wants of a node. Only an active node gets new replicas.
+/// What an operator wants of a node. Only an active node gets new replicas, and only [`Self::Active`] ends a cordon or a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeIntent {
     Active,
     Cordoned,
-    /// It hands its leaderships over, and is not replaced while it is down. Its next start makes it active.
+    /// It hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
     Maintenance,
     /// Its replicas move to other nodes. Then it is removed, and its process ends.
     Leaving,
@@ -64,6 +64,8 @@ pub struct Balance {
 pub struct NodeStatus {
     /// `None`: one that this client does not know.
     pub intent: Option<NodeIntent>,
+    /// Also true for a node in maintenance whose `intent` is to be cordoned or to leave.
+    pub is_in_maintenance: bool,
     /// See [`NodeChange::successor`].
     pub successor: Option<i32>,
     /// `None` while it is up. A new controller counts from its election.
@@ -260,8 +262,10 @@ impl DescribeBalance {
 
 fn node_status(node: &BalanceNode) -> NodeStatus {
     let intents = [NodeIntent::Active, NodeIntent::Cordoned, NodeIntent::Maintenance, NodeIntent::Leaving];
+    let intent = intents.into_iter().find(|intent| intent.name() == &*node.intent);
     NodeStatus {
-        intent: intents.into_iter().find(|intent| intent.name() == &*node.intent),
+        intent,
+        is_in_maintenance: intent == Some(NodeIntent::Maintenance) || node.is_also_in_maintenance,
         down_for: (!node.is_up).then(|| Duration::from_millis(unsigned(node.down_ms))),
         successor: Some(node.successor_id).filter(|successor| *successor >= 0),
         is_voter: node.is_voter,

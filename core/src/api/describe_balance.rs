@@ -76,6 +76,7 @@ fn describe_node(image: &MetadataImage, status: &NodeStatus, sole: &BTreeMap<Nod
     BalanceNode {
         node_id: status.node.0,
         intent: Str::from_static(status.intent.name()),
+        is_also_in_maintenance: image.node(status.node).is_some_and(|node| node.is_also_in_maintenance),
         is_up: status.is_up,
         down_ms: signed(status.down_for.as_millis()),
         is_voter: status.is_voter,

@@ -9,7 +9,7 @@ use crate::{
     command::StateMachine,
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
     limits::{self, PEER_GROUP_WINDOW_BYTES, PREFERRED_LEADER_AFTER_MAX},
-    metadata::{MetadataCommand, NodeIntent, commands::FormCluster, state::MetadataIntent},
+    metadata::{MetadataCommand, commands::FormCluster, state::MetadataIntent},
     replication::{
         group::{ReplicaProgress, ReplicationState},
         peer::Peers,
@@ -89,7 +89,7 @@ impl Broker {
 
     /// Nodes that are not handed a leadership: their disks are full, or they are in maintenance.
     pub(super) fn unfit_leaders(&self) -> BTreeSet<NodeId> {
-        let resting = self.image.nodes().filter(|node| node.intent == NodeIntent::Maintenance);
+        let resting = self.image.nodes().filter(|node| node.is_in_maintenance());
         resting.map(|node| node.id).chain(self.full_nodes()).collect()
     }
 

@@ -10,7 +10,7 @@ use crate::{
     ids::{CheckpointNumber, GroupId, NodeId},
     io::Exit,
     limits::ELECTION_TICKS,
-    metadata::NodeIntent,
+    metadata::Node,
     replication::group::ReplicaProgress,
     time::{Monotonic, Now},
 };
@@ -70,7 +70,7 @@ impl Broker {
 
     /// Called periodically. A node in maintenance leads only what no other node can lead.
     pub(super) fn hand_over_for_maintenance(&mut self) {
-        if self.image.node(self.config.node).is_some_and(|node| node.intent == NodeIntent::Maintenance) {
+        if self.image.node(self.config.node).is_some_and(Node::is_in_maintenance) {
             // An offer that was not taken is made again. A transfer under way lasts an election timeout at most.
             if self.schedule.ticks().is_multiple_of(2 * ELECTION_TICKS as u64) {
                 self.replicas.values_mut().for_each(|replica| replica.handing_over = false);

@@ -11,7 +11,7 @@ use crate::{
     io::Exit,
     metadata::{
         MetadataCommand, MetadataImage, MoveCause, NodeIntent,
-        commands::{Change, Reassign, Reassignment, SetNodeIntent},
+        commands::{Change, Reassign, Reassignment, SetNodeIntent, SetSuccessor},
     },
     shard::Shard,
 };
@@ -310,4 +310,33 @@ fn a_node_in_maintenance_leads_nothing_until_its_next_start() {
     world.kill(leader);
     world.start(leader);
     world.run_until("it leads again", |world| world.leader(GROUP) == Some(leader));
+}
+
+#[test]
+fn a_maintenance_keeps_a_cordon_a_removal_and_a_successor() {
+    use NodeIntent::{Active, Cordoned, Leaving, Maintenance};
+    let mut world = World::unbalanced(4);
+    let leader = world.create_topic(3);
+    let spare = (1..=4).find(|node| !world.hosts(GROUP).contains(&NodeId(*node))).unwrap();
+    // The removal then cannot end.
+    world.set_intent(&[spare], Cordoned);
+    let intents = |world: &World| world.image().node(leader).map(|node| (node.intent, node.is_in_maintenance()));
+    for (commands, kept) in [
+        (&[Cordoned, Maintenance][..], Cordoned),
+        (&[Active, Maintenance, Cordoned], Cordoned),
+        (&[Leaving, Maintenance, Cordoned], Leaving),
+    ] {
+        commands.iter().for_each(|intent| world.set_intent(&[leader.0], *intent));
+        world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|node| node != leader));
+        assert_eq!(intents(&world), Some((kept, true)));
+        world.kill(leader);
+        world.start(leader);
+        world.run_until("it leads again", |world| world.leader(GROUP) == Some(leader));
+        assert_eq!(intents(&world), Some((kept, false)));
+    }
+    world.set_intent(&[leader.0], Active);
+    world.command(MetadataCommand::SetSuccessor(SetSuccessor { node: leader, successor: NodeId(7) }));
+    world.set_intent(&[leader.0], Maintenance);
+    world.join(NodeId(7));
+    world.run_until_removed(&[leader.0]);
 }

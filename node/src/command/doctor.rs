@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations, PartitionDescription};
+use kauri_client::admin::{AdminError, Balance, Operations, PartitionDescription};
 use kauri_protocol::error::ErrorCode;
 use serde_json::{Value, json};
 
@@ -327,7 +327,7 @@ impl Seen {
         }
         for (&node, status) in &balance.nodes {
             let down = status.down_for.filter(|time| *time >= LONG_DOWN).map(|time| Cause::NodeDown { node, time });
-            let drained = (status.intent == Some(NodeIntent::Maintenance)).then_some(Cause::InMaintenance { node });
+            let drained = status.is_in_maintenance.then_some(Cause::InMaintenance { node });
             findings.extend(down.into_iter().chain(drained).map(|cause| (cause, Vec::new())));
         }
         if let Some(time) = balance.upgraded_for.filter(|time| *time >= LONG_UNFINALIZED) {

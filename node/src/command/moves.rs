@@ -35,8 +35,7 @@ pub(super) fn nodes_table(balance: &Balance) -> String {
         [
             id.to_string(),
             node.down_for.map_or_else(|| "up".to_owned(), |time| format!("down for {}", span(time))),
-            node.successor
-                .map_or_else(|| intent(node).to_owned(), |next| format!("{}, successor {next}", intent(node))),
+            intents(node),
             metadata.to_owned(),
             node.replicas.to_string(),
             node.leaders.to_string(),
@@ -102,6 +101,14 @@ fn intent(node: &NodeStatus) -> &'static str {
     node.intent.map_or("unknown", NodeIntent::name)
 }
 
+/// Such as "leaving, maintenance, successor 7".
+fn intents(node: &NodeStatus) -> String {
+    let is_also_in_maintenance = node.is_in_maintenance && node.intent != Some(NodeIntent::Maintenance);
+    let maintenance = if is_also_in_maintenance { ", maintenance" } else { "" };
+    let successor = node.successor.map(|next| format!(", successor {next}")).unwrap_or_default();
+    format!("{}{maintenance}{successor}", intent(node))
+}
+
 fn state(it: &Move) -> &'static str {
     match (&it.obstacle, it.running_for) {
         (Some(_), _) => "blocked",
@@ -134,6 +141,7 @@ pub(super) fn nodes_json(balance: &Balance) -> Value {
             "up": node.down_for.is_none(),
             "down_seconds": node.down_for.map(|time| time.as_secs()),
             "intent": intent(node),
+            "in_maintenance": node.is_in_maintenance,
             "successor": node.successor,
             "controller": *id == balance.controller,
             "voter": node.is_voter,

@@ -30,6 +30,8 @@ pub struct Node {
     /// Whether the metadata group believes that the node runs.
     pub up: bool,
     pub intent: NodeIntent,
+    /// It is cordoned or leaving, and in maintenance as well. From [`FeatureLevel::INTENTS`] on.
+    pub is_also_in_maintenance: bool,
     /// The node that gets its replicas when it leaves; perhaps no member yet. From [`FeatureLevel::SUCCESSORS`] on.
     pub successor: Option<NodeId>,
 }
@@ -39,7 +41,7 @@ pub struct Node {
 pub enum NodeIntent {
     Active = 0,
     Cordoned = 1,
-    /// It hands its leaderships over, and is not replaced while it is down. Its next start makes it active.
+    /// It hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
     Maintenance = 2,
     /// Its replicas and its vote move to other nodes. Then the controller removes it.
     Leaving = 3,
@@ -157,8 +159,26 @@ impl Node {
             registration: None,
             up: false,
             intent: NodeIntent::Active,
+            is_also_in_maintenance: false,
             successor: None,
         }
+    }
+
+    /// From [`FeatureLevel::INTENTS`] on, only [`NodeIntent::Active`] ends another intent. Before, each replaces the last one.
+    pub(super) fn add_intent(&mut self, new: NodeIntent, level: FeatureLevel) {
+        use NodeIntent::{Active, Cordoned, Leaving, Maintenance};
+        if new == Active || level < FeatureLevel::INTENTS {
+            (self.intent, self.is_also_in_maintenance, self.successor) = (new, false, None);
+            return;
+        }
+        let is_in_maintenance = self.is_in_maintenance() || new == Maintenance;
+        self.intent = [Leaving, Cordoned].into_iter().find(|it| [self.intent, new].contains(it)).unwrap_or(new);
+        self.is_also_in_maintenance = is_in_maintenance && self.intent != Maintenance;
+    }
+
+    /// See [`NodeIntent::Maintenance`].
+    pub fn is_in_maintenance(&self) -> bool {
+        self.intent == NodeIntent::Maintenance || self.is_also_in_maintenance
     }
 
     /// A new start ends a maintenance. The node gets its leaderships back when its replicas have caught up.
@@ -167,6 +187,7 @@ impl Node {
         if is_restart && self.intent == NodeIntent::Maintenance {
             self.intent = NodeIntent::Active;
         }
+        self.is_also_in_maintenance &= !is_restart;
         self.registration = Some(registration);
         self.up = true;
     }
@@ -203,6 +224,9 @@ impl Node {
         if level >= FeatureLevel::SUCCESSORS {
             out.put_option(self.successor, |successor, out| out.put_i32(successor.0));
         }
+        if level >= FeatureLevel::INTENTS {
+            out.put_bool(self.is_also_in_maintenance);
+        }
     }
 
     pub fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -216,6 +240,18 @@ impl Node {
         let registration = if from.bool()? { Some(Registration::decode(from)?) } else { None };
         let successor =
             if level >= FeatureLevel::SUCCESSORS { from.option(|from| from.i32().map(NodeId))? } else { None };
-        Ok(Self { id, voter, directory, replaced, metadata_replica, registration, up, intent, successor })
+        let is_also_in_maintenance = level >= FeatureLevel::INTENTS && from.bool()?;
+        Ok(Self {
+            id,
+            voter,
+            directory,
+            replaced,
+            metadata_replica,
+            registration,
+            up,
+            intent,
+            is_also_in_maintenance,
+            successor,
+        })
     }
 }

@@ -61,6 +61,8 @@ structure! {
         successor_id: i32 [0.., tag 0] = -1,
         /// Bytes of records per second that it receives and sends with the preferred leaders in place; -1 if not measured yet.
         traffic: i64 [0.., tag 1] = -1,
+        /// It is cordoned or leaving, and in maintenance as well.
+        is_also_in_maintenance: bool [0.., tag 2],
     }
 }
 

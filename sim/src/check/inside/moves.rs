@@ -5,6 +5,7 @@
 //! - `keeps_voters`: a group never has fewer voters than the smaller one of its old and its new number.
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
+//! - `intents_last`: no single command takes a node from a cordon or a removal to a weaker intent other than active.
 //! - `planned_within_disk`: the balancer sends no node more than its free space, by the reports that it has.
 //! - `balance_evens`: moves for the sake of replica counts make no topic less even.
 //! - `traffic_moves_once`: a partition moves for traffic at most once in six hours, and only at the feature level for that.
@@ -64,6 +65,7 @@ impl Moves {
             moves_to_active_nodes(&old, new, partition)?;
             traffic_moves_once(&old, new, partition)?;
         }
+        intents_last(&old, new)?;
         self.factors.retain(|group, _| !new.is_deleted(*group));
         self.memberships.retain(|group, _| !new.is_deleted(*group));
         new.topics().try_for_each(|topic| balance_evens(&old, topic))?;
@@ -128,6 +130,21 @@ fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &P
             let explanation =
                 format!("group {} moves to the node with id {node}, which is not active", partition.group);
             Err(Failure::new("moves_to_active_nodes", explanation))
+        }
+    }
+}
+
+fn intents_last(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure> {
+    use NodeIntent::{Cordoned, Leaving, Maintenance};
+    if old.level() < FeatureLevel::INTENTS || new.version().0 != old.version().0 + 1 {
+        return Ok(());
+    }
+    let mut changes = new.nodes().filter_map(|node| Some((node.id, old.node(node.id)?.intent, node.intent)));
+    match changes.find(|(_, from, to)| matches!((from, to), (Cordoned | Leaving, Maintenance) | (Leaving, Cordoned))) {
+        None => Ok(()),
+        Some((node, from, to)) => {
+            let explanation = format!("the intent of the node with id {node} goes from {from:?} to {to:?}");
+            Err(Failure::new("intents_last", explanation))
         }
     }
 }

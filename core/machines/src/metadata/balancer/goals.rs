@@ -12,7 +12,7 @@ use super::{
     draft::{Count, Draft, Slot},
     traffic::{self, Limits},
 };
-use crate::metadata::{MoveCause, NodeIntent};
+use crate::metadata::{MoveCause, Node, NodeIntent};
 
 /// A move to a node whose disk is full for this long is cancelled.
 const FULL_MAX: Duration = Duration::from_secs(60);
@@ -33,10 +33,11 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
     let away = draft.nodes.iter().filter(|node| !node.node.is_live()).count();
     if is_on && 3 * away < draft.nodes.len() {
         let facts = draft.facts;
-        let is_dead = |id, intent| intent != NodeIntent::Leaving && facts.node(id).down_for >= facts.replace_down_after;
-        evacuate(draft, MoveCause::Repair, |id, intent| intent != NodeIntent::Maintenance && is_dead(id, intent));
+        let is_dead =
+            |node: &Node| facts.node(node.id).down_for >= facts.replace_down_after && !node.is_in_maintenance();
+        evacuate(draft, MoveCause::Repair, |node| node.intent != NodeIntent::Leaving && is_dead(node));
     }
-    evacuate(draft, MoveCause::Removal, |_, intent| intent == NodeIntent::Leaving);
+    evacuate(draft, MoveCause::Removal, |node| node.intent == NodeIntent::Leaving);
     (0..draft.partitions.len()).for_each(|number| restore_factor(draft, number));
     if !is_on {
         return;
@@ -78,8 +79,8 @@ fn cancel_stuck_moves(draft: &mut Draft<'_>) {
     }
 }
 
-fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(kauri_base::ids::NodeId, NodeIntent) -> bool) {
-    let goes: Vec<bool> = draft.nodes.iter().map(|known| must_go(known.node.id, known.node.intent)).collect();
+fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(&Node) -> bool) {
+    let goes: Vec<bool> = draft.nodes.iter().map(|known| must_go(known.node)).collect();
     let staying = draft.image.staying_nodes().count();
     for number in 0..draft.partitions.len() {
         let partition = &draft.partitions[number];

@@ -12,7 +12,7 @@ use super::{
     draft::{Draft, Slot},
     goals::{MOVE_PAUSE_MS, may_take_replica},
 };
-use crate::metadata::{MoveCause, NodeIntent};
+use crate::metadata::MoveCause;
 
 /// In percent of the mean pressure.
 const BEGINS: u64 = 125;
@@ -104,7 +104,7 @@ pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &m
     // Others lead the partitions of such a node, so the preferred leaders do not tell where the traffic is.
     let is_away = |slot: Slot| {
         let node = draft.nodes[slot].node;
-        (!node.is_live() || node.intent == NodeIntent::Maintenance) && draft.pressure(slot) > 0
+        (!node.is_live() || node.is_in_maintenance()) && draft.pressure(slot) > 0
     };
     if !draft.facts.traffic.is_complete || (0..draft.nodes.len()).any(is_away) {
         return;

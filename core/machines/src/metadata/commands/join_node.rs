@@ -38,7 +38,11 @@ impl JoinNode {
         state.image.has_resized = true;
         let replaced = state.image.nodes().find(|other| other.successor == Some(node)).map(|other| other.id);
         if let Some(replaced) = replaced {
-            state.change_node(replaced, version, |replaced| replaced.intent = NodeIntent::Leaving);
+            let level = state.image.level;
+            state.change_node(replaced, version, |replaced| {
+                replaced.add_intent(NodeIntent::Leaving, level);
+                replaced.successor = Some(node);
+            });
         }
         state.reassign_metadata(version);
         command.apply(state, version)

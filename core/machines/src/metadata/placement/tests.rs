@@ -22,6 +22,7 @@ fn cluster(racks: &[&str]) -> MetadataImage {
         );
         let node = Node {
             successor: None,
+            is_also_in_maintenance: false,
             id: NodeId(id),
             voter: true,
             directory: DirectoryId(Uuid([id as u8; 16])),

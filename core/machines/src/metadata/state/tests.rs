@@ -477,9 +477,10 @@ fn golden_images() {
     golden_image(FeatureLevel::FIRST, &[], &[]);
     golden_image(FeatureLevel::SUCCESSORS, &[0], &[]);
     golden_image(FeatureLevel::OWNERS, &[0], &[0]);
+    golden_image(FeatureLevel::INTENTS, &[0, 0], &[0]);
 }
 
-fn golden_image(level: FeatureLevel, successor: &[u8], owner: &[u8]) {
+fn golden_image(level: FeatureLevel, intents: &[u8], owner: &[u8]) {
     let mut replica = Replica::formed(1);
     replica.apply(create("t", 5, &[&[1]])).unwrap();
     replica.apply(delete(5)).unwrap();
@@ -494,7 +495,7 @@ fn golden_image(level: FeatureLevel, successor: &[u8], owner: &[u8]) {
         &[level.0][..], &[0, 0, 0, 0, 0, 0, 0, 6], &[1], &[0xc1; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 1], &[1], &[9; 16], &[0, 0, 0, 1], &[1; 16], &[0, 0, 0, 0, 0, 0, 0, 4], &[1],
         &[0], &[1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 1], &[0, 9], b"PLAINTEXT", &[0, 5], b"node1", &[0x23, 0x84],
-        &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, level.0, 2], successor,
+        &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, level.0, 2], intents,
         &[0, 0, 0, 0, 0, 0, 0, 6], &[0, 0, 0, 0], &[0], &[0],
         &[0, 0, 0, 0], &[2], &[0, 0, 0, 0],
         &[0, 0, 0, 1], &[6; 16], &[0, 1], b"u", &[1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0], &[0],
