@@ -248,16 +248,26 @@ fn a_successor_gets_the_replicas_of_its_node_and_no_others_move() {
 }
 
 #[test]
-fn an_undone_removal_restores_the_voters() {
+fn a_removal_that_waits_keeps_the_voters() {
     let mut world = World::formed(3);
     world.create_topic(3);
     world.kill(NodeId(2));
     world.run_for(Duration::from_secs(5));
     // The partition cannot lose a replica while one of the other two is down, so the removal waits.
     world.set_intent(&[3], NodeIntent::Leaving);
-    world.run_until("one voter is chosen", |world| world.image().nodes().filter(|node| node.voter).count() == 1);
-    world.set_intent(&[3], NodeIntent::Active);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(world.metadata_voters(), 3);
     world.start(NodeId(2));
+    world.run_until_removed(&[3]);
+    assert_eq!(world.metadata_voters(), 1);
+}
+
+#[test]
+fn an_undone_removal_restores_the_voters() {
+    let mut world = World::formed(3);
+    world.set_intent(&[3], NodeIntent::Leaving);
+    world.catch("one voter is chosen", |world| world.image().nodes().filter(|node| node.voter).count() == 1);
+    world.set_intent(&[3], NodeIntent::Active);
     world.run_for(Duration::from_secs(10));
     assert_eq!(world.metadata_voters(), 3);
 }

@@ -1,7 +1,7 @@
 //! Which nodes vote in the metadata group.
 //!
-//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay. Does not change the
-//! group's membership: its leader follows the image.
+//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay, and the leaving voters
+//! are empty or dead. Does not change the group's membership: its leader follows the image.
 
 use kauri_base::ids::NodeId;
 
@@ -14,6 +14,9 @@ use super::{MetadataImage, Node, NodeIntent};
 pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let staying = image.staying_nodes().count();
     let current = image.nodes().filter(|node| node.voter).count();
+    // A removal can take hours or be undone, and the group must survive a failure meanwhile.
+    let leaving = image.nodes().filter(|node| node.voter && node.intent == NodeIntent::Leaving);
+    let draining = leaving.filter(|node| !is_dead(node.id) && image.replicas_on(node.id) > 0).count();
     let mut left: Vec<&Node> =
         image.nodes().filter(|node| node.voter || node.is_live() && node.intent != NodeIntent::Leaving).collect();
     let wanted = if image.has_resized() {
@@ -22,7 +25,7 @@ pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) ->
             3..=6 => 3,
             _ => 5,
         };
-        let possible = by_size.max(current.min(staying)).min(left.len());
+        let possible = by_size.max(current.min(staying + draining)).min(left.len());
         possible - usize::from(possible.is_multiple_of(2))
     } else {
         current
