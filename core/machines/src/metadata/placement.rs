@@ -142,8 +142,16 @@ fn assign(
                 nodes.sort_by_key(|node| node.id);
             }
             if factor == 0 || factor > nodes.len().min(REPLICAS_MAX) {
-                let live = i32::try_from(live).expect("a cluster has at most a thousand nodes");
-                return Err(Refusal::InvalidReplicationFactor { asked: i32::from(*replication_factor), live });
+                let asked = i32::from(*replication_factor);
+                let is_closed = |node: &&Node| matches!(node.intent, NodeIntent::Cordoned | NodeIntent::Leaving);
+                let closed: Vec<&Node> = image.nodes().filter(|node| node.is_live()).filter(is_closed).collect();
+                if let Some(node) =
+                    closed.first().filter(|_| (1..=REPLICAS_MAX.min(live + closed.len())).contains(&factor))
+                {
+                    return Err(Refusal::TooFewActiveNodes { asked, node: node.id });
+                }
+                let live = i32::try_from(live + closed.len()).expect("a cluster has at most a thousand nodes");
+                return Err(Refusal::InvalidReplicationFactor { asked, live });
             }
             let mut plan = Plan::new(&nodes, loads, spread);
             existing.iter().for_each(|partition| plan.count(partition));

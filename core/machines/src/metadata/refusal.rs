@@ -70,6 +70,11 @@ pub enum Refusal {
         kauri_base::limits::REPLICAS_MAX
     )]
     InvalidReplicationFactor { asked: i32, live: i32 },
+    /// Only placement refuses with it, on the node that the client asked.
+    #[error(
+        "a replication factor of {asked} is not possible while node {node} is cordoned or leaving: run `kauri node activate {node}`, or add a node"
+    )]
+    TooFewActiveNodes { asked: i32, node: NodeId },
     #[error(
         "a replica assignment names each of its nodes once, all nodes are members, and all partitions have the same number of replicas"
     )]
@@ -118,7 +123,8 @@ pub enum Refusal {
     #[error("no node would be left")]
     LastNode,
     #[error(
-        "{topic} has {replicas} replicas and {nodes} nodes would be left: add a node first, or accept fewer replicas with --lower-replicas"
+        "{topic} has {replicas} replicas and {nodes} {} would be left: add a node first, or accept fewer replicas with `kauri node remove --lower-replicas`",
+        if *.nodes == 1 { "node" } else { "nodes" }
     )]
     TooFewNodes { topic: String, replicas: u8, nodes: u8 },
     #[error("the partition does not exist")]
@@ -179,7 +185,9 @@ impl Refusal {
             Self::TopicExists | Self::TopicIdInUse(_) => ErrorCode::TopicAlreadyExists,
             Self::UnknownTopic(_) => ErrorCode::UnknownTopicId,
             Self::InvalidPartitions | Self::TooManyPartitions | Self::HasPartitions(_) => ErrorCode::InvalidPartitions,
-            Self::InvalidReplicationFactor { .. } => ErrorCode::InvalidReplicationFactor,
+            Self::InvalidReplicationFactor { .. } | Self::TooFewActiveNodes { .. } => {
+                ErrorCode::InvalidReplicationFactor
+            }
             Self::InvalidReplicaAssignment => ErrorCode::InvalidReplicaAssignment,
             Self::UnknownConfig(_) | Self::InvalidConfigValue(_) | Self::NotAList(_) => ErrorCode::InvalidConfig,
             Self::InvalidProducerIdBlock | Self::FixedPartitions | Self::NotDynamic(_) | Self::ClusterWideConfig(_) => {
@@ -307,6 +315,10 @@ impl Refusal {
             Self::InvalidSuccessor(node) => put_node(out, 45, *node),
             Self::ConfigsFull => out.put_u8(46),
             Self::ShareFull => out.put_u8(47),
+            Self::TooFewActiveNodes { asked, node } => {
+                put_node(out, 48, *node);
+                out.put_i32(*asked);
+            }
             Self::NodeLacksLevel { node, level } => {
                 put_node(out, 43, *node);
                 out.put_u8(level.0);
@@ -379,6 +391,7 @@ impl Refusal {
             45 => Self::InvalidSuccessor(NodeId(from.i32()?)),
             46 => Self::ConfigsFull,
             47 => Self::ShareFull,
+            48 => Self::TooFewActiveNodes { node: NodeId(from.i32()?), asked: from.i32()? },
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
@@ -442,6 +455,7 @@ mod tests {
             Refusal::InvalidSuccessor(node),
             Refusal::ConfigsFull,
             Refusal::ShareFull,
+            Refusal::TooFewActiveNodes { asked: 3, node },
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let mut bytes = Vec::new();

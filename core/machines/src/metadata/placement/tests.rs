@@ -133,6 +133,15 @@ fn a_node_that_never_registered_does_not_count() {
 }
 
 #[test]
+fn a_cordon_that_prevents_a_topic_is_named() {
+    let mut image = cluster(&["", "", ""]);
+    let nodes = Arc::make_mut(&mut image.nodes);
+    Arc::make_mut(nodes.get_mut(&NodeId(2)).unwrap()).intent = NodeIntent::Cordoned;
+    assert_eq!(numbers(&image, 1, 3), Err(Refusal::TooFewActiveNodes { asked: 3, node: NodeId(2) }));
+    assert_eq!(numbers(&image, 1, 4), Err(Refusal::InvalidReplicationFactor { asked: 4, live: 3 }));
+}
+
+#[test]
 fn an_assignment_of_the_client_is_taken_as_it_is() {
     let image = cluster(&["", "", ""]);
     let demand = Demand::assigned([&[3, 1][..], &[2, 3]]);
