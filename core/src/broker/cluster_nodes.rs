@@ -42,10 +42,9 @@ impl Broker {
         self.joining.set_members(self.image.version(), self.image.metadata_members(), addresses);
         self.place_metadata_members(now);
         self.peers.set_removed(self.image.removed_directories().keys().copied());
-        let others = self.image.nodes().filter(|node| node.id != own);
         self.peers.set_directories(
             now,
-            others.map(|node| (node.id, node.directory, node.replaced.iter().copied().collect())),
+            self.image.nodes().map(|node| (node.id, node.directory, node.replaced.iter().copied().collect())),
         );
         if before.0 != self.joining.members() || before.1 != self.joining.member_addresses() {
             let others: Vec<NodeId> = self.other_nodes().collect();
@@ -112,6 +111,14 @@ impl Broker {
             Err(error) => {
                 warn!(self.logger, "malformed directory message"; "from" => from.0, "reason" => %error);
             }
+        }
+    }
+
+    /// A node that the cluster has admitted goes on: the seed has outdated metadata.
+    pub(super) fn told_id_in_use(&mut self, address: &str) {
+        if !self.replicas.contains_key(&GroupId::METADATA) {
+            warn!(self.logger, "a member has the id of this node"; "peer_address" => %address.escape_debug());
+            self.exit.get_or_insert(Exit::Refused(Refusal::NodeIdTaken(self.config.node).to_string()));
         }
     }
 

@@ -100,6 +100,7 @@ impl Broker {
                 PeerEvent::Level(level) => {
                     self.follow_level(level);
                 }
+                PeerEvent::IdInUse { address } => self.told_id_in_use(&address),
                 PeerEvent::Rejected { from, reason, .. } => {
                     if let Rejection::Level(level) = reason {
                         self.follow_level(level);

@@ -6,11 +6,11 @@ use kauri_protocol::{error::ErrorCode, messages::AlterNodesRequest};
 
 use super::{client::*, reassignments::nodes_request, world::World};
 use crate::{
-    config::BalanceMode,
+    config::{BalanceMode, NodeConfig},
     ids::{GroupId, NodeId},
     io::Exit,
     metadata::{
-        MetadataCommand, MetadataImage, MoveCause, NodeIntent,
+        MetadataCommand, MetadataImage, MoveCause, NodeIntent, Refusal,
         commands::{Change, Reassign, Reassignment, SetNodeIntent, SetSuccessor},
     },
     shard::Shard,
@@ -219,6 +219,46 @@ fn a_node_that_is_down_can_be_removed_and_its_directory_is_refused() {
     world.start(NodeId(3));
     world.run_until_removed(&[3]);
     assert_eq!(world.read_all(), ["a"]);
+}
+
+#[test]
+fn a_node_with_the_id_of_a_member_is_refused_and_disturbs_nothing() {
+    /// The machine 9 runs with this id, and asks one seed.
+    fn duplicate<const ID: i32, const SEED: i32>(config: &mut NodeConfig) {
+        if config.node == NodeId(9) {
+            (config.node, config.peers[0].node, config.join) = (NodeId(ID), NodeId(ID), vec![format!("n{SEED}:1")]);
+            // The id of a directory comes from the random seed and the node id.
+            config.seed += 100;
+        }
+    }
+    // Node 2 is in the configuration of the others, and node 4 is not.
+    for (id, is_running, change) in [
+        (2, true, duplicate::<2, 1> as fn(&mut NodeConfig)),
+        (2, false, duplicate::<2, 1>),
+        (4, true, duplicate::<4, 1>),
+        (4, true, duplicate::<4, 4>),
+        (4, false, duplicate::<4, 1>),
+    ] {
+        let (id, mut world) = (NodeId(id), World::formed_with(3, change));
+        world.join(NodeId(4));
+        world.run_until("it has joined", |world| world.image().is_live(NodeId(4)));
+        world.run_for(Duration::from_secs(1));
+        world.create_topic(4);
+        let directory = world.inspect(id).directory;
+        if !is_running {
+            world.kill(id);
+            world.run_for(Duration::from_secs(10));
+        }
+        world.join(NodeId(9));
+        world.run_until(&format!("the second node {id} ends"), |world| world.nodes[&NodeId(9)].exit.is_some());
+        assert_eq!(world.nodes[&NodeId(9)].exit, Some(Exit::Refused(Refusal::NodeIdTaken(id).to_string())));
+        if !is_running {
+            world.start(id);
+        }
+        world.append("a");
+        world.run_until_refilled(GROUP, 4);
+        assert!(world.image().node(id).is_some_and(|node| node.is_live() && node.directory == directory));
+    }
 }
 
 #[test]

@@ -106,7 +106,7 @@ pub enum Refusal {
     )]
     NodeRemoved(NodeId),
     #[error(
-        "the cluster has a node {0} with another peer address: choose a free node id, or remove that node first with `kauri node remove {0}`"
+        "the cluster has a node {0} with another peer address: empty this data directory and set `node` to a free id, or remove that node first with `kauri node remove {0}`"
     )]
     NodeIdTaken(NodeId),
     #[error(

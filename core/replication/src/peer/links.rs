@@ -264,6 +264,10 @@ pub(super) enum Incoming {
     Fresh {
         deadline: Monotonic,
     },
+    /// Its introduction was refused. Further frames are ignored until the dialler closes it.
+    Refused {
+        deadline: Monotonic,
+    },
     Open(OpenLink),
 }
 

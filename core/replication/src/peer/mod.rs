@@ -10,6 +10,7 @@
 pub mod campaign;
 mod clock;
 pub mod detector;
+mod duplicates;
 pub mod frame;
 mod guests;
 mod links;
@@ -103,6 +104,10 @@ pub enum PeerEvent {
     /// A node of this cluster writes at a higher level than this one, so the cluster has finalized that level. It comes
     /// before anything else of that frame.
     Level(FeatureLevel),
+    /// A seed says that a member has this node's id, at this peer address.
+    IdInUse {
+        address: String,
+    },
     /// A link was closed because of what came over it. [`Rejection::PositionLost`] is about this node's own disk.
     Rejected {
         link: LinkId,
@@ -137,6 +142,9 @@ pub struct Peers {
     configured: Option<BTreeMap<NodeId, String>>,
     /// The data directories of removed nodes.
     removed: BTreeSet<DirectoryId>,
+    /// The metadata name this node with its directory.
+    is_registered: bool,
+    refusals: Vec<duplicates::Refusal>,
     /// Links that peers dialled.
     incoming: BTreeMap<LinkId, Incoming>,
     ids: LinkIds,
@@ -162,6 +170,8 @@ struct Peer {
     address: String,
     /// The address comes from the peer's own hello.
     has_told_address: bool,
+    /// The address of a member by the metadata. The configuration or a hello may override it in `address`.
+    registered_address: String,
     standing: Standing,
     outgoing: [Outgoing; 2],
     window: SendWindow,
@@ -186,6 +196,7 @@ impl Peer {
         Self {
             address,
             has_told_address: false,
+            registered_address: String::new(),
             standing,
             outgoing: [Outgoing::new(now), Outgoing::new(now)],
             window: SendWindow::default(),
@@ -216,6 +227,8 @@ impl Peers {
             peers: BTreeMap::new(),
             configured: None,
             removed: BTreeSet::new(),
+            is_registered: false,
+            refusals: Vec::new(),
             incoming: BTreeMap::new(),
             ids: LinkIds::default(),
             jitter,
@@ -233,10 +246,11 @@ impl Peers {
         let now = now.monotonic;
         self.remove_peers(now, |node, peer| peer.standing == Standing::Member && !addresses.contains_key(&node));
         let own = self.own.node;
-        for (&node, address) in addresses.iter().filter(|&(&node, _)| node != own) {
-            let address = self.configured_address(node).unwrap_or(address).clone();
+        for (&node, registered) in addresses.iter().filter(|&(&node, _)| node != own) {
+            let address = self.configured_address(node).unwrap_or(registered).clone();
             let peer = self.peers.entry(node).or_insert_with(|| Peer::new(now, address.clone(), Standing::Member));
             peer.standing = Standing::Member;
+            peer.registered_address.clone_from(registered);
             if !peer.has_told_address {
                 self.set_address(now, node, address);
             }
@@ -291,7 +305,7 @@ impl Peers {
         self.removed = directories.into_iter().collect();
     }
 
-    /// What the metadata say about the data directories of other nodes: the present one, and those it replaced, which are
+    /// What the metadata say about the data directories of all nodes: the present one, and those it replaced, which are
     /// not listened to any more.
     pub fn set_directories(
         &mut self,
@@ -300,6 +314,7 @@ impl Peers {
     ) {
         self.rest = None;
         for (node, registered, replaced) in directories {
+            self.is_registered |= (node, registered) == (self.own.node, self.own.directory);
             let Some(peer) = self.peers.get_mut(&node) else { continue };
             peer.registered = Some(registered);
             peer.replaced = replaced;
@@ -489,7 +504,7 @@ impl Peers {
         }
         for incoming in self.incoming.values() {
             match incoming {
-                Incoming::Fresh { deadline } => next = earliest(next, Some(*deadline)),
+                Incoming::Fresh { deadline } | Incoming::Refused { deadline } => next = earliest(next, Some(*deadline)),
                 Incoming::Open(_) => {}
             }
         }
@@ -690,7 +705,7 @@ impl Peers {
         let late: Vec<LinkId> = self
             .incoming
             .iter()
-            .filter(|(_, incoming)| matches!(incoming, Incoming::Fresh { deadline } if *deadline <= now))
+            .filter(|(_, incoming)| matches!(incoming, Incoming::Fresh { deadline } | Incoming::Refused { deadline } if *deadline <= now))
             .map(|(&link, _)| link)
             .collect();
         for link in late {
@@ -703,7 +718,7 @@ impl Peers {
             let received =
                 Lane::ALL.map(|lane| match peer.incoming[lane.index()].and_then(|link| self.incoming.get(&link)) {
                     Some(Incoming::Open(open)) => Received { link: open.number, frame: open.frame },
-                    Some(Incoming::Fresh { .. }) | None => Received::default(),
+                    Some(Incoming::Fresh { .. } | Incoming::Refused { .. }) | None => Received::default(),
                 });
             let raft = &mut peer.outgoing[Lane::Raft.index()];
             let due = raft.ping_due(now.monotonic) || peer.ping_now || peer.unacknowledged >= ACKNOWLEDGE_BYTES;
@@ -747,6 +762,7 @@ impl Peers {
                 }
             }
         }
+        self.send_refusals(now, effects);
         effects.peer_closes.append(&mut self.closes);
     }
 }

@@ -18,6 +18,7 @@ use crate::peer::{
     clock::ClockSample,
     detector::Heard,
     frame::{Frame, FrameError, Header, Lane, Sections},
+    guests::Standing,
     links::{Incoming, LinkIds, OpenLink},
     section::{Hello, Section, Seen},
 };
@@ -45,6 +46,8 @@ pub enum Rejection {
     ReplacedDirectory(DirectoryId),
     #[error("it comes from data directory {theirs}, while the node runs with {known}")]
     OtherDirectory { theirs: DirectoryId, known: DirectoryId },
+    #[error("it comes from a node at {theirs} that wants to join with the id of the member at {known}")]
+    IdInUse { theirs: String, known: String },
     #[error("a newer link of the same node and lane exists")]
     StaleLink,
     #[error("the first frame did not start with a hello")]
@@ -83,7 +86,13 @@ impl Peers {
             None => match self.dialled(link) {
                 Some((node, lane)) => {
                     self.closes.push(link);
-                    self.events.push(PeerEvent::Rejected { link, from: Some(node), reason: Rejection::WrongWay });
+                    let is_seed = self.peers[&node].standing == Standing::Seed;
+                    let refusal = if is_seed { self.decode_refusal(frame) } else { None };
+                    self.events.push(refusal.unwrap_or(PeerEvent::Rejected {
+                        link,
+                        from: Some(node),
+                        reason: Rejection::WrongWay,
+                    }));
                     self.dialled_link_lost(now.monotonic, node, lane);
                     return true;
                 }
@@ -119,7 +128,7 @@ impl Peers {
         let header = frame.header;
         let from = header.from;
         let blame = |reason| (Some(from), reason);
-        self.check_header(&header, matches!(incoming, Incoming::Fresh { .. })).map_err(blame)?;
+        self.check_header(&header, !matches!(incoming, Incoming::Open(_))).map_err(blame)?;
         let mut sections = frame.sections();
         let hello = match incoming {
             Incoming::Fresh { .. } => {
@@ -132,6 +141,7 @@ impl Peers {
                 self.learn_address(now.monotonic, from, &hello);
                 Some(hello)
             }
+            Incoming::Refused { .. } => return Ok(false),
             Incoming::Open(open) => {
                 self.check_boot(&header).map_err(blame)?;
                 if (open.node, open.lane, open.boot) != (from, header.lane, header.boot) {
@@ -171,6 +181,9 @@ impl Peers {
         from: NodeId,
         hello: &Hello,
     ) -> Result<(), Rejection> {
+        if self.refuse_duplicate(now, link, from, hello) {
+            return Ok(());
+        }
         if from != self.own.node {
             self.admit(now, from, hello)?;
             if !self.detector.is_up(from) {

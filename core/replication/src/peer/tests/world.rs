@@ -268,6 +268,7 @@ impl World {
             | PeerEvent::Raft { .. }
             | PeerEvent::Control { .. }
             | PeerEvent::Level(_)
+            | PeerEvent::IdInUse { .. }
             | PeerEvent::Rejected { .. } => None,
         };
         self.take_events(node).into_iter().filter_map(verdict).collect()
@@ -283,6 +284,7 @@ impl World {
             | PeerEvent::Hello { .. }
             | PeerEvent::Control { .. }
             | PeerEvent::Level(_)
+            | PeerEvent::IdInUse { .. }
             | PeerEvent::Rejected { .. } => None,
         };
         self.take_events(node).into_iter().filter_map(message).collect()

@@ -1,0 +1,84 @@
+//! Tells a node that wants to join that a member has its id.
+//!
+//! While that member runs or is in `[[nodes]]`, others dial the id at its address. So the response goes back on the link of
+//! the introduction; no other frame takes that direction. Invariant: the rule is that of the metadata group: another data
+//! directory at another address. Does not cover a node that can be dialled: the metadata group refuses it.
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::{LinkId, NodeId},
+    io::{Effects, PeerSend},
+    limits,
+    time::{Monotonic, Now},
+};
+
+use super::{
+    ControlKind, Hello, PeerEvent, Peers, Rejection,
+    frame::{Frame, FrameBuilder, Header, Lane},
+    links::Incoming,
+    section::{self, Section},
+};
+
+/// Its bytes are the member's peer address.
+const ID_IN_USE: ControlKind = ControlKind(9);
+
+/// A response that leaves with the next poll.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    link: LinkId,
+    to: NodeId,
+    address: String,
+}
+
+impl Peers {
+    /// Whether the sender of this introduction is refused. With the member's address it is the member's new disk.
+    pub(super) fn refuse_duplicate(&mut self, now: Monotonic, link: LinkId, from: NodeId, hello: &Hello) -> bool {
+        let member = if from == self.own.node {
+            self.is_registered.then_some((self.own.directory, &self.own.address))
+        } else {
+            self.peers.get(&from).and_then(|peer| Some((peer.registered?, &peer.registered_address)))
+        };
+        let Some((directory, address)) = member else { return false };
+        let is_dialled_elsewhere =
+            self.is_up_with(from, directory) || self.configured_address(from).is_some_and(|it| *it != hello.address);
+        if directory == hello.directory || *address == hello.address || !is_dialled_elsewhere {
+            return false;
+        }
+        let address = address.clone();
+        // A close could overtake the response, so the receiver closes the link.
+        self.incoming.insert(link, Incoming::Refused { deadline: now + limits::PEER_HELLO_TIMEOUT });
+        let reason = Rejection::IdInUse { theirs: hello.address.clone(), known: address.clone() };
+        self.events.push(PeerEvent::Rejected { link, from: Some(from), reason });
+        self.refusals.push(Refusal { link, to: from, address });
+        true
+    }
+
+    pub(super) fn send_refusals(&mut self, now: Now, effects: &mut Effects) {
+        for Refusal { link, to, address } in self.refusals.drain(..) {
+            let mut frame = FrameBuilder::new();
+            section::encode_control(ID_IN_USE, [address.into()], &mut frame);
+            let header = Header {
+                level: self.level,
+                lane: Lane::Raft,
+                cluster: self.own.cluster,
+                from: self.own.node,
+                to,
+                boot: self.own.boot,
+                number: 1,
+                wall: now.wall,
+                durable: self.durable,
+                ping: Default::default(),
+                echo: None,
+                received: Default::default(),
+            };
+            effects.peer_sends.push(PeerSend { link, slices: frame.finish(&header).into_iter().collect() });
+        }
+    }
+
+    /// The event for a frame that a seed has sent back, if the frame is such a response.
+    pub(super) fn decode_refusal(&self, bytes: Bytes) -> Option<PeerEvent> {
+        let frame = Frame::decode(bytes).ok().filter(|frame| frame.header.to == self.own.node)?;
+        let Section::Control(ID_IN_USE, address) = frame.sections().next()?.ok()? else { return None };
+        Some(PeerEvent::IdInUse { address: String::from_utf8(address.into()).ok()? })
+    }
+}
