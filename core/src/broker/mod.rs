@@ -14,6 +14,7 @@ mod balancing;
 pub mod broker_config;
 mod campaigns;
 mod checkpoint;
+mod closed_links;
 mod cluster_formation;
 mod cluster_nodes;
 mod coalesced_reads;
@@ -92,6 +93,7 @@ use self::{
     balancing::Balancing,
     campaigns::Campaigns,
     checkpoint::Checkpoints,
+    closed_links::ClosedLinks,
     controller::Controller,
     controller_client::{
         ControllerClient,
@@ -209,6 +211,7 @@ pub struct Broker {
     needs_another_turn: bool,
     shutdown: Shutdown,
     unsupported_requests: UnsupportedRequests,
+    closed_links: ClosedLinks,
     mint: Stream,
     response_budget: ResponseBudget,
     /// See [`Broker::add_work`].
@@ -312,6 +315,7 @@ impl Broker {
             needs_another_turn: false,
             shutdown: Shutdown::default(),
             unsupported_requests: UnsupportedRequests::default(),
+            closed_links: ClosedLinks::default(),
             mint: stream("mint"),
             response_budget: ResponseBudget::default(),
             work: Duration::ZERO,

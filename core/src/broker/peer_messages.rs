@@ -113,7 +113,9 @@ impl Broker {
                             "{reason}: this disk lost what it had made durable, so this node must not vote as itself"
                         ));
                     }
-                    warn!(self.logger, "a link was closed"; "node" => from.map(|node| node.0), "reason" => %reason);
+                    if self.closed_links.should_warn(now.monotonic, from, &reason) {
+                        warn!(self.logger, "a link was closed"; "node" => from.map(|node| node.0), "reason" => %reason);
+                    }
                 }
             }
         }

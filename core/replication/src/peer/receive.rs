@@ -31,7 +31,9 @@ const AGREED_ANEW: Duration = Duration::from_secs(1);
 pub enum Rejection {
     #[error("{0}")]
     Frame(#[from] FrameError),
-    #[error("it was meant for node {0}")]
+    #[error(
+        "it was meant for node {0}, which the sender knows at this peer address: start that node at another one, or remove it"
+    )]
     WrongReceiver(NodeId),
     #[error("node {0} is no member, and cannot be admitted as a guest")]
     UnknownNode(NodeId),
