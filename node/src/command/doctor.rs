@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    moves::span,
+    moves::{self, span},
     say, transaction,
 };
 
@@ -66,7 +66,7 @@ impl Doctor {
         }
         // Without a controller there are worse findings.
         let balance = nodes.describe_balance(&[]).await.ok();
-        balance.iter().for_each(|balance| seen.forget_new_replicas(balance));
+        balance.iter().for_each(|balance| seen.keep_voters(balance));
         let mut findings = seen.findings();
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings.extend(self.old_transactions(&seen).await);
@@ -307,11 +307,11 @@ impl Seen {
         findings.into_iter().map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
 
-    /// A replica that a move is still filling does not vote, and nothing is wrong with it.
-    fn forget_new_replicas(&mut self, balance: &Balance) {
-        for it in balance.moves.iter().filter(|it| it.running_for.is_some()) {
+    /// A replica that a move is still filling or has dropped does not vote, and nothing is wrong with it.
+    fn keep_voters(&mut self, balance: &Balance) {
+        for it in moves::running(balance).into_values() {
             if let Some(partition) = self.partitions.get_mut(&(it.topic.clone(), it.partition)) {
-                partition.replicas.retain(|node| it.from.contains(node) || partition.in_sync.contains(node));
+                partition.replicas = moves::voters(partition, Some(it));
             }
         }
     }

@@ -173,6 +173,8 @@ pub(crate) enum Failure {
         "{nodes}: in maintenance, but leaderships are left: {leaders}; `kauri doctor` shows which other replicas are down or behind"
     )]
     StillLeading { nodes: String, leaders: u64 },
+    #[error("{state}: {outage}; --allow-unavailable accepts that")]
+    UnsafeToStop { state: String, outage: String },
     #[error("--replication-factor {factor}: only {nodes} nodes can have a replica; add, start or activate nodes first")]
     TooFewNodes { factor: usize, nodes: usize },
 }
@@ -200,6 +202,7 @@ impl Failure {
             | Self::KeyExists(_)
             | Self::NoConsent
             | Self::RemovalRefused { .. }
+            | Self::UnsafeToStop { .. }
             | Self::LevelRefused(_)
             | Self::NoConsentToReset
             | Self::NoConsentToAbort

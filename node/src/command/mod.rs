@@ -20,6 +20,7 @@ mod group;
 mod key;
 mod lines;
 mod log;
+mod maintenance;
 mod moves;
 mod node;
 mod produce;

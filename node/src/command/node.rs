@@ -1,19 +1,23 @@
-//! `kauri node`: lists nodes, and cordons, drains, activates, removes and replaces them.
+//! `kauri node`: lists nodes, and cordons, activates, removes and replaces them. [`super::maintenance`] drains them.
 //!
 //! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes on
 //! when the command ends.
 
 use clap::{Args, Subcommand};
-use kauri_client::admin::{AdminError, Balance, NodeChange, NodeIntent, Operations};
+use kauri_client::admin::{AdminError, Balance, NodeChange, NodeIntent, NodeStatus, Operations};
 use kauri_protocol::error::ErrorCode;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{
     cluster::{Cluster, block_on, failed},
     failure::Failure,
+    maintenance::Maintenance,
     moves::{self, Progress, ROWS_MAX, WATCH_INTERVAL, count, note},
     say,
 };
+
+/// The default replication factor of a cluster with enough nodes.
+const USUAL_FACTOR: usize = 3;
 
 /// Lists, cordons, drains, removes and replaces the nodes of a cluster
 #[derive(Debug, Args)]
@@ -34,17 +38,7 @@ enum Action {
     /// Keeps new replicas off nodes; those that they have stay
     #[command(after_help = "Examples:\n  kauri node cordon 4\n  kauri node activate 4      undoes it")]
     Cordon(Nodes),
-    /// Moves all leaderships off nodes, and waits until they can be stopped
-    #[command(
-        after_help = "The cluster does not replace the replicas of a node in maintenance while it is down. The node's\n\
-                            next start ends the maintenance.\n\n\
-                            Examples:\n  \
-                            kauri node maintenance 2 && systemctl restart kauri\n  \
-                            kauri node activate 2      ends it without a restart\n\n\
-                            Exits with 0 when the nodes lead nothing that another node can lead; with 1 if that takes\n\
-                            longer than --timeout."
-    )]
-    Maintenance(Nodes),
+    Maintenance(Maintenance),
     /// Ends a cordon or a maintenance, or stops a removal
     #[command(after_help = "Examples:\n  kauri node activate 4")]
     Activate(Nodes),
@@ -64,14 +58,14 @@ struct List {
 }
 
 #[derive(Debug, Args)]
-struct Nodes {
+pub(super) struct Nodes {
     #[arg(required = true, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
-    nodes: Vec<i32>,
+    pub(super) nodes: Vec<i32>,
     /// Print all nodes afterwards, as a JSON array
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
 }
 
 /// Moves everything off nodes, and removes them from the cluster
@@ -89,7 +83,7 @@ struct Nodes {
 struct Remove {
     #[arg(required = true, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
     nodes: Vec<i32>,
-    /// Accept that partitions lose replicas if fewer nodes stay than they have replicas
+    /// Accept that partitions lose replicas if too few nodes stay; they regain them when there are enough nodes again
     #[arg(long)]
     lower_replicas: bool,
     /// Only check and show the plan
@@ -134,7 +128,7 @@ impl NodeCommand {
             match self.action {
                 Action::List(list) => list.run().await,
                 Action::Cordon(nodes) => nodes.run(NodeIntent::Cordoned).await,
-                Action::Maintenance(nodes) => nodes.run(NodeIntent::Maintenance).await,
+                Action::Maintenance(maintenance) => maintenance.run().await,
                 Action::Activate(nodes) => nodes.run(NodeIntent::Active).await,
                 Action::Remove(remove) => remove.run().await,
                 Action::Replace(replace) => replace.run().await,
@@ -152,60 +146,31 @@ impl List {
 
 impl Nodes {
     async fn run(self, intent: NodeIntent) -> Result<(), Failure> {
-        let (admin, named) = (self.cluster.admin()?, named(&self.nodes));
-        let change = NodeChange {
-            nodes: self.nodes.clone(),
-            intent,
-            lower_replicas: false,
-            validate_only: false,
-            successor: None,
-        };
-        alter(&admin, change).await?;
-        if intent == NodeIntent::Maintenance {
-            self.drain(&admin).await?;
-        } else {
-            note(&format!("{named}: {}", intent.name()));
+        let admin = self.cluster.admin()?;
+        self.alter(&admin, intent).await?;
+        let balance = describe(&admin, &[]).await?;
+        for (id, node) in balance.nodes.iter().filter(|(id, _)| self.nodes.contains(id)) {
+            note(&format!("node {id}: {}", moves::intents(node)));
         }
-        if self.json { say(&format!("{:#}\n", moves::nodes_json(&describe(&admin, &[]).await?))) } else { Ok(()) }
+        let is_open = |node: &&NodeStatus| matches!(node.intent, Some(NodeIntent::Active | NodeIntent::Maintenance));
+        let open = balance.nodes.values().filter(is_open).count();
+        if intent == NodeIntent::Cordoned && open < USUAL_FACTOR {
+            note(&format!(
+                "warning: new replicas can go to {} only, so a topic with more replicas cannot be created",
+                count(open, "node")
+            ));
+        }
+        self.print(&admin).await
     }
 
-    async fn drain(&self, admin: &Operations) -> Result<(), Failure> {
-        let started = Instant::now();
-        loop {
-            let leaders = leaders_left(&describe(admin, &[]).await?, &self.nodes);
-            if leaders == 0 {
-                break;
-            }
-            if started.elapsed() >= self.cluster.timeout() {
-                return Err(Failure::StillLeading { nodes: named(&self.nodes), leaders });
-            }
-            sleep(WATCH_INTERVAL / 5).await;
-        }
-        let topics = admin.list_topics().await.map_err(Failure::Cluster)?;
-        let partitions = topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values());
-        let stopped = partitions.filter(|partition| {
-            let others = partition.in_sync.iter().filter(|node| !self.nodes.contains(node)).count();
-            others < partition.in_sync.len() && others <= partition.replicas.len() / 2
-        });
-        note(&match stopped.count() {
-            0 => format!("{}: in maintenance, and ready to be stopped", named(&self.nodes)),
-            stopped => format!(
-                "{}: in maintenance; warning: {} would have no majority of replicas in sync after a stop",
-                named(&self.nodes),
-                count(stopped, "partition")
-            ),
-        });
-        Ok(())
+    pub(super) async fn alter(&self, admin: &Operations, intent: NodeIntent) -> Result<(), Failure> {
+        let nodes = self.nodes.clone();
+        alter(admin, NodeChange { nodes, intent, lower_replicas: false, validate_only: false, successor: None }).await
     }
-}
 
-/// What these nodes lead and other nodes can lead, the metadata group included.
-fn leaders_left(balance: &Balance, nodes: &[i32]) -> u64 {
-    let meant = nodes.iter().filter_map(|node| balance.nodes.get(node));
-    let has_successor =
-        balance.nodes.iter().any(|(id, node)| node.is_voter && node.down_for.is_none() && !nodes.contains(id));
-    meant.map(|node| node.leaders.saturating_sub(node.sole_replicas)).sum::<u64>()
-        + u64::from(has_successor && nodes.contains(&balance.controller))
+    pub(super) async fn print(&self, admin: &Operations) -> Result<(), Failure> {
+        if self.json { say(&format!("{:#}\n", moves::nodes_json(&describe(admin, &[]).await?))) } else { Ok(()) }
+    }
 }
 
 impl Remove {

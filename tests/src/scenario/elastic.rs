@@ -253,15 +253,39 @@ fn one_to_three_to_one() {
     });
     let grown = started.elapsed();
     writer.wait_for(RECORDS, PATIENCE);
+    refuse_unsafe_stops(&mut cluster);
+    let started = Instant::now();
     // The first node goes too, so no byte of the beginning is left.
     kauri(&cluster, "node remove 1 2 --lower-replicas", 0);
     await_end(&mut cluster, 1);
     await_end(&mut cluster, 2);
-    println!("1 -> 3 nodes in {} ms, 3 -> 1 in {} ms", grown.as_millis(), (started.elapsed() - grown).as_millis());
+    println!("1 -> 3 nodes in {} ms, 3 -> 1 in {} ms", grown.as_millis(), started.elapsed().as_millis());
     verify(&mut cluster, writer);
     // Only now: a client that loses all connections goes back to its bootstrap address, and the writer's is that of node 1.
     cluster.node(3).start();
     kauri(&cluster, &format!("bench produce --topic {TOPIC} --records {RECORDS}"), 0);
+}
+
+/// On three nodes, `maintenance` allows one stop at a time.
+fn refuse_unsafe_stops(cluster: &mut Cluster) {
+    let in_maintenance = |cluster: &Cluster| -> Vec<i32> {
+        balance(cluster).nodes.into_iter().filter(|(_, node)| node.is_in_maintenance).map(|(id, _)| id).collect()
+    };
+    assert!(kauri(cluster, "node maintenance 2 3", 3).contains("the metadata group and 4 partitions (elastic-0"));
+    assert!(kauri(cluster, "node cordon 3", 0).contains("warning"));
+    assert!(kauri(cluster, "topic create refused", 1).contains("kauri node activate 3"));
+    kauri(cluster, "node maintenance 3 --timeout 300", 0);
+    assert!(kauri(cluster, "node maintenance 2 --timeout 5", 3).contains("node 3 is down, behind or in maintenance"));
+    assert_eq!(in_maintenance(cluster), [3]);
+
+    assert!(cluster.node(3).terminate().success());
+    let next = spawn(cluster, "node maintenance 2 --timeout 300");
+    cluster.node(3).start();
+    finish(next, "node maintenance 2", 0);
+    assert_eq!(in_maintenance(cluster), [2], "the command has waited for the restart of node 3");
+    assert_eq!(balance(cluster).nodes[&3].intent, Some(NodeIntent::Cordoned));
+    assert!(kauri(cluster, "node maintenance 3 --allow-unavailable", 0).contains("warning"));
+    kauri(cluster, "node activate 2 3", 0);
 }
 
 /// Three nodes start together with `--node auto`. The harness keeps calling them 4, 5 and 6.
