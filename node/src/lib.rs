@@ -10,6 +10,7 @@
 #[cfg(feature = "cli")]
 pub mod command;
 pub mod driver;
+mod identity_file;
 pub mod logging;
 pub mod security;
 pub mod settings;

@@ -15,7 +15,6 @@ use kauri_core::{
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::NodeId,
     limits,
-    log::identity::Identity,
     security::ADMIN,
 };
 use slog::{Logger, o};
@@ -172,8 +171,7 @@ fn node_directory(directory: &Path, node: NodeId) -> PathBuf {
 
 /// Whether the data directory of a node belongs to a cluster. The node reports what is wrong with the file.
 fn has_cluster(directory: &Path) -> bool {
-    let bytes = fs::read(directory.join("identity")).unwrap_or_default();
-    Identity::decode(&bytes.into()).is_ok_and(|identity| identity.cluster.is_some())
+    crate::identity_file::read(directory).is_ok_and(|identity| identity.cluster.is_some())
 }
 
 /// The key in the directory, which is new unless the cluster has run with one before. Its CA is written beside it.

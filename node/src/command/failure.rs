@@ -13,6 +13,7 @@ use kauri_core::{config::Endpoint, io::Exit, recover::NoWayBack};
 use super::{access::AccessFlagError, acl::RulesError, lines::LineError};
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
+    identity_file::IdentityError,
     security::SecretError,
     settings::{SettingsError, meant},
 };
@@ -257,6 +258,15 @@ impl Failure {
             | Self::NotRecovered(_)
             | Self::NotWritable(_) => 1,
         })
+    }
+}
+
+impl From<IdentityError> for Failure {
+    fn from(error: IdentityError) -> Self {
+        match error {
+            IdentityError::Unreadable { path, error } => Self::File { path, error },
+            IdentityError::Invalid(exit) => Self::NodeEnded { node: None, end: NodeEnd::Exit(exit) },
+        }
     }
 }
 

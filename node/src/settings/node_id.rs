@@ -3,17 +3,16 @@
 //! Invariant: a data directory keeps its id, and every build derives the same id from a peer address. Does not contact the
 //! cluster, so it does not know whether a derived id is taken.
 
-use std::{fs, ops::Range, path::Path};
+use std::{ops::Range, path::Path};
 
 use kauri_core::{
     config::{Endpoint, PeerConfig},
     ids::NodeId,
-    io::FileName,
-    log::identity::Identity,
 };
 use ring::digest::{SHA256, digest};
 
 use super::server::Parse;
+use crate::identity_file;
 
 /// Six digits: above the ids that operators choose, and short enough to type.
 const DERIVED_IDS: Range<i32> = 100_000..1_000_000;
@@ -33,8 +32,7 @@ impl Parse for NodeSetting {
 /// The id that the data directory has, or else the id that `peers` lists for this peer address.
 pub(super) fn known_id(data_directory: &Path, address: &Endpoint, peers: &[PeerConfig]) -> Option<NodeId> {
     // The broker reads the file again, and refuses to start if it is damaged or names another node.
-    let bytes = fs::read(data_directory.join(FileName::Identity.path())).unwrap_or_default();
-    let stored = Identity::decode(&bytes.into()).ok().map(|identity| identity.node);
+    let stored = identity_file::read(data_directory).ok().map(|identity| identity.node);
     stored.or_else(|| peers.iter().find(|peer| peer.address == address.to_string()).map(|peer| peer.node))
 }
 

@@ -15,6 +15,7 @@ use kauri_core::{
 use crate::{
     command::failure::Failure,
     driver::{DataDirectory, DataDirectoryError, NodeEnd},
+    identity_file,
 };
 
 /// One node's data directory.
@@ -32,9 +33,7 @@ impl NodeDirectory {
 
     fn open(path: &Path) -> Result<Self, Failure> {
         let locked = DataDirectory::open(path)?;
-        let bytes = read(&path.join(FileName::Identity.path()))?;
-        let identity =
-            Identity::decode(&bytes).map_err(|exit| Failure::NodeEnded { node: None, end: NodeEnd::Exit(exit) })?;
+        let identity = identity_file::read(path)?;
         if identity.moving.is_some() {
             let reason = format!("a move of the files in {} was interrupted: start its node once", path.display());
             return Err(Failure::NodeEnded { node: None, end: NodeEnd::Exit(Exit::Refused(reason)) });

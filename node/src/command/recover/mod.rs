@@ -10,17 +10,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use bytes::Bytes;
 use clap::Args;
 use kauri_core::{
-    io::{DiskAction, DiskError, DiskOutput, FileName},
+    io::{DiskAction, DiskError, DiskOutput},
     log::identity::Identity,
     recover::{Directory, Plan, carry_out, take_back},
 };
 use slog::{Discard, Logger, o};
 
 use super::{failure::Failure, log::node_paths, say};
-use crate::driver::{Clock, DataDirectory, DataDirectoryError, Disk, NodeEnd};
+use crate::{
+    driver::{Clock, DataDirectory, DataDirectoryError, Disk},
+    identity_file,
+};
 
 /// Goes on with what is left after a majority of disks was lost for good
 #[derive(Debug, Args)]
@@ -124,10 +126,7 @@ impl Opened {
             | DataDirectoryError::Foreign { .. }
             | DataDirectoryError::Unusable { .. } => Failure::DataDirectory(error),
         })?;
-        let file = path.join(FileName::Identity.path());
-        let bytes = fs::read(&file).map_err(|error| Failure::File { path: file, error })?;
-        let identity = Identity::decode(&Bytes::from(bytes))
-            .map_err(|exit| Failure::NodeEnded { node: None, end: NodeEnd::Exit(exit) })?;
+        let identity = identity_file::read(path)?;
         let disk = Disk::new(locked).map_err(|error| Failure::File { path: path.to_owned(), error })?;
         Ok(Self { path: path.to_owned(), disk, identity })
     }

@@ -1,0 +1,27 @@
+//! Reads the identity file of a data directory for commands and settings. A running node reads it through its disk.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use kauri_core::{
+    io::{Exit, FileName},
+    log::identity::Identity,
+};
+
+#[derive(Debug)]
+pub(crate) enum IdentityError {
+    Unreadable {
+        path: PathBuf,
+        error: io::Error,
+    },
+    /// It is damaged or of a newer build. A node would end with this.
+    Invalid(Exit),
+}
+
+pub(crate) fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
+    let path = data_directory.join(FileName::Identity.path());
+    let bytes = fs::read(&path).map_err(|error| IdentityError::Unreadable { path, error })?;
+    Identity::decode(&bytes.into()).map_err(IdentityError::Invalid)
+}
