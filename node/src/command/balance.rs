@@ -117,7 +117,7 @@ fn text(balance: &Balance, rows: usize) -> String {
         ));
     }
     for (id, node) in &balance.nodes {
-        if node.down_for.is_some() {
+        if node.down_for.is_some() && node.intent != Some(NodeIntent::Leaving) {
             lines.push(format!("  node {id} is down and gets no replicas; start it, or run `kauri node remove {id}`"));
         } else if matches!(node.intent, Some(NodeIntent::Cordoned | NodeIntent::Maintenance)) {
             lines.push(format!(

@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use kauri_client::admin::{AdminError, Balance, Operations, PartitionDescription};
+use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations, PartitionDescription};
 use kauri_protocol::error::ErrorCode;
 use serde_json::{Value, json};
 
@@ -196,6 +196,8 @@ enum Cause {
     MoveBlocked { obstacle: String },
     /// Of no partition: a node is down for long.
     NodeDown { node: i32, time: Duration },
+    /// Of no partition: a node is down, and another one has its peer address.
+    AddressTaken { node: i32, by: i32, address: String },
     /// Of no partition: a node is in maintenance.
     InMaintenance { node: i32 },
     /// Of no partition: every node has had a newer build for long.
@@ -221,6 +223,7 @@ impl Cause {
             Self::MarkersMissing { .. } => "markers-missing",
             Self::MoveBlocked { .. } => "move-blocked",
             Self::NodeDown { .. } => "node-down",
+            Self::AddressTaken { .. } => "peer-address-taken",
             Self::InMaintenance { .. } => "node-in-maintenance",
             Self::NotFinalized { .. } => "upgrade-not-finalized",
         }
@@ -233,6 +236,9 @@ impl Cause {
             }
             Self::MoveBlocked { obstacle } => obstacle.clone(),
             Self::NodeDown { node, time } => format!("node {node} is down for at least {}", span(*time)),
+            Self::AddressTaken { node, by, address } => {
+                format!("node {node} is down, and node {by} has its peer address {address}")
+            }
             Self::InMaintenance { node } => format!("node {node} leads nothing, and is not replaced while it is down"),
             Self::NotFinalized { level, time } => {
                 format!(
@@ -283,6 +289,9 @@ impl Cause {
                 "remove the obstacle; `kauri topic reassign TOPIC --cancel` cancels a move, and `kauri node activate` a removal"
             }
             Self::NodeDown { .. } => "start it, or remove it with `kauri node remove NODE`",
+            Self::AddressTaken { .. } => {
+                "start the old node at another address, or run `kauri node replace OLD --with NEW`"
+            }
             Self::InMaintenance { .. } => "when the work is done, restart it or run `kauri node activate NODE`",
             Self::NotFinalized { .. } => "run `kauri upgrade finalize` when you no longer need the old build",
         }
@@ -328,7 +337,11 @@ impl Seen {
         for (&node, status) in &balance.nodes {
             let down = status.down_for.filter(|time| *time >= LONG_DOWN).map(|time| Cause::NodeDown { node, time });
             let drained = status.is_in_maintenance.then_some(Cause::InMaintenance { node });
-            findings.extend(down.into_iter().chain(drained).map(|cause| (cause, Vec::new())));
+            let is_lost = status.down_for.is_some() && status.intent != Some(NodeIntent::Leaving);
+            let mut others = balance.nodes.iter().filter(|(_, other)| is_lost && other.down_for.is_none());
+            let taken = others.find(|(_, other)| other.peer_address == status.peer_address);
+            let taken = taken.map(|(&by, other)| Cause::AddressTaken { node, by, address: other.peer_address.clone() });
+            findings.extend(down.into_iter().chain(taken).chain(drained).map(|cause| (cause, Vec::new())));
         }
         if let Some(time) = balance.upgraded_for.filter(|time| *time >= LONG_UNFINALIZED) {
             findings.insert(Cause::NotFinalized { level: balance.feature_level, time }, Vec::new());

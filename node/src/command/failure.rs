@@ -166,6 +166,8 @@ pub(crate) enum Failure {
     NoNode(String),
     #[error("{nodes} cannot be removed: {why}")]
     RemovalRefused { nodes: String, why: String },
+    #[error("--with {0} names the old node; for a new disk, start node {0} with an empty directory")]
+    ReplacedWithItself(i32),
     #[error("the feature level stays as it is: {0}")]
     LevelRefused(String),
     #[error("node {0} is no longer leaving: another command has changed its intent")]
@@ -187,6 +189,7 @@ impl Failure {
             | Self::Secret(_)
             | Self::NoHome
             | Self::SetAndReset(_)
+            | Self::ReplacedWithItself(_)
             | Self::AccessFlags(_)
             | Self::Rules(_)
             | Self::NotOneUser(_)

@@ -3,6 +3,8 @@
 //! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes on
 //! when the command ends.
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use kauri_client::admin::{AdminError, Balance, NodeChange, NodeIntent, NodeStatus, Operations};
 use kauri_protocol::error::ErrorCode;
@@ -187,7 +189,12 @@ impl Remove {
         let plan = moves_of(describe(&admin, &self.nodes).await?, &self.nodes);
         say(&if self.json { format!("{:#}\n", moves::balance_json(&plan)) } else { self.plan_text(&plan) })?;
         if self.dry_run {
-            note("nothing was changed; run it without --dry-run to begin");
+            note(&match plan.moves.iter().filter(|it| it.obstacle.is_some()).count() {
+                0 => "nothing was changed; run it without --dry-run to begin".to_owned(),
+                blocked => {
+                    format!("nothing was changed; the removal would wait for {}", count(blocked, "blocked move"))
+                }
+            });
             return Ok(());
         }
         alter(&admin, change(false)).await?;
@@ -219,6 +226,9 @@ impl Remove {
 
 impl Replace {
     async fn run(self) -> Result<(), Failure> {
+        if self.node == self.with {
+            return Err(Failure::ReplacedWithItself(self.node));
+        }
         let (admin, Self { node, with, .. }) = (self.cluster.admin()?, &self);
         let (nodes, intent, successor) = (vec![*node], NodeIntent::Leaving, Some(*with));
         alter(&admin, NodeChange { nodes, intent, lower_replicas: false, validate_only: false, successor }).await?;
@@ -293,6 +303,7 @@ async fn alter(admin: &Operations, change: NodeChange) -> Result<(), Failure> {
 }
 
 pub(super) fn named(nodes: &[i32]) -> String {
-    let list = nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
+    let nodes = BTreeSet::from_iter(nodes);
+    let list = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     if nodes.len() == 1 { format!("node {list}") } else { format!("nodes {list}") }
 }

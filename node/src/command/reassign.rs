@@ -71,7 +71,13 @@ impl Reassign {
         if self.replication_factor.is_some() {
             admin.unpin_partitions(Some(&[&self.name])).await.map_err(failure)?;
         }
-        results.into_values().try_for_each(|result| result.map_err(failure))?;
+        if let Some(error) = results.into_values().find_map(Result::err) {
+            // The broker's error does not say which node it lacks.
+            let members = admin.describe_balance(&[]).await.map(|balance| balance.nodes);
+            let unknown =
+                members.ok().and_then(|members| self.to.iter().flatten().find(|id| !members.contains_key(id)));
+            return Err(unknown.map_or_else(|| failure(error), |id| Failure::NoNode(format!("node {id} is no member"))));
+        }
         note(&format!("{changed} reassigned; `kauri balance --watch` shows the progress"));
         Ok(())
     }

@@ -98,6 +98,8 @@ fn upgrade_and_replace() {
     assert_eq!(until("the end of the old build", PATIENCE, || cluster.node(2).ended()).code(), Some(3));
     println!("three nodes were upgraded one by one; one went back before the finalization, and could not afterwards");
 
+    kauri(&cluster, "node replace 2 --with 2", 2);
+    assert!(kauri(&cluster, &format!("topic reassign {TOPIC} --partition 0 --to 1,9,3"), 1).contains("node 9"));
     let replacement = spawn(&cluster, "node replace 2 --with 4");
     until("a successor", PATIENCE, || balance(&cluster).nodes[&2].successor);
     cluster.nodes.retain(|node| node.id != 2);
@@ -324,9 +326,26 @@ fn join_with_automatic_ids() {
     cluster.node(5).start_with(&[&AUTO[..], &["--peer-listen", &elsewhere]].concat());
     assert_eq!(settled_ids(&mut cluster), ids, "the data directory keeps its id");
 
+    // A new node at the old address of node 5 derives the id that node 5 still has.
+    let vacant = cluster.node(5).peer_address.clone();
+    cluster.configure_joining("").start_with(&[&AUTO[..], &["--peer-listen", &vacant]].concat());
+    let refused = cluster.node(7).data_directory.clone();
+    await_end(&mut cluster, 7);
+    fs::remove_dir_all(refused).expect("a data directory can be removed");
+
     kauri(&cluster, "node remove 1 2 3", 0);
     (1..=3).for_each(|id| await_end(&mut cluster, id));
     println!("nodes {:?} joined together with automatic ids, kept them, and took over", &ids[3..]);
+
+    // A node with an id of its own joins at the address of a member that is down.
+    let taken = cluster.node(6).peer_address.clone();
+    assert!(cluster.node(6).terminate().success());
+    cluster.configure_joining("").start_with(&["--peer-listen", &taken]);
+    cluster.nodes.retain(|node| node.id != 6);
+    cluster.wait_until_ready();
+    assert!(kauri(&cluster, "doctor", 0).contains(&format!("node 7 has its peer address {taken}")));
+    let old = balance(&cluster).nodes.into_iter().find(|(_, node)| node.down_for.is_some()).expect("it is down").0;
+    kauri(&cluster, &format!("node replace {old} --with 7"), 0);
     verify(&mut cluster, writer);
 }
 
@@ -413,10 +432,10 @@ fn number(output: &str, name: &str) -> f64 {
     rest.split([',', '}']).next().and_then(|text| text.parse().ok()).expect("it is a number")
 }
 
-/// The process of a removed node ends by itself, and the cluster forgets the node.
+/// The process of a removed or refused node ends by itself, and the cluster forgets the node.
 fn await_end(cluster: &mut Cluster, id: i32) {
     let status = until(&format!("the end of node {id}"), PATIENCE, || cluster.node(id).ended());
-    assert_eq!(status.code(), Some(3), "node {id} was removed");
+    assert_eq!(status.code(), Some(3), "node {id} was removed or refused");
     cluster.nodes.retain(|node| node.id != id);
 }
 
