@@ -1,6 +1,6 @@
 //! Which nodes vote in the metadata group.
 //!
-//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay, and the leaving voters
+//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay, and the leaving nodes
 //! are empty or dead. Does not change the group's membership: its leader follows the image.
 
 use kauri_base::ids::NodeId;
@@ -15,7 +15,7 @@ pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) ->
     let staying = image.staying_nodes().count();
     let current = image.nodes().filter(|node| node.voter).count();
     // A removal can take hours or be undone, and the group must survive a failure meanwhile.
-    let leaving = image.nodes().filter(|node| node.voter && node.intent == NodeIntent::Leaving);
+    let leaving = image.nodes().filter(|node| node.intent == NodeIntent::Leaving);
     let draining = leaving.filter(|node| !is_dead(node.id) && image.replicas_on(node.id) > 0).count();
     let mut left: Vec<&Node> =
         image.nodes().filter(|node| node.voter || node.is_live() && node.intent != NodeIntent::Leaving).collect();
@@ -34,7 +34,8 @@ pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) ->
     while voters.len() < wanted {
         let rank = |node: &Node| {
             let in_rack = voters.iter().filter(|voter| voter.rack().is_some() && voter.rack() == node.rack()).count();
-            (node.intent == NodeIntent::Leaving, is_dead(node.id), !node.voter, !node.is_live(), in_rack, node.id)
+            let is_away = !node.is_live() || node.is_in_maintenance();
+            (node.intent == NodeIntent::Leaving, is_dead(node.id), !node.voter, is_away, in_rack, node.id)
         };
         let best = (0..left.len()).min_by_key(|position| rank(left[*position]));
         voters.push(left.swap_remove(best.expect("no more are wanted than there are")));

@@ -11,7 +11,7 @@ use crate::metadata::{
     GroupMember, MetadataCommand, MetadataOutcome, MetadataState, NodeIntent, Refusal, Registration,
     commands::{
         Chosen, CreateTopic, FormCluster, JoinNode, MoveReport, Reassign, RegisterNode, RemoveNode, ReportMoves,
-        SetNodeIntent, SetNodeLiveness,
+        SetNodeIntent, SetNodeLiveness, SetVoters,
     },
     placement::{Demand, place},
     voters::choose_voters,
@@ -268,6 +268,23 @@ fn a_partition_regains_the_replicas_that_a_removal_took() {
         cluster.settle();
         assert_eq!(factors(&cluster), [3, 1, 2], "the operator's factor counts");
     }
+}
+
+#[test]
+fn voters_stay_while_any_leaving_node_has_replicas_and_the_last_one_is_not_in_maintenance() {
+    let mut cluster = Cluster::new(&[""; 4]);
+    cluster.create(&Demand::assigned([&[2][..]]));
+    let choose = |cluster: &mut Cluster| {
+        let voters = choose_voters(cluster.image(), |_| false);
+        cluster.apply(MetadataCommand::SetVoters(SetVoters(voters.clone()))).unwrap();
+        voters
+    };
+    assert_eq!(choose(&mut cluster), ids(&[1, 2, 3]));
+    cluster.set_intent(&[1, 2], NodeIntent::Leaving, false).unwrap();
+    assert_eq!([choose(&mut cluster), choose(&mut cluster)], [ids(&[1, 3, 4]), ids(&[1, 3, 4])]);
+    cluster.set_intent(&[3], NodeIntent::Maintenance, false).unwrap();
+    cluster.settle();
+    assert_eq!(choose(&mut cluster), ids(&[4]));
 }
 
 #[test]
