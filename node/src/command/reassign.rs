@@ -83,7 +83,7 @@ impl Reassign {
     }
 }
 
-/// The new nodes of the partitions that have another number of replicas.
+/// The nodes of each partition with this number of replicas.
 fn with_factor(
     topic: &TopicDescription,
     moving: &Reassignments,
@@ -95,6 +95,10 @@ fn with_factor(
         let leaving = moving.get(&(topic.name.clone(), *index)).map_or(&[][..], |it| &it.removing);
         let mut target: Vec<i32> = partition.replicas.iter().copied().filter(|node| !leaving.contains(node)).collect();
         if target.len() == factor {
+            // This ends the wait for replicas that a removal took. A move under way keeps its cause.
+            if !moving.contains_key(&(topic.name.clone(), *index)) {
+                targets.push((*index, target));
+            }
             continue;
         }
         // Replicas that are behind go first, and then those at the end.

@@ -30,7 +30,7 @@ pub struct Partition {
     pub moved_for_disk: Option<Wall>,
     /// When the balancer last moved it for traffic, and the node that this relieved.
     pub moved_for_traffic: Option<(Wall, NodeId)>,
-    /// Its replication factor before a removal of nodes lowered it. It counts until an operator sets another one. From
+    /// Its replication factor before a removal of nodes lowered it. It counts until an operator reassigns the partition. From
     /// [`kauri_base::ids::FeatureLevel::INTENTS`] on.
     pub factor_before_removal: Option<u8>,
 }

@@ -135,7 +135,7 @@ impl Reassignment {
             partition.moved_for_traffic = relieved.map(|node| (at, *node));
         }
         let changes_factor = cause == MoveCause::Operator && nodes.len() != before.len();
-        if changes_factor {
+        if matches!(self.change, Change::To(_, MoveCause::Operator)) {
             partition.factor_before_removal = None;
         }
         if cause == MoveCause::Removal && nodes.len() < before.len() && state.image.level >= FeatureLevel::INTENTS {

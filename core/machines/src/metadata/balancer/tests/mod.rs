@@ -261,12 +261,12 @@ fn a_partition_regains_the_replicas_that_a_removal_took() {
         assert_eq!(factors(&cluster), [2, 2, 2]);
 
         let group = cluster.image().topic_by_name("t2").unwrap().partitions[0].group;
-        let change = Change::To(ids(&[1]), MoveCause::Operator);
+        let change = Change::To(ids(&[2, 1]), MoveCause::Operator);
         let partitions = vec![Reassignment { group, change, planned_from: None }];
         cluster.apply(MetadataCommand::Reassign(Reassign { at: cluster.now, partitions })).unwrap();
         cluster.join("");
         cluster.settle();
-        assert_eq!(factors(&cluster), [3, 1, 2], "the operator's factor counts");
+        assert_eq!(factors(&cluster), [3, 2, 2], "the operator's nodes count");
     }
 }
 
