@@ -3,10 +3,13 @@
 //! Invariant: it exits with 0 only if every group keeps a majority without these nodes and without the others in maintenance,
 //! unless the operator has accepted the opposite. Does not stop anything.
 
-use std::{collections::BTreeSet, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use clap::Args;
-use kauri_client::admin::{Balance, NodeIntent, NodeStatus, Operations, TopicDescription};
+use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus, Operations, TopicDescription};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -84,7 +87,7 @@ impl Maintenance {
             if outage.is_empty() || outage.is_certain || !can_wait {
                 return Ok(outage);
             }
-            if !std::mem::replace(&mut has_told, true) {
+            if !outage.missing.is_empty() && !std::mem::replace(&mut has_told, true) {
                 note(&format!("waiting for {}", named(&Vec::from_iter(outage.missing))));
             }
             sleep(WATCH_INTERVAL).await;
@@ -108,6 +111,8 @@ struct Outage {
     partitions: Vec<String>,
     /// Their other voters that are down, behind or in maintenance.
     missing: BTreeSet<i32>,
+    /// Replicas on the nodes whose topics this user cannot describe.
+    unseen: u64,
     /// A group has too few other voters, whatever their state.
     is_certain: bool,
 }
@@ -130,19 +135,31 @@ impl Outage {
         let voters: Vec<i32> = balance.nodes.keys().copied().filter(|id| is(id, |it| it.is_voter)).collect();
         let has_metadata = loses_majority(&voters, &voters);
         let (moving, mut partitions) = (moves::running(balance), Vec::new());
+        // The replicas that a removal is about to drop are no help either.
+        let will_drop = |it: &&Move| it.to.len() < it.from.len() && (it.running_for.is_some() || it.obstacle.is_none());
+        let lowered: BTreeMap<_, _> =
+            balance.moves.iter().filter(will_drop).map(|it| ((&*it.topic, it.partition), &it.to)).collect();
         for topic in topics {
             for (index, partition) in &topic.partitions {
-                let voters = moves::voters(partition, moving.get(&(&*topic.name, *index)).copied());
-                if loses_majority(&voters, &partition.in_sync) {
+                let place = (&*topic.name, *index);
+                let voters = moves::voters(partition, moving.get(&place).copied());
+                if std::iter::once(&voters)
+                    .chain(lowered.get(&place).copied())
+                    .any(|it| loses_majority(it, &partition.in_sync))
+                {
                     partitions.push(format!("{}-{index}", topic.name));
                 }
             }
         }
-        Self { has_metadata, partitions, ..outage }
+        let seen =
+            |id| topics.iter().flat_map(|it| it.partitions.values()).filter(|it| it.replicas.contains(id)).count();
+        let running = balance.nodes.iter().filter(|(id, node)| stopping.contains(id) && node.down_for.is_none());
+        let unseen = running.map(|(id, node)| node.replicas.saturating_sub(seen(id) as u64)).sum();
+        Self { has_metadata, partitions, unseen, ..outage }
     }
 
     fn is_empty(&self) -> bool {
-        !self.has_metadata && self.partitions.is_empty()
+        !self.has_metadata && self.partitions.is_empty() && self.unseen == 0
     }
 }
 
@@ -152,9 +169,16 @@ impl fmt::Display for Outage {
         let names = self.partitions[..self.partitions.len().min(NAMED_MAX)].join(", ");
         let partitions = format!("{} ({names}{more})", count(self.partitions.len(), "partition"));
         match (self.has_metadata, self.partitions.is_empty()) {
+            (false, true) => {
+                return write!(
+                    f,
+                    "replicas that cannot be checked: {}; this user needs Describe on all topics",
+                    self.unseen
+                );
+            }
             (true, true) => write!(f, "the metadata group")?,
             (true, false) => write!(f, "the metadata group and {partitions}")?,
-            (false, _) => write!(f, "{partitions}")?,
+            (false, false) => write!(f, "{partitions}")?,
         }
         write!(f, " would have no majority")?;
         if !self.missing.is_empty() {
@@ -165,5 +189,45 @@ impl fmt::Display for Outage {
             write!(f, "; a group needs three replicas to lose one, and five to lose two")?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_of_a_topic_that_the_user_cannot_describe_prevents_a_stop() {
+        let outage = |replicas| {
+            let node = NodeStatus {
+                intent: Some(NodeIntent::Active),
+                is_in_maintenance: false,
+                successor: None,
+                down_for: None,
+                is_voter: true,
+                rack: None,
+                peer_address: String::new(),
+                newest_level: 1,
+                replicas,
+                leaders: 0,
+                sole_replicas: 0,
+                bytes: 0,
+                total_bytes: None,
+                usable_bytes: None,
+                traffic: None,
+            };
+            let balance = Balance {
+                controller: 1,
+                mode: "auto".to_owned(),
+                pinned_partitions: 0,
+                feature_level: 1,
+                upgraded_for: None,
+                nodes: (1..=3).map(|id| (id, node.clone())).collect(),
+                moves: Vec::new(),
+            };
+            Outage::of(&[2], &balance, &[])
+        };
+        assert!(outage(0).is_empty());
+        assert!(!outage(1).is_empty() && outage(1).to_string().contains("Describe on all topics"));
     }
 }

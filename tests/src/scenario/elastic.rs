@@ -268,7 +268,7 @@ fn one_to_three_to_one() {
     kauri(&cluster, &format!("bench produce --topic {TOPIC} --records {RECORDS}"), 0);
 }
 
-/// On three nodes, `maintenance` allows one stop at a time.
+/// On three nodes, `maintenance` allows one stop at a time, and none during a removal.
 fn refuse_unsafe_stops(cluster: &mut Cluster) {
     let in_maintenance = |cluster: &Cluster| -> Vec<i32> {
         balance(cluster).nodes.into_iter().filter(|(_, node)| node.is_in_maintenance).map(|(id, _)| id).collect()
@@ -288,6 +288,20 @@ fn refuse_unsafe_stops(cluster: &mut Cluster) {
     assert_eq!(balance(cluster).nodes[&3].intent, Some(NodeIntent::Cordoned));
     assert!(kauri(cluster, "node maintenance 3 --allow-unavailable", 0).contains("warning"));
     kauri(cluster, "node activate 2 3", 0);
+
+    // Partitions lose their third replica and regain it.
+    kauri(cluster, "balance --mode off", 0);
+    kauri(cluster, "node remove 3 --lower-replicas --no-wait", 0);
+    assert!(kauri(cluster, "node maintenance 1", 3).contains("(elastic-"));
+    let emptied = cluster.node(3).data_directory.clone();
+    await_end(cluster, 3);
+    fs::remove_dir_all(emptied).expect("a data directory can be removed");
+    cluster.join("");
+    until("the third replicas", PATIENCE, || {
+        let balance = balance(cluster);
+        (balance.moves.is_empty() && balance.nodes.values().all(|node| node.replicas == 4)).then_some(())
+    });
+    kauri(cluster, "balance --mode auto", 0);
 }
 
 /// Three nodes start together with `--node auto`. The harness keeps calling them 4, 5 and 6.
