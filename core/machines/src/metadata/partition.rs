@@ -222,7 +222,8 @@ impl Partition {
         encode_replicas(&self.replicas, out);
         encode_replicas(&self.created, out);
         // A snapshot holds all partitions, and most of them never move.
-        let is_plain = self.assignment == AssignmentNumber(0) && !self.is_pinned;
+        let is_plain =
+            self.assignment == AssignmentNumber(0) && !self.is_pinned && self.factor_before_removal.is_none();
         out.put_bool(!is_plain);
         if is_plain {
             return;

@@ -72,10 +72,13 @@ impl AddPartitions {
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         let owner = self.check(state)?;
-        let new = state.new_partitions(&self.partitions, self.are_pinned);
+        let mut new = state.new_partitions(&self.partitions, self.are_pinned);
         let topics = Arc::make_mut(&mut state.image.topics);
         let mut topic = topics.remove(self.topic);
         let own = Arc::make_mut(&mut topic);
+        // They have as few replicas as the first partition, and grow with it.
+        let factor = own.partitions[0].factor_before_removal.filter(|_| !self.are_pinned);
+        new.iter_mut().for_each(|partition| partition.factor_before_removal = factor);
         own.partitions.extend(new);
         own.owner = owner;
         topics.insert(topic);

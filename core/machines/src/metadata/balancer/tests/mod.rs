@@ -4,14 +4,15 @@ use kauri_base::{
     config::Endpoint,
     ids::{BootNumber, ClusterId, DirectoryId, ImageVersion, MachineKind, ReplicaId, TopicId, Uuid},
 };
+use kauri_replication::command::StateMachine;
 use proptest::prelude::*;
 
 use super::*;
 use crate::metadata::{
     GroupMember, MetadataCommand, MetadataOutcome, MetadataState, NodeIntent, Refusal, Registration,
     commands::{
-        Chosen, CreateTopic, FormCluster, JoinNode, MoveReport, Reassign, RegisterNode, RemoveNode, ReportMoves,
-        SetNodeIntent, SetNodeLiveness, SetVoters,
+        AddPartitions, Chosen, CreateTopic, FormCluster, JoinNode, MoveReport, Reassign, RegisterNode, RemoveNode,
+        ReportMoves, SetNodeIntent, SetNodeLiveness, SetVoters,
     },
     placement::{Demand, place},
     voters::choose_voters,
@@ -264,9 +265,15 @@ fn a_partition_regains_the_replicas_that_a_removal_took() {
         let change = Change::To(ids(&[2, 1]), MoveCause::Operator);
         let partitions = vec![Reassignment { group, change, planned_from: None }];
         cluster.apply(MetadataCommand::Reassign(Reassign { at: cluster.now, partitions })).unwrap();
+        let (topic, partitions) = (cluster.image().topic_by_name("t1").unwrap().id, vec![ids(&[1, 2])]);
+        let add = AddPartitions { topic, to: 1, partitions, are_pinned: false, user: None };
+        cluster.apply(MetadataCommand::AddPartitions(add)).unwrap();
+        let mut image = Vec::new();
+        cluster.state.encode_image(&mut image);
+        cluster.state = MetadataState::restore_image(&image).unwrap();
         cluster.join("");
         cluster.settle();
-        assert_eq!(factors(&cluster), [3, 2, 2], "the operator's nodes count");
+        assert_eq!(factors(&cluster), [3, 3, 2, 2], "the operator's nodes count");
     }
 }
 
