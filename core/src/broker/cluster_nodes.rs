@@ -114,7 +114,7 @@ impl Broker {
         }
     }
 
-    /// A node that the cluster has admitted goes on: the seed has outdated metadata.
+    /// Ends this node, unless the cluster has admitted it before. In that case the sender has outdated metadata.
     pub(super) fn told_id_in_use(&mut self, address: &str) {
         if !self.replicas.contains_key(&GroupId::METADATA) {
             warn!(self.logger, "a member has the id of this node"; "peer_address" => %address.escape_debug());

@@ -1,8 +1,8 @@
 //! Tells a node that wants to join that a member has its id.
 //!
-//! While that member runs or is in `[[nodes]]`, others dial the id at its address. So the response goes back on the link of
-//! the introduction; no other frame takes that direction. Invariant: the rule is that of the metadata group: another data
-//! directory at another address. Does not cover a node that can be dialled: the metadata group refuses it.
+//! While that member runs or is in `[[nodes]]`, others dial the id at its address. So the response goes back on the link that
+//! the joining node has dialled; no other frame takes that direction. Invariant: a node is refused only if both its data
+//! directory and its peer address differ from the member's. The metadata group refuses the duplicates that can be dialled.
 
 use bytes::Bytes;
 use kauri_base::{

@@ -1,4 +1,5 @@
 //! Links: one connection that we dial per peer and lane, only to send; connections that peers dial, only to receive.
+//! [`super::duplicates`] has the one exception.
 //!
 //! Owns when to dial, which frames are filled, and how far a link got. Invariants: nothing is queued for a link that
 //! is not established; the first frame of a link starts with a hello; numbers of frames on a link count from 1
