@@ -23,6 +23,7 @@ import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
+import org.apache.kafka.common.KafkaException;
 import org.apache.kafka.common.KafkaFuture;
 import org.apache.kafka.common.Node;
 import org.apache.kafka.common.TopicPartition;
@@ -156,7 +157,9 @@ public class KafkaUiCalls {
         try {
             System.out.println(name + ": " + call.call());
         } catch (Exception error) {
-            Throwable cause = error instanceof ExecutionException ? error.getCause() : error;
+            // If InitProducerId is refused before send() has queued the record, send() wraps the refusal in a plain KafkaException.
+            boolean isWrapper = error instanceof ExecutionException || error.getClass() == KafkaException.class;
+            Throwable cause = isWrapper && error.getCause() != null ? error.getCause() : error;
             System.out.println(name + ": " + cause.getClass().getSimpleName());
         }
     }
