@@ -10,6 +10,8 @@ use kauri_base::{
     time::{Monotonic, Now, Wall},
 };
 
+use super::{Peers, guests::Standing};
+
 /// What a peer's wall clock said, at a time on our monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClockSample {
@@ -24,9 +26,47 @@ impl ClockSample {
     }
 
     /// How far the peer's clock is ahead of ours, in milliseconds.
-    pub(super) fn offset(&self, now: Now) -> i64 {
+    fn offset(&self, now: Now) -> i64 {
         let theirs = self.wall.0.saturating_add(milliseconds(now.monotonic.since(self.at)));
         theirs.saturating_sub(now.wall.0)
+    }
+}
+
+impl Peers {
+    /// The time by this node's clock, or by those of a majority if it differs from them by more than
+    /// [`CLOCK_ERROR_MAX`]. `None` if no majority agrees: nothing is dropped because
+    /// one clock says that it is old.
+    pub fn agreed_wall(&self, now: Now) -> Option<Wall> {
+        let offset = self.median_clock_offset(now)?;
+        let is_wrong = Duration::from_millis(offset.unsigned_abs()) > CLOCK_ERROR_MAX;
+        Some(if is_wrong { Wall(now.wall.0.saturating_add(offset)) } else { now.wall })
+    }
+
+    /// How far the time that most nodes have is ahead of ours, in milliseconds: the median of the wall clocks of all
+    /// reachable nodes, this one included. `None` unless a majority of all nodes is close to it: with one node away, one
+    /// wrong clock would else move it.
+    pub fn median_clock_offset(&self, now: Now) -> Option<i64> {
+        let members = || self.peers.iter().filter(|(_, peer)| peer.standing == Standing::Member);
+        let offsets: Vec<i64> = members()
+            .filter(|(node, _)| self.detector.is_up(**node))
+            .filter_map(|(_, peer)| peer.clock)
+            .map(|sample| sample.offset(now))
+            .chain([0])
+            .collect();
+        agreed(offsets, members().count() + 1)
+    }
+
+    /// What time it may be while no majority agrees: what one said last, as far as time has gone on since. If none ever
+    /// did, the latest that any clock says, ours included: what is stamped too late stays longer than it has to, and what
+    /// is stamped too early would go too soon.
+    pub fn likely_wall(&self, now: Now) -> Wall {
+        if let Some((then, wall)) = self.agreed {
+            let since = i64::try_from(now.monotonic.since(then).as_millis()).unwrap_or(i64::MAX);
+            return Wall(wall.0.saturating_add(since));
+        }
+        let samples = self.peers.values().filter_map(|peer| peer.clock);
+        let latest = samples.map(|sample| sample.offset(now)).fold(0, i64::max);
+        Wall(now.wall.0.saturating_add(latest))
     }
 }
 
@@ -35,7 +75,7 @@ fn milliseconds(duration: Duration) -> i64 {
 }
 
 /// The median of offsets, if more than half of `nodes` are no further from it than a clock may be.
-pub(super) fn agreed(offsets: Vec<i64>, nodes: usize) -> Option<i64> {
+fn agreed(offsets: Vec<i64>, nodes: usize) -> Option<i64> {
     let median = median(offsets.clone())?;
     let agrees = |offset: &&i64| Duration::from_millis(offset.abs_diff(median)) <= CLOCK_ERROR_MAX;
     (offsets.iter().filter(agrees).count() * 2 > nodes).then_some(median)

@@ -18,10 +18,7 @@ mod receive;
 pub mod section;
 mod window;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
@@ -331,15 +328,6 @@ impl Peers {
         self.own.cluster = Some(cluster);
     }
 
-    /// The time by this node's clock, or by those of a majority if it differs from them by more than
-    /// [`CLOCK_ERROR_MAX`](kauri_base::limits::CLOCK_ERROR_MAX). `None` if no majority agrees: nothing is dropped because
-    /// one clock says that it is old.
-    pub fn agreed_wall(&self, now: Now) -> Option<Wall> {
-        let offset = self.median_clock_offset(now)?;
-        let is_wrong = Duration::from_millis(offset.unsigned_abs()) > limits::CLOCK_ERROR_MAX;
-        Some(if is_wrong { Wall(now.wall.0.saturating_add(offset)) } else { now.wall })
-    }
-
     /// Frames are written at the highest level that was given here.
     pub fn raise_level(&mut self, level: FeatureLevel) {
         self.level = self.level.max(level);
@@ -548,33 +536,6 @@ impl Peers {
     /// The highest durable WAL position that a peer told of the directory of its last hello.
     pub fn position_of(&self, node: NodeId) -> Option<Seen> {
         self.peers.get(&node).and_then(|peer| peer.seen)
-    }
-
-    /// How far the time that most nodes have is ahead of ours, in milliseconds: the median of the wall clocks of all
-    /// reachable nodes, this one included. `None` unless a majority of all nodes is close to it: with one node away, one
-    /// wrong clock would else move it.
-    pub fn median_clock_offset(&self, now: Now) -> Option<i64> {
-        let members = || self.peers.iter().filter(|(_, peer)| peer.standing == Standing::Member);
-        let offsets: Vec<i64> = members()
-            .filter(|(node, _)| self.detector.is_up(**node))
-            .filter_map(|(_, peer)| peer.clock)
-            .map(|sample| sample.offset(now))
-            .chain([0])
-            .collect();
-        clock::agreed(offsets, members().count() + 1)
-    }
-
-    /// What time it may be while no majority agrees: what one said last, as far as time has gone on since. If none ever
-    /// did, the latest that any clock says, ours included: what is stamped too late stays longer than it has to, and what
-    /// is stamped too early would go too soon.
-    pub fn likely_wall(&self, now: Now) -> Wall {
-        if let Some((then, wall)) = self.agreed {
-            let since = i64::try_from(now.monotonic.since(then).as_millis()).unwrap_or(i64::MAX);
-            return Wall(wall.0.saturating_add(since));
-        }
-        let samples = self.peers.values().filter_map(|peer| peer.clock);
-        let latest = samples.map(|sample| sample.offset(now)).fold(0, i64::max);
-        Wall(now.wall.0.saturating_add(latest))
     }
 
     fn link_up(&mut self, now: Now, link: LinkId) {
