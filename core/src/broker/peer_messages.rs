@@ -48,7 +48,8 @@ impl Broker {
                     self.tell_everything(now, node);
                 }
                 PeerEvent::Down(node) => {
-                    info!(self.logger, "a node cannot be reached"; "node" => node.0);
+                    info!(self.logger, "a node cannot be reached"; "node" => node.0,
+                        "peer_address" => self.peers.address_of(node).map(|address| address.escape_debug().to_string()));
                     self.peer_down(now, node);
                 }
                 PeerEvent::Unreachable(node) => {

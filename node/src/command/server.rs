@@ -263,7 +263,13 @@ impl Server {
                 info!(logger, "serving");
                 Ok(())
             },
-            |_| info!(logger, "not serving yet: a majority of the voters is needed, and at first all nodes"),
+            |_| {
+                info!(
+                    logger,
+                    "not serving yet: this node and a majority of the voters must reach each other at their peer \
+                     addresses, and a new cluster needs all nodes"
+                );
+            },
         );
         log.flush();
         result

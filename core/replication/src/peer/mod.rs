@@ -528,6 +528,11 @@ impl Peers {
         self.peers.get(&node).and_then(|peer| peer.refuses_since)
     }
 
+    /// Where this node dials the peer.
+    pub fn address_of(&self, node: NodeId) -> Option<&str> {
+        self.peers.get(&node).map(|peer| peer.address.as_str())
+    }
+
     /// The newest boot number heard of; for this node its own.
     pub fn boot_of(&self, node: NodeId) -> Option<BootNumber> {
         if node == self.own.node { Some(self.own.boot) } else { self.detector.boot_of(node) }

@@ -38,6 +38,8 @@ use crate::{
 
 /// A registration that was refused or lost is tried again after this.
 const REGISTER_PAUSE: Duration = Duration::from_millis(200);
+/// Between two warnings about failed registrations.
+const WARNING_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct ControllerClient {
@@ -45,6 +47,7 @@ pub(crate) struct ControllerClient {
     registration: RegisterNode,
     /// `None` while a registration is in flight, and after it.
     register_at: Option<Monotonic>,
+    warned_at: Option<Monotonic>,
     /// The node cannot register before it belongs to a cluster.
     has_cluster: bool,
     readiness: MetadataReadiness,
@@ -108,6 +111,7 @@ impl ControllerClient {
             logger,
             registration,
             register_at: Some(now),
+            warned_at: None,
             has_cluster: false,
             readiness: MetadataReadiness::Loading { until: has_metadata.then_some(now + METADATA_TIMEOUT) },
             calls: Calls::new(directory, boot),
@@ -184,6 +188,20 @@ impl ControllerClient {
         !matches!(self.readiness, MetadataReadiness::Loading { .. }) || planted!(TopicsDeniedTooEarly)
     }
 
+    fn warn_unregistered(&mut self, now: Monotonic, error: &ControllerError) {
+        if self.warned_at.is_some_and(|at| now.since(at) < WARNING_PAUSE) {
+            return;
+        }
+        self.warned_at = Some(now);
+        if error.code == ErrorCode::NotController {
+            warn!(self.logger, "this node is not registered yet: check that a majority of the voters runs, and that \
+                `[[nodes]]` on the other nodes has this node's peer address";
+                "peer_address" => &self.registration.registration.peer_address, "reason" => &error.message);
+        } else {
+            warn!(self.logger, "this node is not registered yet"; "reason" => &error.message);
+        }
+    }
+
     /// Starts the node's own calls that are due. Returns whether [`ControllerClient::poll`] needs to know the controller.
     pub(super) fn start_due(&mut self, now: Monotonic, has_cluster: bool, admission: Admission) -> bool {
         self.has_cluster = has_cluster;
@@ -246,7 +264,7 @@ impl ControllerClient {
                 actions.push(Action::Rejected(error.message));
             }
             (Caller::Registration, Err(error)) => {
-                warn!(self.logger, "this node is not registered yet"; "reason" => error.message);
+                self.warn_unregistered(now, &error);
                 self.register_at = Some(now + REGISTER_PAUSE);
             }
             (Caller::ProducerIds, Ok(MetadataOutcome::ProducerIds { first, count })) => {
