@@ -551,7 +551,7 @@ impl Admin {
                 Progress::Again(last) => {
                     operation.last = last;
                     operation.not_before = now.monotonic + pause;
-                    self.cluster.refresh_metadata();
+                    self.cluster.avoid_broker_of(call);
                 }
             }
         }

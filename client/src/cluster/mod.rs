@@ -141,6 +141,16 @@ struct Link {
     login_deadline: Option<Monotonic>,
     /// From then on another login precedes the next call.
     login_due: Option<Monotonic>,
+    last_answered: Option<CallId>,
+    /// See [`Cluster::avoid_broker_of`].
+    is_avoided: bool,
+}
+
+impl Link {
+    /// Whether calls to any broker may go here.
+    fn is_general(&self) -> bool {
+        !self.retired && !matches!(self.place, Place::Coordinator(_))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -296,6 +306,18 @@ impl Cluster {
         self.refresh.wanted = true;
     }
 
+    /// The response to this call was a retriable error, so calls to [`Target::Any`] prefer other brokers from now on, and
+    /// metadata is refreshed. A broker that is cut off from its cluster keeps its connections, and would get every retry.
+    pub(crate) fn avoid_broker_of(&mut self, call: CallId) {
+        // Refreshes go to the brokers in turn, which connects to them.
+        self.refresh.wanted = true;
+        let has_answered = |link: &Link| link.last_answered == Some(call);
+        let has_other = self.links.values().any(|link| link.is_general() && !link.is_avoided && !has_answered(link));
+        for link in self.links.values_mut() {
+            link.is_avoided = has_answered(link) || link.is_avoided && has_other;
+        }
+    }
+
     /// An error named the current leader (KIP-951) and where brokers are. Returns whether that was news.
     pub fn learn_leader(
         &mut self,
@@ -448,6 +470,9 @@ impl Cluster {
             Ok(Received::Again(hello)) => self.greetings.push((id, hello)),
             Ok(Received::Answer(call, response)) => {
                 link.watch_login(now.monotonic + self.config.connect_timeout);
+                if self.refresh.call != Some(call) {
+                    link.last_answered = Some(call);
+                }
                 let is_finished = link.retired && link.connection.in_flight() == 0;
                 self.was_answered = true;
                 self.note_throttle(now, id, &response);
@@ -664,14 +689,13 @@ impl Cluster {
             }
             Route::To(place) => self.reach(now, place, effects),
             Route::Any => {
-                let usable = |link: &&Link| !link.retired && !matches!(link.place, Place::Coordinator(_));
-                let ready = self.links.iter().filter(|(_, link)| link.give_up.is_none() && usable(link));
+                let ready = self.links.iter().filter(|(_, link)| link.give_up.is_none() && link.is_general());
                 // The least busy one; among equals the oldest.
-                if let Some((&id, _)) = ready.min_by_key(|(_, link)| link.connection.in_flight()) {
+                if let Some((&id, _)) = ready.min_by_key(|(_, link)| (link.is_avoided, link.connection.in_flight())) {
                     return self.is_logged_in(now, id).then_some(id);
                 }
                 // One attempt at a time.
-                if self.links.values().any(|link| usable(&link)) {
+                if self.links.values().any(Link::is_general) {
                     return None;
                 }
                 let place = self.next_place(now)?;
@@ -728,6 +752,8 @@ impl Cluster {
                 exchange: None,
                 login_deadline: None,
                 login_due: None,
+                last_answered: None,
+                is_avoided: false,
             },
         );
         self.by_place.insert(place, connection);

@@ -135,7 +135,7 @@ impl Coordinator {
         cluster: &mut Cluster,
         answer: Result<Response, CallError>,
     ) -> Result<(), GroupError> {
-        self.call = None;
+        let call = self.call.take().expect("the caller has asked `is_asked_by`");
         self.not_before = now.monotonic + self.pause;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         let response = match answer {
@@ -160,6 +160,7 @@ impl Coordinator {
                 Ok(())
             }
             error if error.is_retriable() => {
+                cluster.avoid_broker_of(call);
                 self.last = Some(error.to_string());
                 Ok(())
             }

@@ -71,6 +71,10 @@ impl IdentityState {
         }
     }
 
+    pub(super) fn is_wanted(&self) -> bool {
+        matches!(self, Self::Wanted { .. })
+    }
+
     pub(super) fn is_answered_by(&self, call: CallId) -> bool {
         matches!(self, Self::Asked(asked) if *asked == call)
     }

@@ -563,6 +563,8 @@ impl Producer {
             if self.identity.is_answered_by(call) {
                 if let Some(reason) = self.identity.answer(now, &self.config, answer) {
                     self.fail_unsent(now, &reason);
+                } else if self.identity.is_wanted() {
+                    self.cluster.avoid_broker_of(call);
                 }
                 continue;
             }

@@ -173,3 +173,12 @@ fn a_topic_gets_more_partitions() {
     let id = admin.add_partitions(world.now, "t", 4, TIMEOUT);
     assert_eq!(refusal(&finish(&mut world, &mut admin, id)), Some(ErrorCode::InvalidPartitions));
 }
+
+#[test]
+fn an_isolated_broker_does_not_get_every_retry() {
+    let mut world = world();
+    world.brokers.isolated = Some(1);
+    let mut admin = Admin::new(cluster_config());
+    let id = admin.describe_cluster(world.now, TIMEOUT);
+    assert!(matches!(finish(&mut world, &mut admin, id), Ok(AdminAnswer::Cluster(_))));
+}

@@ -370,3 +370,10 @@ fn a_topic_that_does_not_exist_is_told_once_and_read_when_it_comes() {
     world.brokers.create("later", 1);
     assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(BTreeSet::from([("later".into(), 0)])));
 }
+
+#[test]
+fn the_coordinator_is_found_through_another_broker_if_the_first_is_isolated() {
+    let mut world = world();
+    world.brokers.isolated = Some(1);
+    process(&mut world, &mut member(config()), 20);
+}

@@ -642,6 +642,15 @@ fn a_producer_id_that_is_refused_for_good_fails_what_waits_for_it() {
 }
 
 #[test]
+fn a_producer_id_comes_from_another_broker_if_the_first_is_isolated() {
+    let mut world = world();
+    world.brokers.isolated = Some(1);
+    let mut producer = Producer::new(cluster_config(), config());
+    let id = send(&world, &mut producer, 1, 0);
+    assert!(finish(&mut world, &mut producer)[&id].is_ok());
+}
+
+#[test]
 fn an_abort_gives_every_record_a_result() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());

@@ -9,9 +9,9 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         ApiVersionsResponse, CreatePartitionsResponse, CreateTopicsResponse, DeleteTopicsResponse,
-        DescribeClusterResponse, DescribeConfigsResponse, FetchRequest, FetchResponse, IncrementalAlterConfigsResponse,
-        InitProducerIdResponse, ListOffsetsResponse, MetadataResponse, ProduceRequest, ProduceResponse, Request,
-        Response,
+        DescribeClusterResponse, DescribeConfigsResponse, FetchRequest, FetchResponse, FindCoordinatorResponse,
+        IncrementalAlterConfigsResponse, InitProducerIdResponse, ListOffsetsResponse, MetadataResponse, ProduceRequest,
+        ProduceResponse, Request, Response,
         alter_configs::AlterConfigsResourceResponse,
         api_versions::ApiVersion,
         create_partitions::CreatePartitionsTopicResult,
@@ -20,6 +20,7 @@ use kauri_protocol::{
         describe_cluster::DescribeClusterBroker,
         describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult},
         fetch::{AbortedTransaction, FetchPartitionData, FetchableTopicResponse},
+        find_coordinator::Coordinator,
         leader::{LeaderIdAndEpoch, NodeEndpoint},
         list_offsets::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
         metadata::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
@@ -153,6 +154,8 @@ pub struct Brokers {
     pub hints: bool,
     /// Nodes whose metadata stays what it was.
     pub stale: BTreeMap<i32, MetadataResponse>,
+    /// A node that reaches no other one. It serves metadata, and fails with retriable errors what needs the controller.
+    pub isolated: Option<i32>,
     pub next_producer_id: i64,
     /// Errors for the next requests for a producer id.
     pub producer_id_errors: VecDeque<ErrorCode>,
@@ -196,7 +199,19 @@ impl Brokers {
 
     /// The answer of `node`; `None` for a fetch that found nothing, unless `patient` is over, and for a silent produce.
     pub fn answer(&mut self, node: i32, request: Request, patient: bool) -> Option<Response> {
+        let (is_isolated, error_code) = (self.isolated == Some(node), ErrorCode::RequestTimedOut);
         Some(match request {
+            Request::InitProducerId(_) if is_isolated => {
+                InitProducerIdResponse { error_code, ..Default::default() }.into()
+            }
+            Request::DescribeCluster(_) if is_isolated => {
+                DescribeClusterResponse { error_code, ..Default::default() }.into()
+            }
+            Request::FindCoordinator(request) if is_isolated => {
+                let (key, error_code) = (request.coordinator_keys[0].clone(), ErrorCode::CoordinatorNotAvailable);
+                let coordinators = vec![Coordinator { key, error_code, ..Default::default() }];
+                FindCoordinatorResponse { coordinators, ..Default::default() }.into()
+            }
             Request::ApiVersions(_) => {
                 let api_keys = API_TABLE.iter().map(|api| ApiVersion {
                     api_key: api.key.into(),
