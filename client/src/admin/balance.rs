@@ -8,8 +8,9 @@ use std::{collections::BTreeMap, time::Duration};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        AlterNodesRequest, AlterPartitionReassignmentsRequest, DescribeBalanceRequest, DescribeBalanceResponse,
-        ListPartitionReassignmentsRequest, Request, Response, UnpinPartitionsRequest, UpdateFeaturesRequest,
+        AlterNodesRequest, AlterPartitionReassignmentsRequest, CheckStopRequest, DescribeBalanceRequest,
+        DescribeBalanceResponse, ListPartitionReassignmentsRequest, Request, Response, UnpinPartitionsRequest,
+        UpdateFeaturesRequest,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
         describe_balance::{BalanceMove, BalanceNode},
         update_features::FeatureUpdateKey,
@@ -109,6 +110,18 @@ pub struct Move {
     pub obstacle: Option<String>,
 }
 
+/// The groups that would have no majority if some nodes stopped. See [`Admin::check_stop`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outage {
+    pub includes_metadata: bool,
+    /// Topics and partitions.
+    pub partitions: Vec<(Str, i32)>,
+    /// Other nodes of these groups that are down, behind or in maintenance.
+    pub missing_nodes: Vec<i32>,
+    /// A group has too few other replicas, so it does not help to wait for the missing nodes.
+    pub has_too_few_replicas: bool,
+}
+
 /// A move under way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reassignment {
@@ -138,6 +151,13 @@ impl NodeIntent {
             Self::Maintenance => "maintenance",
             Self::Leaving => "leaving",
         }
+    }
+}
+
+impl Outage {
+    /// Whether every group keeps a majority.
+    pub fn is_empty(&self) -> bool {
+        !self.includes_metadata && self.partitions.is_empty()
     }
 }
 
@@ -180,6 +200,17 @@ impl Admin {
         let successor_id = successor.unwrap_or(-1);
         let intent = Str::from_static(intent.name());
         self.ask_any(now, AlterNodesRequest { node_ids, intent, lower_replicas, validate_only, successor_id }, timeout)
+    }
+
+    /// Ends with [`AdminAnswer::Outage`]: what a stop of these nodes would make unavailable. It changes nothing.
+    ///
+    /// Check, set [`NodeIntent::Maintenance`], and check again before a stop. The first check sees replicas that are behind,
+    /// which new leaders do not know at once. The second one sees other nodes in maintenance, which count as stopped. Repeat a
+    /// check while the outage is not empty: a group without a known leader is part of it.
+    ///
+    /// A node that is no member is refused with BROKER_ID_NOT_REGISTERED.
+    pub fn check_stop(&mut self, now: Now, nodes: &[i32], timeout: Duration) -> OperationId {
+        self.ask_any(now, CheckStopRequest { node_ids: nodes.to_vec() }, timeout)
     }
 
     /// Ends with [`AdminAnswer::Balance`]. The plan is made as if the nodes of `assume_leaving` were leaving.
@@ -234,6 +265,19 @@ fn interpret(response: Response) -> Result<AdminAnswer, AdminError> {
         Response::AlterNodes(it) => {
             check(it.error_code, it.error_message.as_ref())?;
             AdminAnswer::NodesAltered
+        }
+        Response::CheckStop(it) => {
+            check(it.error_code, it.error_message.as_ref())?;
+            let partitions = it.topics.into_iter().flat_map(|topic| {
+                let name = topic.name.detached();
+                topic.partition_indexes.into_iter().map(move |index| (name.clone(), index))
+            });
+            AdminAnswer::Outage(Outage {
+                includes_metadata: it.includes_metadata,
+                partitions: partitions.collect(),
+                missing_nodes: it.missing_node_ids,
+                has_too_few_replicas: it.has_too_few_replicas,
+            })
         }
         Response::UpdateFeatures(it) => {
             check(it.error_code, it.error_message.as_ref())?;

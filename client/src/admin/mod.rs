@@ -44,7 +44,7 @@ use self::{
     security::AnyBroker,
 };
 pub use self::{
-    balance::{Balance, Move, NodeChange, NodeIntent, NodeStatus, Reassigned, Reassignment, Reassignments},
+    balance::{Balance, Move, NodeChange, NodeIntent, NodeStatus, Outage, Reassigned, Reassignment, Reassignments},
     create_topics::{CreatedTopic, NewTopic},
     describe_cluster::ClusterDescription,
     describe_configs::{ConfigEntry, ConfigResource},
@@ -119,6 +119,7 @@ pub enum AdminAnswer {
     NodesAltered,
     FeatureFinalized,
     Balance(Balance),
+    Outage(Outage),
 }
 
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use crate::{
     admin::{
         Acl, AclFilter, Admin, AdminAnswer, AdminError, Balance, Changed, ClusterDescription, ConfigEntry,
         ConfigResource, CreatedTopic, GroupDescription, GroupListing, GroupOffsets, LogDirectory, NewTopic, NodeChange,
-        OperationId, QuotaTarget, Quotas, Reassigned, Reassignments, ScramCredential, TopicDescription,
+        OperationId, Outage, QuotaTarget, Quotas, Reassigned, Reassignments, ScramCredential, TopicDescription,
         TransactionDescription, TransactionListing, Users,
     },
     cluster::ClusterConfig,
@@ -357,6 +357,14 @@ impl Operations {
     pub async fn finalize_feature(&self, feature: &str, level: i16) -> Result<(), AdminError> {
         match self.run(|admin, now, timeout| admin.finalize_feature(now, feature, level, timeout)).await? {
             AdminAnswer::FeatureFinalized => Ok(()),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::check_stop`].
+    pub async fn check_stop(&self, nodes: &[i32]) -> Result<Outage, AdminError> {
+        match self.run(|admin, now, timeout| admin.check_stop(now, nodes, timeout)).await? {
+            AdminAnswer::Outage(outage) => Ok(outage),
             other => unexpected(&other),
         }
     }

@@ -130,6 +130,8 @@ macro_rules! with_api_table {
                 describe_balance::{DescribeBalanceRequest, DescribeBalanceResponse};
             UnpinPartitions = 21002, supported 0..=0, advertised from 0, flexible from 0,
                 unpin_partitions::{UnpinPartitionsRequest, UnpinPartitionsResponse};
+            CheckStop = 21003, supported 0..=0, advertised from 0, flexible from 0,
+                check_stop::{CheckStopRequest, CheckStopResponse};
         }
     };
 }

@@ -108,6 +108,7 @@ table! {
     AlterNodes: nodes::alter, [Alter Cluster], Responses, Drop;
     DescribeBalance: describe_balance::start, [Describe Cluster], Responses, Drop;
     UnpinPartitions: reassignments::unpin, [Alter Cluster], Responses, Drop;
+    CheckStop: check_stop::start, [Describe Cluster], Responses, Drop;
 }
 
 #[cfg(test)]

@@ -1,12 +1,17 @@
 //! What requests see of partitions and nodes.
 
+use std::collections::BTreeSet;
+
 use kauri_protocol::{error::ErrorCode, messages::leader::NodeEndpoint, wire::Str};
 
 use super::{Broker, Partition, Refusal, Replica};
 use crate::{
     config::{Endpoint, NodeConfig},
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, RequestId, TopicId},
-    metadata::{Node, NodeIntent, Topic},
+    metadata::{
+        Node, NodeIntent, Topic,
+        outage::{Facts, Outage},
+    },
     partition::PartitionState,
 };
 
@@ -216,6 +221,20 @@ impl Broker {
             (Some(own), _) => Some(own),
             (None, gossip) => gossip,
         }
+    }
+
+    /// The groups that would have no majority if these nodes stopped now.
+    pub(crate) fn outage_after_stop(&self, stopping: &BTreeSet<NodeId>) -> Outage {
+        let metadata_voters = self.replicas.get(&GroupId::METADATA).map(|replica| {
+            replica.group.membership().voters.iter().filter_map(|voter| replica.node_of(*voter)).collect()
+        });
+        let facts = Facts {
+            // `leader_of` calls all replicas in sync, learners included, until it has heard from a new leader.
+            in_sync: &|group| self.leaders.leader(group).map(|leader| leader.in_sync.clone()).unwrap_or_default(),
+            is_connected: &|node| self.peers.is_connected(node),
+            metadata_voters: metadata_voters.unwrap_or_default(),
+        };
+        Outage::of(&self.image, &facts, stopping)
     }
 
     /// Nodes that can take replicas.

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kauri_protocol::{error::ErrorCode, messages::AlterNodesRequest};
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{AlterNodesRequest, CheckStopRequest, CheckStopResponse},
+};
 
 use super::{client::*, reassignments::nodes_request, world::World};
 use crate::{
@@ -92,6 +95,11 @@ impl World {
                 .iter()
                 .all(|node| matches!(&world.nodes[node].exit, Some(Exit::Refused(why)) if why.contains("removed")))
         });
+    }
+
+    fn check_stop(&mut self, asked: i32, nodes: &[i32]) -> CheckStopResponse {
+        let connection = self.connect(NodeId(asked));
+        self.call(connection, &CheckStopRequest { node_ids: nodes.to_vec() }, 0)
     }
 
     fn metadata_voters(&mut self) -> usize {
@@ -389,4 +397,39 @@ fn a_maintenance_keeps_a_cordon_a_removal_and_a_successor() {
     world.set_intent(&[leader.0], Maintenance);
     world.join(NodeId(7));
     world.run_until_removed(&[leader.0]);
+}
+
+#[test]
+fn a_stop_is_safe_only_while_the_other_voters_run_and_stay() {
+    let mut world = World::unbalanced(3);
+    world.create_topic(3);
+    world.append("a");
+    world.run_for(Duration::from_secs(30));
+    let safe = CheckStopResponse::default();
+    let lost = |response: CheckStopResponse| {
+        assert!(response.includes_metadata);
+        assert_eq!((&*response.topics[0].name, &response.topics[0].partition_indexes[..]), (TOPIC, &[0][..]));
+        (response.missing_node_ids, response.has_too_few_replicas)
+    };
+    (1..=3).for_each(|asked| assert_eq!(world.check_stop(asked, &[2]), safe));
+    assert_eq!(lost(world.check_stop(1, &[2, 3])), (vec![], true));
+    assert_eq!(world.check_stop(1, &[9]).error_code, ErrorCode::BrokerIdNotRegistered);
+
+    world.set_intent(&[3], NodeIntent::Maintenance);
+    assert_eq!(lost(world.check_stop(1, &[2])), (vec![3], false));
+    world.run_for(Duration::from_secs(3));
+    assert_eq!(world.check_stop(1, &[3]), safe);
+    world.set_intent(&[3], NodeIntent::Active);
+
+    world.kill(NodeId(3));
+    assert_eq!(lost(world.check_stop(1, &[2])), (vec![3], false));
+    assert!(world.image().is_live(NodeId(3)), "the metadata does not know of the crash yet");
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.check_stop(1, &[3]), safe, "it is down already");
+    world.start(NodeId(3));
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.check_stop(1, &[2]), safe);
+
+    world.set_intent(&[3], NodeIntent::Leaving);
+    assert!(lost(world.check_stop(1, &[2])).1, "two replicas are about to be left");
 }

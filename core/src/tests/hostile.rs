@@ -7,15 +7,16 @@ use kauri_protocol::{
     error::ErrorCode,
     header::request_frame,
     messages::{
-        AlterConfigsRequest, ApiVersionsRequest, CreateAclsRequest, DeleteAclsRequest, DeleteGroupsRequest,
-        DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest,
-        DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
-        DescribeQuorumRequest, DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest,
-        ElectLeadersRequest, FindCoordinatorRequest, HeartbeatRequest, IncrementalAlterConfigsRequest,
-        InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
-        ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
-        OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
-        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
+        AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, CreateAclsRequest, DeleteAclsRequest,
+        DeleteGroupsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest,
+        DescribeClientQuotasRequest, DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest,
+        DescribeLogDirsRequest, DescribeQuorumRequest, DescribeTopicPartitionsRequest,
+        DescribeUserScramCredentialsRequest, ElectLeadersRequest, FindCoordinatorRequest, HeartbeatRequest,
+        IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest,
+        ListConfigResourcesRequest, ListGroupsRequest, ListPartitionReassignmentsRequest, MetadataRequest,
+        OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage,
+        SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest, UnpinPartitionsRequest,
+        UnregisterBrokerRequest, UpdateFeaturesRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         create_acls::AclCreation,
         delete_acls::DeleteAclsFilter,
@@ -122,6 +123,7 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
         all(&reassign_request(TOPIC, 0, Some(nodes)), frames);
         all(&nodes_request(nodes, "leaving"), frames);
         all(&DescribeBalanceRequest { assume_leaving: nodes.to_vec() }, frames);
+        all(&CheckStopRequest { node_ids: nodes.to_vec() }, frames);
     }
     for intent in ["active", ""] {
         all(&nodes_request(&[1], intent), frames);

@@ -178,6 +178,10 @@ pub(crate) enum Failure {
     StillLeading { nodes: String, leaders: u64 },
     #[error("{state}: {outage}; --allow-unavailable accepts that")]
     UnsafeToStop { state: String, outage: String },
+    #[error(
+        "the stop could not be checked, because a node runs an older build; use that build's `kauri` while any node runs it"
+    )]
+    StopNotChecked,
     #[error("--replication-factor {factor}: only {nodes} nodes can have a replica; add, start or activate nodes first")]
     TooFewNodes { factor: usize, nodes: usize },
 }
@@ -231,6 +235,7 @@ impl Failure {
             | Self::NoNode(_)
             | Self::RemovalStopped(_)
             | Self::StillLeading { .. }
+            | Self::StopNotChecked
             | Self::TooFewNodes { .. }
             | Self::NoQuota(_)
             | Self::UserExists(_)

@@ -1,20 +1,16 @@
 //! `kauri node maintenance`: prepares nodes for a stop.
 //!
 //! Invariant: it exits with 0 only if every group keeps a majority without these nodes and without the others in maintenance,
-//! unless the operator has accepted the opposite. Does not stop anything.
-
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+//! unless the operator has accepted the opposite. Does not stop anything, and does not decide: it sends CheckStop.
 
 use clap::Args;
-use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus, Operations, TopicDescription};
+use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations, Outage};
+use kauri_protocol::error::ErrorCode;
 use tokio::time::{Instant, sleep};
 
 use super::{
     failure::Failure,
-    moves::{self, WATCH_INTERVAL, count, note},
+    moves::{WATCH_INTERVAL, count, note},
     node::{Nodes, describe, named},
 };
 
@@ -47,7 +43,7 @@ impl Maintenance {
             if outage.is_empty() || self.allow_unavailable {
                 return Ok(outage);
             }
-            Err(Failure::UnsafeToStop { state, outage: outage.to_string() })
+            Err(Failure::UnsafeToStop { state, outage: explain(&outage) })
         };
         refuse_if_unsafe(self.outage(&admin).await?, format!("nothing was changed: do not stop {nodes}"))?;
         self.nodes.alter(&admin, NodeIntent::Maintenance).await?;
@@ -57,7 +53,7 @@ impl Maintenance {
         note(&if outage.is_empty() {
             format!("{nodes}: in maintenance, and ready to be stopped")
         } else {
-            format!("{nodes}: in maintenance; warning: {outage}")
+            format!("{nodes}: in maintenance; warning: {}", explain(&outage))
         });
         self.nodes.print(&admin).await
     }
@@ -80,15 +76,21 @@ impl Maintenance {
     async fn outage(&self, admin: &Operations) -> Result<Outage, Failure> {
         let (started, mut has_told) = (Instant::now(), false);
         loop {
-            let topics = admin.list_topics().await.map_err(Failure::Cluster)?;
-            let topics: Vec<TopicDescription> = topics.into_values().filter_map(Result::ok).collect();
-            let outage = Outage::of(&self.nodes.nodes, &describe(admin, &[]).await?, &topics);
+            let outage = admin.check_stop(&self.nodes.nodes).await.map_err(|error| match error {
+                AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) } => {
+                    Failure::NoNode(why.to_string())
+                }
+                AdminError::Unsendable(_) => Failure::StopNotChecked,
+                AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Closed => {
+                    Failure::Administration { what: "the stop could not be checked".to_owned(), error }
+                }
+            })?;
             let can_wait = !self.allow_unavailable && started.elapsed() < self.nodes.cluster.timeout();
-            if outage.is_empty() || outage.is_certain || !can_wait {
+            if outage.is_empty() || outage.has_too_few_replicas || !can_wait {
                 return Ok(outage);
             }
-            if !outage.missing.is_empty() && !std::mem::replace(&mut has_told, true) {
-                note(&format!("waiting for {}", named(&Vec::from_iter(outage.missing))));
+            if !outage.missing_nodes.is_empty() && !std::mem::replace(&mut has_told, true) {
+                note(&format!("waiting for {}", named(&outage.missing_nodes)));
             }
             sleep(WATCH_INTERVAL).await;
         }
@@ -104,130 +106,24 @@ fn leaders_left(balance: &Balance, nodes: &[i32]) -> u64 {
         + u64::from(has_successor && nodes.contains(&balance.controller))
 }
 
-/// The groups that would have no majority after a stop of some nodes.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Outage {
-    has_metadata: bool,
-    partitions: Vec<String>,
-    /// Their other voters that are down, behind or in maintenance.
-    missing: BTreeSet<i32>,
-    /// Replicas on the nodes whose topics this user cannot describe.
-    unseen: u64,
-    /// A group has too few other voters, whatever their state.
-    is_certain: bool,
-}
-
-impl Outage {
-    fn of(stopping: &[i32], balance: &Balance, topics: &[TopicDescription]) -> Self {
-        let mut outage = Self::default();
-        let is = |id: &i32, test: fn(&NodeStatus) -> bool| balance.nodes.get(id).is_some_and(test);
-        let mut loses_majority = |voters: &[i32], in_sync: &[i32]| {
-            let stays = |id: &i32| in_sync.contains(id) && is(id, |it| it.down_for.is_none() && !it.is_in_maintenance);
-            let (stopped, others): (Vec<i32>, Vec<i32>) = voters.iter().partition(|id| stopping.contains(id));
-            let is_lost = stopped.iter().any(|id| is(id, |it| it.down_for.is_none()))
-                && others.iter().filter(|id| stays(id)).count() <= voters.len() / 2;
-            if is_lost {
-                outage.is_certain |= others.len() <= voters.len() / 2;
-                outage.missing.extend(others.iter().filter(|id| !stays(id)));
-            }
-            is_lost
-        };
-        let voters: Vec<i32> = balance.nodes.keys().copied().filter(|id| is(id, |it| it.is_voter)).collect();
-        let has_metadata = loses_majority(&voters, &voters);
-        let (moving, mut partitions) = (moves::running(balance), Vec::new());
-        // The replicas that a removal is about to drop are no help either.
-        let will_drop = |it: &&Move| it.to.len() < it.from.len() && (it.running_for.is_some() || it.obstacle.is_none());
-        let lowered: BTreeMap<_, _> =
-            balance.moves.iter().filter(will_drop).map(|it| ((&*it.topic, it.partition), &it.to)).collect();
-        for topic in topics {
-            for (index, partition) in &topic.partitions {
-                let place = (&*topic.name, *index);
-                let voters = moves::voters(partition, moving.get(&place).copied());
-                if std::iter::once(&voters)
-                    .chain(lowered.get(&place).copied())
-                    .any(|it| loses_majority(it, &partition.in_sync))
-                {
-                    partitions.push(format!("{}-{index}", topic.name));
-                }
-            }
-        }
-        let seen =
-            |id| topics.iter().flat_map(|it| it.partitions.values()).filter(|it| it.replicas.contains(id)).count();
-        let running = balance.nodes.iter().filter(|(id, node)| stopping.contains(id) && node.down_for.is_none());
-        let unseen = running.map(|(id, node)| node.replicas.saturating_sub(seen(id) as u64)).sum();
-        Self { has_metadata, partitions, unseen, ..outage }
+fn explain(outage: &Outage) -> String {
+    let Outage { includes_metadata, partitions, missing_nodes, has_too_few_replicas } = outage;
+    let mut names: Vec<String> =
+        partitions.iter().take(NAMED_MAX).map(|(topic, index)| format!("{topic}-{index}")).collect();
+    names.extend((partitions.len() > NAMED_MAX).then(|| "...".to_owned()));
+    let groups = [
+        includes_metadata.then(|| "the metadata group".to_owned()),
+        (!names.is_empty()).then(|| format!("{} ({})", count(partitions.len(), "partition"), names.join(", "))),
+    ];
+    let mut text = groups.into_iter().flatten().collect::<Vec<_>>().join(" and ") + " would have no majority";
+    if !missing_nodes.is_empty() {
+        let verb = if missing_nodes.len() == 1 { "is" } else { "are" };
+        text += &format!("; {} {verb} down, behind or in maintenance", named(missing_nodes));
     }
-
-    fn is_empty(&self) -> bool {
-        !self.has_metadata && self.partitions.is_empty() && self.unseen == 0
+    if *has_too_few_replicas {
+        text += "; a group needs three replicas to lose one, and five to lose two";
+    } else if missing_nodes.is_empty() {
+        text += "; no leader is known, and `kauri doctor` tells why";
     }
-}
-
-impl fmt::Display for Outage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let more = if self.partitions.len() > NAMED_MAX { ", ..." } else { "" };
-        let names = self.partitions[..self.partitions.len().min(NAMED_MAX)].join(", ");
-        let partitions = format!("{} ({names}{more})", count(self.partitions.len(), "partition"));
-        match (self.has_metadata, self.partitions.is_empty()) {
-            (false, true) => {
-                return write!(
-                    f,
-                    "replicas that cannot be checked: {}; this user needs Describe on all topics",
-                    self.unseen
-                );
-            }
-            (true, true) => write!(f, "the metadata group")?,
-            (true, false) => write!(f, "the metadata group and {partitions}")?,
-            (false, false) => write!(f, "{partitions}")?,
-        }
-        write!(f, " would have no majority")?;
-        if !self.missing.is_empty() {
-            let verb = if self.missing.len() == 1 { "is" } else { "are" };
-            write!(f, "; {} {verb} down, behind or in maintenance", named(&Vec::from_iter(self.missing.clone())))?;
-        }
-        if self.is_certain {
-            write!(f, "; a group needs three replicas to lose one, and five to lose two")?;
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_replica_of_a_topic_that_the_user_cannot_describe_prevents_a_stop() {
-        let outage = |replicas| {
-            let node = NodeStatus {
-                intent: Some(NodeIntent::Active),
-                is_in_maintenance: false,
-                successor: None,
-                down_for: None,
-                is_voter: true,
-                rack: None,
-                peer_address: String::new(),
-                newest_level: 1,
-                replicas,
-                leaders: 0,
-                sole_replicas: 0,
-                bytes: 0,
-                total_bytes: None,
-                usable_bytes: None,
-                traffic: None,
-            };
-            let balance = Balance {
-                controller: 1,
-                mode: "auto".to_owned(),
-                pinned_partitions: 0,
-                feature_level: 1,
-                upgraded_for: None,
-                nodes: (1..=3).map(|id| (id, node.clone())).collect(),
-                moves: Vec::new(),
-            };
-            Outage::of(&[2], &balance, &[])
-        };
-        assert!(outage(0).is_empty());
-        assert!(!outage(1).is_empty() && outage(1).to_string().contains("Describe on all topics"));
-    }
+    text
 }

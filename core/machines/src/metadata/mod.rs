@@ -15,6 +15,7 @@ pub mod formation;
 pub mod image;
 pub mod leaders;
 pub mod node;
+pub mod outage;
 pub mod partition;
 pub mod placement;
 pub mod refusal;

@@ -162,7 +162,9 @@ macro_rules! each_request {
             ApiKey::ListTransactions => $check!(ListTransactionsRequest),
             ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsRequest),
             ApiKey::UnregisterBroker => $check!(UnregisterBrokerRequest),
-            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions => unreachable!("Kauri's own"),
+            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions | ApiKey::CheckStop => {
+                unreachable!("Kauri's own")
+            }
         }
     };
 }
@@ -222,7 +224,9 @@ macro_rules! each_response {
             ApiKey::ListTransactions => $check!(ListTransactionsResponse),
             ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsResponse),
             ApiKey::UnregisterBroker => $check!(UnregisterBrokerResponse),
-            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions => unreachable!("Kauri's own"),
+            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions | ApiKey::CheckStop => {
+                unreachable!("Kauri's own")
+            }
         }
     };
 }

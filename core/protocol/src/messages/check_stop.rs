@@ -1,0 +1,34 @@
+//! CheckStop (21003, Kauri's own): names the groups that would have no majority if some nodes stopped. It changes nothing.
+
+use crate::error::ErrorCode;
+use crate::wire::Str;
+
+message! {
+    CheckStop request -> CheckStopResponse
+    pub struct CheckStopRequest {
+        node_ids: Vec<i32> [0..],
+    }
+}
+
+message! {
+    CheckStop response
+    pub struct CheckStopResponse {
+        throttle_time_ms: i32 [0..],
+        error_code: ErrorCode [0..],
+        error_message: Option<Str> [0..],
+        /// The metadata group is one of them.
+        includes_metadata: bool [0..],
+        topics: Vec<UnavailableTopic> [0..],
+        /// Other nodes of these groups that are down, behind or in maintenance.
+        missing_node_ids: Vec<i32> [0..],
+        /// A group has too few other replicas, whatever their state.
+        has_too_few_replicas: bool [0..],
+    }
+}
+
+structure! {
+    pub struct UnavailableTopic {
+        name: Str [0..],
+        partition_indexes: Vec<i32> [0..],
+    }
+}
