@@ -6,7 +6,7 @@
 use kauri_core::{
     broker::PlacementCounts,
     config::BalanceMode,
-    ids::{DirectoryId, GroupId, LogIndex, NodeId, ReplicaId},
+    ids::{DirectoryId, GroupId, LogIndex},
     io::{DiskSpace, Exit, Input},
     metadata::{MetadataImage, MoveCause, NodeIntent, Partition},
 };
@@ -220,7 +220,7 @@ impl<C: Core> World<C> {
             // While a change is joint, the outgoing voters have committed what the incoming ones may still lack.
             let voters = if membership.is_joint() { &membership.voters_outgoing } else { &membership.voters };
             let has_vote =
-                |index: usize| voters.iter().any(|voter| node_of(image, group, *voter) == Some(node_id(index)));
+                |index: usize| voters.iter().any(|voter| moves.node_of(group, *voter) == Some(node_id(index)));
             // One voter more or less overlaps with the majority that committed an entry, and need not contain it.
             let is_even_after_change = voters.len().is_multiple_of(2) && membership.assignment.0 > 0;
             let oldest = applied.0.saturating_sub(entries).max(LogIndex::TRUNCATED_AT_CREATION.next().0);
@@ -278,11 +278,4 @@ fn count_changes(old: &MetadataImage, new: &MetadataImage, bites: &mut Bites) {
     }
     bites.add_if(old.transaction_version() > 0 && new.level() > old.level(), Bite::LevelFinalized);
     bites.add_if(old.nodes().any(|node| new.node(node.id).is_none()), Bite::NodeRemoved);
-}
-
-fn node_of(image: &MetadataImage, group: GroupId, replica: ReplicaId) -> Option<NodeId> {
-    match image.partition_of_group(group) {
-        Some(partition) => partition.all_replicas().find(|it| it.id == replica).map(|it| it.node),
-        None => image.nodes().find(|node| node.metadata_replica == replica).map(|node| node.id),
-    }
 }

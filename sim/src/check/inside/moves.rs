@@ -4,18 +4,22 @@
 //!
 //! - `keeps_voters`: a group never has fewer voters than the smaller one of its old and its new number.
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
+//! - `safe_stop_keeps_majority`: if CheckStop's rule allows the stop of one or two nodes, the real voters keep a majority.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
 //! - `intents_last`: no single command takes a node from a cordon or a removal to a weaker intent other than active.
 //! - `planned_within_disk`: the balancer sends no node more than its free space, by the reports that it has.
 //! - `balance_evens`: moves for the sake of replica counts make no topic less even.
 //! - `traffic_moves_once`: a partition moves for traffic at most once in six hours, and only at the feature level for that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::{
     broker::{Inspection, LoadInspection},
     ids::{AssignmentNumber, FeatureLevel, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
-    metadata::{MetadataImage, MoveCause, NodeIntent, Partition, Topic},
+    metadata::{
+        MetadataImage, MoveCause, NodeIntent, Partition, Topic,
+        outage::{Facts, Outage},
+    },
     replication::group::Membership,
 };
 
@@ -97,9 +101,47 @@ impl Moves {
                     format!("group {group} goes from {before} to {target} voters, and has only {voters:?}");
                 return Err(Failure::new("keeps_voters", explanation));
             }
+            let has_changed = known.is_none_or(|(_, old)| old != new);
             self.memberships.insert(group, (replica.applied, new.clone()));
+            if has_changed {
+                self.safe_stop_keeps_majority(group)?;
+            }
         }
         Ok(())
+    }
+
+    /// The node of a replica that the newest image names.
+    pub fn node_of(&self, group: GroupId, replica: ReplicaId) -> Option<NodeId> {
+        match self.image.partition_of_group(group) {
+            Some(partition) => partition.all_replicas().find(|it| it.id == replica).map(|it| it.node),
+            None => self.image.nodes().find(|node| node.metadata_replica == replica).map(|node| node.id),
+        }
+    }
+
+    /// Assumes that announcements of leaders are current, and that the image knows which nodes are down.
+    fn safe_stop_keeps_majority(&self, group: GroupId) -> Result<(), Failure> {
+        // `None` during a joint change, and while a voter's disk is lost: both end without a further event.
+        let voters_of = |group| -> Option<Vec<NodeId>> {
+            let (_, membership) = self.membership(group).filter(|(_, membership)| !membership.is_joint())?;
+            membership.voters.iter().map(|voter| self.node_of(group, *voter)).collect()
+        };
+        let (image, Some(voters)) = (&self.image, voters_of(group)) else { return Ok(()) };
+        let running: Vec<NodeId> = voters.iter().copied().filter(|node| image.is_live(*node)).collect();
+        let facts = Facts {
+            in_sync: &|asked| if asked == group { running.clone() } else { Vec::new() },
+            is_connected: &|node| image.is_live(node),
+            metadata_voters: voters_of(GroupId::METADATA).unwrap_or_default(),
+        };
+        let pairs = running.iter().flat_map(|one| running.iter().map(|other| BTreeSet::from([*one, *other])));
+        let mut fatal = pairs.filter(|stopping| 2 * (running.len() - stopping.len()) <= voters.len());
+        match fatal.find(|stopping| !Outage::of(image, &facts, stopping).groups.contains(&group)) {
+            None => Ok(()),
+            Some(stopping) => {
+                let explanation =
+                    format!("group {group} has the voters {voters:?}, {running:?} run, and {stopping:?} may stop");
+                Err(Failure::new("safe_stop_keeps_majority", explanation))
+            }
+        }
     }
 
     pub fn look(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {

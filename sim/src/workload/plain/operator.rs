@@ -11,8 +11,9 @@ use kauri_protocol::{
     ErrorCode, Message as _, Reader, Str,
     messages::{
         AlterNodesRequest, AlterNodesResponse, AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
-        DescribeBalanceRequest, DescribeBalanceResponse, MetadataRequest, MetadataResponse, UnpinPartitionsRequest,
-        UnpinPartitionsResponse, UpdateFeaturesRequest, UpdateFeaturesResponse,
+        CheckStopRequest, CheckStopResponse, DescribeBalanceRequest, DescribeBalanceResponse, MetadataRequest,
+        MetadataResponse, UnpinPartitionsRequest, UnpinPartitionsResponse, UpdateFeaturesRequest,
+        UpdateFeaturesResponse,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
         update_features::{FeatureUpdateKey, KAURI_VERSION},
     },
@@ -44,6 +45,7 @@ enum What {
     Unpin,
     Finalize,
     Describe,
+    CheckStop,
 }
 
 #[derive(Clone, Debug)]
@@ -147,6 +149,7 @@ impl Operator {
         };
         self.intent_at = None;
         self.kafka.request(now, node, &request, 1, What::Intent);
+        self.kafka.request(now, node, &CheckStopRequest { node_ids: request.node_ids.clone() }, 0, What::CheckStop);
         let node = self.node();
         self.kafka.request(now, node, &DescribeBalanceRequest { assume_leaving: request.node_ids }, 0, What::Describe);
     }
@@ -218,6 +221,9 @@ impl Operator {
                 (wire::read::<UpdateFeaturesResponse>(body, version)?.error_code, &[ErrorCode::InvalidUpdateVersion])
             }
             What::Describe => (wire::read::<DescribeBalanceResponse>(body, version)?.error_code, &[]),
+            What::CheckStop => {
+                (wire::read::<CheckStopResponse>(body, version)?.error_code, &[ErrorCode::BrokerIdNotRegistered])
+            }
         };
         self.last_error = Some(error);
         match error == ErrorCode::None || error.is_retriable() || refusals.contains(&error) {
@@ -268,7 +274,7 @@ impl Client for Operator {
             match what {
                 What::Look => self.look_at = Some(now + if self.has_topics { LOOK } else { RETRY }),
                 What::Intent => self.intent_at = Some(now + RETRY),
-                What::Reassign | What::Unpin | What::Finalize | What::Describe => {}
+                What::Reassign | What::Unpin | What::Finalize | What::Describe | What::CheckStop => {}
             }
         }
         if self.next_look_at().is_some_and(|at| at <= now) {
