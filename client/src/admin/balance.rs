@@ -110,9 +110,10 @@ pub struct Move {
     pub obstacle: Option<String>,
 }
 
-/// The groups that would have no majority if some nodes stopped. See [`Admin::check_stop`].
+/// The Raft groups that would have no majority if some nodes stopped. See [`Admin::check_stop`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outage {
+    /// The metadata group is one of them.
     pub includes_metadata: bool,
     /// Topics and partitions.
     pub partitions: Vec<(Str, i32)>,
@@ -204,9 +205,12 @@ impl Admin {
 
     /// Ends with [`AdminAnswer::Outage`]: what a stop of these nodes would make unavailable. It changes nothing.
     ///
-    /// Check, set [`NodeIntent::Maintenance`], and check again before a stop. The first check sees replicas that are behind,
-    /// which new leaders do not know at once. The second one sees other nodes in maintenance, which count as stopped. Repeat a
-    /// check while the outage is not empty: a group without a known leader is part of it.
+    /// Before a stop, check, set [`NodeIntent::Maintenance`], and check again. The first check finds replicas that are behind:
+    /// the maintenance moves leaders, and a new leader needs up to 2 s to notice them. The second check finds nodes whose
+    /// maintenance began meanwhile, which count as stopped.
+    ///
+    /// A partition counts as unavailable during an election, so repeat a check that finds an outage, up to a deadline.
+    /// That does not help with [`Outage::has_too_few_replicas`].
     ///
     /// A node that is no member is refused with BROKER_ID_NOT_REGISTERED.
     pub fn check_stop(&mut self, now: Now, nodes: &[i32], timeout: Duration) -> OperationId {

@@ -1,8 +1,9 @@
 //! Which groups would have no majority if some nodes stopped.
 //!
 //! A pure function of the image and of what leaders announce. Only a group's own replicas know its voters during a move, so
-//! every replica that may be a voter counts as one. Invariant: a group that is not named keeps a majority of its present
-//! voters, and of those that its move or a node removal leads to. Does not prevent a stop.
+//! every replica that may be a voter counts as one. Invariant: a group outside of the outage keeps a majority of its
+//! present voters, and of those that its move or a node removal leads to. Does not check the two halves of a joint
+//! configuration one by one, and does not prevent a stop.
 
 use std::collections::BTreeSet;
 

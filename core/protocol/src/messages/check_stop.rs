@@ -1,4 +1,5 @@
-//! CheckStop (21003, Kauri's own): names the groups that would have no majority if some nodes stopped. It changes nothing.
+//! CheckStop (21003, Kauri's own): names the Raft groups that would have no majority if some nodes stopped.
+//! It changes nothing.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

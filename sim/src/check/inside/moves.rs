@@ -120,7 +120,7 @@ impl Moves {
 
     /// Assumes that announcements of leaders are current, and that the image knows which nodes are down.
     fn safe_stop_keeps_majority(&self, group: GroupId) -> Result<(), Failure> {
-        // `None` during a joint change, and while a voter's disk is lost: both end without a further event.
+        // `None` during a joint change, and while a voter's disk is lost. The leader's next change ends both.
         let voters_of = |group| -> Option<Vec<NodeId>> {
             let (_, membership) = self.membership(group).filter(|(_, membership)| !membership.is_joint())?;
             membership.voters.iter().map(|voter| self.node_of(group, *voter)).collect()
