@@ -18,7 +18,7 @@ mod startup;
 mod tests;
 
 // The lower layers are crates of their own, so that they compile in parallel and an edit recompiles little.
-pub use kauri_base::{codec, config, ids, io, limits, metrics, rng, security, shares, time};
+pub use kauri_base::{codec, config, ids, io, limits, metrics, resources, rng, security, shares, time};
 #[cfg(feature = "simulation")]
 pub use kauri_base::{marks, mutants};
 pub use kauri_log as log;

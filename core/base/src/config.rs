@@ -11,6 +11,7 @@ use bytes::Bytes;
 use crate::{
     ids::{FeatureLevel, NodeId},
     limits,
+    resources::Resources,
     security::{Mode, SecurityConfig},
 };
 
@@ -84,6 +85,8 @@ pub struct NodeConfig {
     pub directory: String,
     /// The source of every random stream of this start. Drivers draw it from the system, simulators choose it.
     pub seed: u64,
+    /// The limits that depend on the machine.
+    pub resources: Resources,
     /// Connections that clients of one address may have (Kafka's max.connections.per.ip).
     pub connections_per_address: NonZeroU32,
     /// Kafka's auto.create.topics.enable.
@@ -222,6 +225,7 @@ impl NodeConfig {
             rack: None,
             directory: String::new(),
             seed,
+            resources: Resources::REFERENCE,
             connections_per_address: Self::CONNECTIONS_PER_ADDRESS,
             auto_create_topics: true,
             default_partitions: 1,

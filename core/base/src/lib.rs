@@ -13,6 +13,7 @@ pub mod marks;
 pub mod metrics;
 #[cfg(feature = "simulation")]
 pub mod mutants;
+pub mod resources;
 pub mod rng;
 pub mod security;
 pub mod shares;
