@@ -14,8 +14,6 @@ pub mod recover;
 pub mod session;
 pub mod shard;
 mod startup;
-#[cfg(test)]
-mod tests;
 
 // The lower layers are crates of their own, so that they compile in parallel and an edit recompiles little.
 pub use kauri_base::{codec, config, ids, io, limits, metrics, resources, rng, security, shares, time};

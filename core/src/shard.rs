@@ -373,16 +373,18 @@ impl Shard {
         }
     }
 
-    #[cfg(test)]
-    pub(crate) fn broker_mut(&mut self) -> Option<&mut Broker> {
+    /// For tests/cluster.
+    #[cfg(feature = "simulation")]
+    pub fn broker_mut(&mut self) -> Option<&mut Broker> {
         match &mut self.phase {
             Phase::Running(broker) => Some(broker),
             Phase::Starting(_) | Phase::Over(_) => None,
         }
     }
 
-    #[cfg(test)]
-    pub(crate) fn broker(&self) -> Option<&Broker> {
+    /// For tests/cluster.
+    #[cfg(feature = "simulation")]
+    pub fn broker(&self) -> Option<&Broker> {
         match &self.phase {
             Phase::Running(broker) => Some(broker),
             Phase::Starting(_) | Phase::Over(_) => None,

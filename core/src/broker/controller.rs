@@ -225,8 +225,9 @@ impl Broker {
         self.schedule.mark(GroupId::METADATA);
     }
 
-    #[cfg(test)]
-    pub(crate) fn propose_in_test(&mut self, command: MetadataCommand) {
+    /// For tests/cluster.
+    #[cfg(feature = "simulation")]
+    pub fn propose_in_test(&mut self, command: MetadataCommand) {
         self.propose_metadata(command, ProposalOrigin::Nobody);
     }
 

@@ -614,7 +614,7 @@ impl Broker {
         Uuid(self.mint.bytes16())
     }
 
-    pub(crate) fn image(&self) -> &MetadataImage {
+    pub fn image(&self) -> &MetadataImage {
         &self.image
     }
 

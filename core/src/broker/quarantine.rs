@@ -411,20 +411,21 @@ impl Broker {
     }
 }
 
-#[cfg(test)]
+/// For tests/cluster.
+#[cfg(feature = "simulation")]
 impl Broker {
     /// A checkpoint is taken in the next turn.
-    pub(crate) fn take_checkpoint(&mut self) {
+    pub fn take_checkpoint(&mut self) {
         self.checkpoint_soon();
     }
 
     /// Nothing that is on the disk stays in memory.
-    pub(crate) fn evict_all(&mut self, id: GroupId) {
+    pub fn evict_all(&mut self, id: GroupId) {
         self.replicas.get_mut(&id).expect("the group is on this node").group.evict(usize::MAX);
     }
 
     /// Proposes what only a newer build understands.
-    pub(crate) fn propose_newer(&mut self, id: GroupId) {
+    pub fn propose_newer(&mut self, id: GroupId) {
         use crate::{command::CommandHeader, ids::FeatureLevel};
         let group = &mut self.replicas.get_mut(&id).expect("the group is on this node").group;
         let (level, origin) = (FeatureLevel(FeatureLevel::NEWEST.0 + 1), group.replica());

@@ -24,7 +24,7 @@ pub struct Leader {
 
 /// Who leads a partition, and which replicas keep up with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KnownLeader {
+pub struct KnownLeader {
     pub(crate) node: NodeId,
     pub(crate) epoch: LeaderEpoch,
     pub(crate) in_sync: Vec<NodeId>,
@@ -186,7 +186,7 @@ impl Broker {
     }
 
     /// How many partitions of a topic clients are told of, from the first on; none: they are not told of the topic yet.
-    pub(crate) fn shown_partitions(&self, topic: &Topic) -> usize {
+    pub fn shown_partitions(&self, topic: &Topic) -> usize {
         self.new_partitions.shown_of(topic)
     }
 
@@ -201,7 +201,7 @@ impl Broker {
     }
 
     /// The newest leader heard of, this node's own replica included.
-    pub(crate) fn leader_of(&self, group: GroupId) -> Option<KnownLeader> {
+    pub fn leader_of(&self, group: GroupId) -> Option<KnownLeader> {
         let gossip = self.leaders.leader(group).map(|known| KnownLeader {
             node: known.node,
             epoch: LeaderEpoch::from_term(known.term),
@@ -248,7 +248,7 @@ impl Broker {
         self.other_nodes().chain([self.config.node]).filter(|node| !registered(*node)).count()
     }
 
-    pub(crate) fn is_live(&self, node: NodeId) -> bool {
+    pub fn is_live(&self, node: NodeId) -> bool {
         self.image.is_live(node) && !self.lost_majority.is_missed(node)
     }
 
@@ -261,7 +261,7 @@ impl Broker {
     /// Registered nodes that are up or went down a short while ago, in the order of their ids. librdkafka gives up the
     /// connections of a node that disappears in the same answer that moves its leaders, and then pauses. Without a majority
     /// nobody can tell the metadata who went down: see [`super::lost_majority`].
-    pub(crate) fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
+    pub fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
         let listed = |node: &&Node| {
             (node.is_live() || self.liveness.is_lately_down(node.id)) && !self.lost_majority.is_gone(node.id)
         };

@@ -106,20 +106,21 @@ impl Broker {
     }
 }
 
-#[cfg(test)]
+/// For tests/cluster.
+#[cfg(feature = "simulation")]
 impl Broker {
     /// Whether the record that replaces the group by another state is on its way to the disk.
-    pub(crate) fn is_switching(&self, id: GroupId) -> bool {
+    pub fn is_switching(&self, id: GroupId) -> bool {
         self.transfers.switching.contains_key(&id)
     }
 
     /// Replicas of this node that fetch what they missed.
-    pub(crate) fn receiving(&self) -> usize {
+    pub fn receiving(&self) -> usize {
         self.transfers.receiving()
     }
 
     /// Forgets all of the group's log that is applied, as if a checkpoint had been taken and nobody needed it.
-    pub(crate) fn compact_group(&mut self, id: GroupId) {
+    pub fn compact_group(&mut self, id: GroupId) {
         let replica = self.replicas.get_mut(&id).expect("the group is on this node");
         let applied = replica.group.applied();
         replica.group.compact(applied);

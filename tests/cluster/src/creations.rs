@@ -1,0 +1,80 @@
+//! The replicas of a large topic come to be some at a time, whatever happens meanwhile.
+
+use std::{cell::Cell, time::Duration};
+
+use super::{client::*, world::World};
+use kauri_core::{
+    broker::Depth,
+    ids::{GroupId, NodeId},
+    limits::CREATIONS_MAX,
+};
+
+const PARTITIONS: usize = 3000;
+const NODE: NodeId = NodeId(2);
+
+impl World {
+    /// How many partitions have a replica on a node, and how many of them it serves.
+    fn hosted(&self, node: NodeId) -> (usize, usize) {
+        let inspection = self.nodes[&node].shard.as_ref().and_then(|shard| shard.inspect(Depth::Shallow));
+        let groups = inspection.into_iter().flat_map(|inspection| inspection.groups);
+        let groups = groups.filter(|group| group.group != GroupId::METADATA);
+        groups.fold((0, 0), |(all, served), group| (all + 1, served + usize::from(group.serving)))
+    }
+
+    fn run_until_all_are_led(&mut self) {
+        self.run_until("all replicas are there, and all partitions led", |world| {
+            let hosted: Vec<_> = world.nodes.keys().map(|node| world.hosted(*node)).collect();
+            hosted.iter().all(|(all, _)| *all == PARTITIONS)
+                && hosted.iter().map(|(_, served)| served).sum::<usize>() == PARTITIONS
+        });
+    }
+
+    /// A topic was asked for, and a node has more than half of its replicas. Turns take as long as what they write.
+    fn with_half_a_topic() -> Self {
+        let mut world = Self::formed_with(3, |config| config.checkpoint_interval = Duration::from_millis(100));
+        world.byte_takes = Duration::from_micros(1);
+        let connection = world.connect(NodeId(1));
+        world.send(connection, &create_request(&[TOPIC], PARTITIONS as i32, 3), 7);
+        world.catch("a part of the replicas is there", |world| world.hosted(NODE).0 > PARTITIONS / 2);
+        assert!(world.hosted(NODE).0 < PARTITIONS);
+        world
+    }
+}
+
+#[test]
+fn a_turn_creates_a_few_hundred_replicas() {
+    let mut world = World::formed(3);
+    let connection = world.connect(NodeId(1));
+    world.send(connection, &create_request(&[TOPIC], PARTITIONS as i32, 3), 7);
+    let before = Cell::new(0);
+    world.catch("all replicas are there", |world| {
+        let (now, _) = world.hosted(NODE);
+        assert!(now <= before.get() + CREATIONS_MAX, "{} and then {now}", before.get());
+        before.set(now);
+        now == PARTITIONS
+    });
+    world.run_until_all_are_led();
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_node_that_ends_between_two_replicas_creates_the_rest_when_it_is_back() {
+    let mut world = World::with_half_a_topic();
+    world.kill(NODE);
+    world.byte_takes = Duration::ZERO;
+    world.run_for(Duration::from_secs(1));
+    world.start(NODE);
+    world.run_until_all_are_led();
+}
+
+#[test]
+fn a_topic_that_is_deleted_before_all_its_replicas_are_there_leaves_none() {
+    let mut world = World::with_half_a_topic();
+    world.byte_takes = Duration::ZERO;
+    let connection = world.connect(NodeId(3));
+    world.send(connection, &delete_request(), 6);
+    world.run_until("no replica is left", |world| world.nodes.keys().all(|node| world.hosted(*node).0 == 0));
+    world.run_for(Duration::from_secs(5));
+    assert!(world.nodes.keys().all(|node| world.hosted(*node).0 == 0), "and none comes later");
+    world.assert_nothing_waits();
+}

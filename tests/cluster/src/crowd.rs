@@ -1,0 +1,116 @@
+//! More clients than a node has connections for.
+
+use core::net::IpAddr;
+use std::{num::NonZeroU32, time::Duration};
+
+use kauri_protocol::messages::MetadataRequest;
+
+use super::{client, world::World};
+use kauri_core::{
+    ids::{ConnectionId, NodeId},
+    limits::{CLIENT_IDLE_CROWDED_MAX, CLIENTS_MAX},
+};
+
+const NODE: NodeId = NodeId(1);
+const MANY: IpAddr = IpAddr::V4(core::net::Ipv4Addr::new(10, 0, 0, 1));
+
+fn closed(world: &World, connections: &[ConnectionId]) -> Vec<usize> {
+    connections.iter().enumerate().filter(|(_, id)| world.clients[id].closed).map(|(place, _)| place).collect()
+}
+
+fn measured(world: &World, name: &str) -> f64 {
+    let families = world.nodes[&NODE].shard.as_ref().unwrap().measure(world.clocks());
+    let family = families.iter().find(|family| family.name == name).expect("it is measured");
+    match family.samples[0].value {
+        kauri_core::metrics::Value::Number(number) => number,
+        kauri_core::metrics::Value::Times(_) => panic!("{name} is a number"),
+    }
+}
+
+/// Newcomers waited in the listener's queue until they gave up, and nobody was told why.
+#[test]
+fn who_takes_all_connections_keeps_nobody_out() {
+    let mut world = World::formed(1);
+    let first = world.connect_from(NODE, MANY);
+    world.run_for(Duration::from_secs(1));
+    let taken: Vec<ConnectionId> = (1..CLIENTS_MAX).map(|_| world.connect_from(NODE, MANY)).collect();
+    world.run_for(Duration::from_secs(1));
+    assert!(!world.clients[&first].closed && closed(&world, &taken).is_empty());
+
+    // Nobody of this address has been idle for long.
+    let further: Vec<ConnectionId> = (0..1000).map(|_| world.connect_from(NODE, MANY)).collect();
+    world.run_for(Duration::from_millis(1));
+    assert_eq!(closed(&world, &further).len(), further.len(), "they know at once");
+    assert!(!world.clients[&first].closed && closed(&world, &taken).is_empty());
+
+    // Others get what they need.
+    let other = world.connect(NODE);
+    world.call(other, &MetadataRequest::default(), 12);
+    assert!(world.clients[&first].closed, "the one that was idle for longest");
+    assert!(closed(&world, &taken).is_empty());
+
+    // And so does this address, once its own are idle.
+    let asks = taken[0];
+    world.run_for(CLIENT_IDLE_CROWDED_MAX);
+    world.call(asks, &MetadataRequest::default(), 12);
+    let late = world.connect_from(NODE, MANY);
+    world.call(late, &MetadataRequest::default(), 12);
+    assert_eq!(closed(&world, &taken), [1]);
+    assert_eq!(measured(&world, "kauri_connections"), CLIENTS_MAX as f64);
+    assert_eq!(measured(&world, "kauri_surplus_connections_total"), 1002.0);
+}
+
+#[test]
+fn an_address_has_as_many_connections_as_the_configuration_says() {
+    let mut world = World::formed_with(1, |config| config.connections_per_address = NonZeroU32::new(2).unwrap());
+    let connections: Vec<ConnectionId> = (0..4).map(|_| world.connect_from(NODE, MANY)).collect();
+    let other = world.connect(NODE);
+    world.run_for(Duration::from_millis(1));
+    assert_eq!(closed(&world, &connections), [2, 3]);
+    world.close(connections[0]);
+    let next = world.connect_from(NODE, MANY);
+    for connection in [next, other] {
+        world.call(connection, &MetadataRequest::default(), 12);
+    }
+}
+
+#[test]
+fn requests_behind_a_waiting_fetch_do_not_hold_memory_for_as_long_as_the_client_likes() {
+    let mut world = World::formed(1);
+    world.create_topic(1);
+    let [patient, hoarding] = [(); 2].map(|()| world.connect(NODE));
+    for connection in [patient, hoarding] {
+        world.send(connection, &client::fetch_request(0, i32::MAX, 1), 12);
+    }
+    world.send(patient, &MetadataRequest::default(), 12);
+    world.send(hoarding, &client::produce_request(-1, client::batch_of_bytes(500_000, 0)), 9);
+    world.run_for(kauri_core::limits::CLIENT_BACKLOG_MAX + Duration::from_secs(1));
+    assert_eq!(closed(&world, &[patient, hoarding]), [1]);
+}
+
+#[test]
+fn a_fetch_session_has_one_waiting_request_and_unknown_partitions_do_not_wait_for_long() {
+    let mut world = World::formed(1);
+    world.create_topic(1);
+    let [first, second] = [(); 2].map(|()| world.connect(NODE));
+    let fetch = |session_id, session_epoch, wait| kauri_protocol::messages::FetchRequest {
+        session_id,
+        session_epoch,
+        ..client::fetch_request(0, wait, 1)
+    };
+    let session = world.call(first, &fetch(0, 0, 0), 12).session_id;
+    world.send(first, &fetch(session, 1, i32::MAX), 12);
+    world.settle();
+    let error = world.call(second, &fetch(session, 2, i32::MAX), 12).error_code;
+    assert_eq!(error, kauri_protocol::ErrorCode::InvalidFetchSessionEpoch);
+
+    let mut unknown = fetch(0, 0, 0);
+    let partition = unknown.topics[0].partitions[0].clone();
+    let partitions = (1..2000)
+        .map(|index| kauri_protocol::messages::fetch::FetchPartition { partition: index, ..partition.clone() });
+    unknown.topics[0].partitions = partitions.collect();
+    let session = world.call(second, &unknown, 12).session_id;
+    world.send(second, &fetch(session, 1, i32::MAX), 12);
+    world.run_for(Duration::from_secs(1));
+    assert!(world.has_answer(second));
+}

@@ -1,0 +1,120 @@
+//! What clients hear from a node that does not know yet what there is.
+
+use std::time::Duration;
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{ApiVersionsRequest, MetadataRequest, metadata::MetadataRequestTopic},
+    wire::Str,
+};
+
+use super::{
+    client::{TOPIC, create_request},
+    world::World,
+};
+use kauri_core::{
+    ids::{ConnectionId, GroupId, NodeId},
+    limits::{METADATA_TIMEOUT, START_PATIENCE},
+    replication::group::Role,
+};
+
+const LATER: &str = "later";
+
+fn about(names: &[&str]) -> MetadataRequest {
+    let asked = |name: &&str| MetadataRequestTopic { name: Some(Str::from(*name)), ..Default::default() };
+    let topics = Some(names.iter().map(asked).collect());
+    MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() }
+}
+
+impl World {
+    fn ask(&mut self, node: NodeId, names: &[&str]) -> ConnectionId {
+        let connection = self.connect(node);
+        self.send(connection, &about(names), 12);
+        connection
+    }
+
+    /// What a node says of topics.
+    fn errors(&mut self, node: NodeId, names: &[&str]) -> Vec<ErrorCode> {
+        let connection = self.ask(node, names);
+        let answer = self.wait::<MetadataRequest>(connection);
+        answer.topics.iter().map(|topic| topic.error_code).collect()
+    }
+}
+
+#[test]
+fn a_node_with_a_new_disk_says_nothing_of_topics_before_it_is_told() {
+    let mut world = World::formed(3);
+    let victim = world.create_topic(3);
+    world.isolate(victim);
+    world.wipe(victim);
+    let connection = world.ask(victim, &[TOPIC]);
+    world.run_for(START_PATIENCE / 2);
+    assert!(!world.has_answer(connection) && !world.clients[&connection].closed, "it may know in a moment");
+    world.run_for(START_PATIENCE);
+    assert!(!world.has_answer(connection) && world.clients[&connection].closed, "others know more");
+
+    let connection = world.connect(victim);
+    assert_eq!(world.call(connection, &ApiVersionsRequest::default(), 2).error_code, ErrorCode::None);
+    world.send(connection, &about(&[TOPIC]), 12);
+    world.run_for(METADATA_TIMEOUT * 2);
+    assert!(!world.has_answer(connection) && world.clients[&connection].closed, "its disk held nothing to go by");
+
+    world.cuts.clear();
+    world.run_until_formed();
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(world.errors(victim, &[TOPIC, LATER]), [ErrorCode::None, ErrorCode::UnknownTopicOrPartition]);
+}
+
+#[test]
+fn a_node_that_cannot_ask_goes_by_what_it_knew_and_denies_nothing() {
+    let mut world = World::formed_with(3, |config| config.checkpoint_interval = Duration::from_secs(5));
+    let victim = world.create_topic(3);
+    // Alone, a node knows of its log's entries only if a checkpoint holds what came of them.
+    world.run_for(Duration::from_secs(12));
+    world.kill(victim);
+    let other = *world.nodes.keys().find(|node| **node != victim).unwrap();
+    let connection = world.connect(other);
+    let created = world.call(connection, &create_request(&[LATER], 1, 1), 7);
+    assert_eq!(created.topics[0].error_code, ErrorCode::None);
+    world.isolate(victim);
+    world.start(victim);
+    world.run_for(METADATA_TIMEOUT + Duration::from_secs(1));
+    assert_eq!(world.errors(victim, &[TOPIC, LATER]), [ErrorCode::None, ErrorCode::LeaderNotAvailable]);
+
+    world.cuts.clear();
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.errors(victim, &[TOPIC, LATER]), [ErrorCode::None; 2]);
+}
+
+#[test]
+fn a_leader_that_was_replaced_and_does_not_know_denies_nothing() {
+    let mut world = World::formed(3);
+    let replaced = world.run_until_led(GroupId::METADATA);
+    world.isolate(replaced);
+    let others: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != replaced).collect();
+    world.run_until("the others have a leader", |world| {
+        others.iter().any(|node| world.groups(*node)[&GroupId::METADATA].role == Role::Leader)
+    });
+    let connection = world.connect(others[0]);
+    let created = world.call(connection, &create_request(&[LATER], 1, 3), 7);
+    assert_eq!(created.topics[0].error_code, ErrorCode::None);
+    assert_eq!(world.groups(replaced)[&GroupId::METADATA].role, Role::Leader, "it has not noticed");
+    assert_eq!(world.errors(replaced, &[LATER]), [ErrorCode::LeaderNotAvailable]);
+    assert_eq!(world.errors(others[1], &[LATER, "never"]), [ErrorCode::None, ErrorCode::UnknownTopicOrPartition]);
+
+    world.cuts.clear();
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.errors(replaced, &[LATER, "never"]), [ErrorCode::None, ErrorCode::UnknownTopicOrPartition]);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_new_cluster_serves_without_waiting_for_a_timer() {
+    for nodes in [1, 2, 3, 5] {
+        let mut world = World::new(nodes);
+        let began = world.clocks().monotonic;
+        world.run_until_formed();
+        let took = world.clocks().monotonic.since(began);
+        assert!(took < kauri_core::limits::TICK, "{nodes} nodes took {took:?}");
+    }
+}

@@ -1,0 +1,560 @@
+//! Consumer groups, across failovers of their coordinator and restarts of all nodes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        FindCoordinatorRequest, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest,
+        OffsetCommitRequest, OffsetFetchRequest, SyncGroupRequest, SyncGroupResponse,
+        join_group::JoinGroupRequestProtocol,
+        leave_group::MemberIdentity,
+        offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+        offset_fetch::{OffsetFetchRequestGroup, OffsetFetchRequestTopic},
+        sync_group::SyncGroupRequestAssignment,
+    },
+    wire::Str,
+};
+
+use super::{
+    client::{TOPIC, batch, fetch_request, only_part, produce_request},
+    world::World,
+};
+use kauri_core::{
+    ids::{ConnectionId, GroupId, NodeId},
+    io::FileName,
+    limits::{GROUP_LABEL_BYTES_MAX, GROUPS_BYTES_HARD_MAX, OFFSET_METADATA_BYTES_MAX},
+    metrics::Value,
+};
+
+const NAME: Str = Str::from_static("readers");
+/// The one partition of the coordinators' topic: it is created behind that of [`TOPIC`].
+const COORDINATOR: GroupId = GroupId(2);
+
+/// One client that is the whole group.
+struct Alone {
+    connection: ConnectionId,
+    member: Str,
+    generation: i32,
+}
+
+fn world(nodes: i32) -> World {
+    let mut world = World::formed_with(nodes, |config| {
+        config.coordinator_partitions = 1;
+        config.group_initial_delay = Duration::from_millis(100);
+    });
+    world.create_topic(i16::try_from(nodes).unwrap());
+    world
+}
+
+/// Coordinators look for old offsets every five seconds.
+fn world_that_forgets_after_a_minute() -> World {
+    let mut world = World::formed_with(3, |config| {
+        config.coordinator_partitions = 1;
+        config.group_initial_delay = Duration::from_millis(100);
+        config.offsets_retention = Duration::from_secs(60);
+        config.offsets_retention_check = Duration::from_secs(5);
+    });
+    world.create_topic(3);
+    world
+}
+
+/// Asks any node that is up, until there is a coordinator.
+fn coordinator(world: &mut World) -> NodeId {
+    loop {
+        let node = *world.nodes.keys().find(|node| world.nodes[node].shard.is_some()).unwrap();
+        let connection = world.connect(node);
+        let answer = world.call(connection, &FindCoordinatorRequest { key: NAME, ..Default::default() }, 3);
+        world.close(connection);
+        if answer.error_code == ErrorCode::None {
+            return NodeId(answer.node_id);
+        }
+        assert_eq!(answer.error_code, ErrorCode::CoordinatorNotAvailable);
+        world.run_for(Duration::from_millis(100));
+    }
+}
+
+fn join(world: &mut World, connection: ConnectionId, member: &Str) -> JoinGroupResponse {
+    // A subscription to the one topic.
+    let length = u8::try_from(TOPIC.len()).unwrap();
+    let metadata = Bytes::from([&[0, 0, 0, 0, 0, 1, 0, length], TOPIC.as_bytes()].concat());
+    let protocol = JoinGroupRequestProtocol { name: Str::from_static("range"), metadata };
+    let request = JoinGroupRequest {
+        group_id: NAME,
+        session_timeout_ms: 10_000,
+        rebalance_timeout_ms: 20_000,
+        member_id: member.clone(),
+        protocol_type: Str::from_static("consumer"),
+        protocols: vec![protocol],
+        ..Default::default()
+    };
+    world.call(connection, &request, 9)
+}
+
+fn sync(world: &mut World, alone: &Alone) -> SyncGroupResponse {
+    let assignment =
+        SyncGroupRequestAssignment { member_id: alone.member.clone(), assignment: Bytes::from_static(b"all of it") };
+    let request = SyncGroupRequest {
+        group_id: NAME,
+        generation_id: alone.generation,
+        member_id: alone.member.clone(),
+        assignments: vec![assignment],
+        ..Default::default()
+    };
+    world.call(alone.connection, &request, 5)
+}
+
+fn beat(world: &mut World, alone: &Alone) -> ErrorCode {
+    let (generation_id, member_id) = (alone.generation, alone.member.clone());
+    let request = HeartbeatRequest { group_id: NAME, generation_id, member_id, ..Default::default() };
+    world.call(alone.connection, &request, 4).error_code
+}
+
+fn commit(world: &mut World, alone: &Alone, offset: i64) -> ErrorCode {
+    let partition = OffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
+    let topic = OffsetCommitRequestTopic { name: Str::from(TOPIC), partitions: vec![partition] };
+    let request = OffsetCommitRequest {
+        group_id: NAME,
+        generation_id_or_member_epoch: alone.generation,
+        member_id: alone.member.clone(),
+        topics: vec![topic],
+        ..Default::default()
+    };
+    world.call(alone.connection, &request, 9).topics[0].partitions[0].error_code
+}
+
+fn committed(world: &mut World, connection: ConnectionId) -> i64 {
+    let topic = OffsetFetchRequestTopic { name: Str::from(TOPIC), partition_indexes: vec![0] };
+    let request = OffsetFetchRequest { group_id: NAME, topics: Some(vec![topic]), ..Default::default() };
+    let answer = world.call(connection, &request, 7);
+    assert_eq!(answer.error_code, ErrorCode::None);
+    answer.topics[0].partitions[0].committed_offset
+}
+
+/// A client that has joined, and has its assignment.
+fn enter(world: &mut World) -> Alone {
+    let node = coordinator(world);
+    let connection = world.connect(node);
+    let first = join(world, connection, &Str::default());
+    assert_eq!(first.error_code, ErrorCode::MemberIdRequired);
+    let joined = join(world, connection, &first.member_id);
+    assert_eq!((joined.error_code, &joined.leader), (ErrorCode::None, &joined.member_id));
+    assert_eq!(joined.members.len(), 1);
+    let alone = Alone { connection, member: joined.member_id, generation: joined.generation_id };
+    assert_eq!(sync(world, &alone).assignment, "all of it");
+    alone
+}
+
+#[test]
+fn a_new_coordinator_goes_on_without_a_rebalance() {
+    let mut world = world(3);
+    let mut alone = enter(&mut world);
+    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    let before = world.clients[&alone.connection].node;
+    world.kill(before);
+    let node = coordinator(&mut world);
+    assert_ne!(node, before);
+    alone.connection = world.connect(node);
+    assert_eq!(beat(&mut world, &alone), ErrorCode::None, "it is known there");
+    assert_eq!(committed(&mut world, alone.connection), 7);
+    assert_eq!(commit(&mut world, &alone, 8), ErrorCode::None);
+    assert_eq!(sync(&mut world, &alone).assignment, "all of it");
+    world.start(before);
+    world.run_until_equal(COORDINATOR);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_group_outlives_a_restart_of_all_nodes() {
+    let mut world = world(3);
+    let mut alone = enter(&mut world);
+    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
+    nodes.iter().for_each(|node| world.kill(*node));
+    nodes.iter().for_each(|node| world.start(*node));
+    world.run_until_led(COORDINATOR);
+    let node = coordinator(&mut world);
+    alone.connection = world.connect(node);
+    assert_eq!(beat(&mut world, &alone), ErrorCode::None);
+    assert_eq!(committed(&mut world, alone.connection), 7);
+    // Nothing is heard of it any more.
+    world.run_for(Duration::from_secs(15));
+    // The preferred replica may have taken over.
+    let node = coordinator(&mut world);
+    alone.connection = world.connect(node);
+    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    assert_eq!(commit(&mut world, &alone, 9), ErrorCode::UnknownMemberId);
+    assert_eq!(committed(&mut world, alone.connection), 7, "what it has committed stays");
+}
+
+#[test]
+fn others_than_the_coordinator_say_so() {
+    let mut world = world(3);
+    let mut alone = enter(&mut world);
+    let node = world.clients[&alone.connection].node;
+    let other = *world.nodes.keys().find(|other| **other != node).unwrap();
+    alone.connection = world.connect(other);
+    assert_eq!(beat(&mut world, &alone), ErrorCode::NotCoordinator);
+    assert_eq!(commit(&mut world, &alone, 1), ErrorCode::NotCoordinator);
+    let (connection, member) = (alone.connection, alone.member.clone());
+    assert_eq!(join(&mut world, connection, &member).error_code, ErrorCode::NotCoordinator);
+    assert_sent_on(&mut world, connection);
+}
+
+/// Every client asks the next coordinator for what is committed: some look at the error of the group, some at those of the
+/// partitions. librdkafka asks again for UNSTABLE_OFFSET_COMMIT only, and may begin at the offset that it is told with it: at
+/// -1 by auto.offset.reset, so that records are missed; at -1000 with another request.
+fn assert_sent_on(world: &mut World, connection: ConnectionId) {
+    let topics = Some(vec![OffsetFetchRequestTopic { name: Str::from(TOPIC), partition_indexes: vec![0] }]);
+    for version in 1..=9 {
+        let mut request = OffsetFetchRequest::default();
+        if version < 8 {
+            (request.group_id, request.topics) = (NAME, topics.clone());
+        } else {
+            request.groups.push(OffsetFetchRequestGroup {
+                group_id: NAME,
+                topics: topics.clone(),
+                ..Default::default()
+            });
+        }
+        let answer = world.call(connection, &request, version);
+        let (error, topics) = match answer.groups.first() {
+            Some(group) => (group.error_code, &group.topics),
+            None => (answer.error_code, &answer.topics),
+        };
+        let partition = &topics[0].partitions[0];
+        let known = if version < 7 { ErrorCode::NotCoordinator } else { ErrorCode::UnstableOffsetCommit };
+        assert_eq!(error, if version < 2 { ErrorCode::None } else { ErrorCode::NotCoordinator }, "version {version}");
+        assert_eq!((partition.error_code, partition.committed_offset), (known, -1000), "version {version}");
+    }
+}
+
+/// Consumers take COORDINATOR_NOT_AVAILABLE, which nothing but FindCoordinator can cure, for the end.
+#[test]
+fn before_there_are_coordinators_offsets_are_asked_of_another_one() {
+    let mut world = World::formed(1);
+    let connection = world.connect(NodeId(1));
+    assert_sent_on(&mut world, connection);
+}
+
+/// Who waits for the others when the coordinator stops leading is sent to the next one.
+#[test]
+fn a_member_that_waits_hears_when_its_coordinator_goes() {
+    let mut world = world(3);
+    let alone = enter(&mut world);
+    let node = world.clients[&alone.connection].node;
+    let second = world.connect(node);
+    let id = join(&mut world, second, &Str::default()).member_id;
+    let request = JoinGroupRequest {
+        group_id: NAME,
+        session_timeout_ms: 10_000,
+        rebalance_timeout_ms: 20_000,
+        member_id: id,
+        protocol_type: Str::from_static("consumer"),
+        protocols: vec![JoinGroupRequestProtocol { name: Str::from_static("range"), ..Default::default() }],
+        ..Default::default()
+    };
+    world.send(second, &request, 9);
+    world.run_for(Duration::from_secs(1));
+    assert!(!world.has_answer(second), "the first member has yet to join again");
+    assert_eq!(beat(&mut world, &alone), ErrorCode::RebalanceInProgress);
+    world.isolate(node);
+    assert_eq!(world.wait::<JoinGroupRequest>(second).error_code, ErrorCode::NotCoordinator);
+}
+
+#[test]
+fn members_leave_and_take_their_unused_ids_back() {
+    let mut world = world(1);
+    let alone = enter(&mut world);
+    let unused = join(&mut world, alone.connection, &Str::default()).member_id;
+    let identity = |member_id: &Str| MemberIdentity { member_id: member_id.clone(), ..Default::default() };
+    let members = vec![identity(&unused), identity(&Str::from_static("stranger")), identity(&alone.member)];
+    let request = LeaveGroupRequest { group_id: NAME, members, ..Default::default() };
+    let left = world.call(alone.connection, &request, 5);
+    let errors: Vec<ErrorCode> = left.members.iter().map(|member| member.error_code).collect();
+    assert_eq!(errors, [ErrorCode::None, ErrorCode::UnknownMemberId, ErrorCode::None]);
+    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+}
+
+/// Clients that end do not wait for the answer.
+#[test]
+fn a_member_that_leaves_and_hangs_up_at_once_has_left() {
+    let mut world = world(1);
+    let mut alone = enter(&mut world);
+    let members = vec![MemberIdentity { member_id: alone.member.clone(), ..Default::default() }];
+    world.send(alone.connection, &LeaveGroupRequest { group_id: NAME, members, ..Default::default() }, 5);
+    world.close(alone.connection);
+    // A heartbeat of the same moment is answered from what is applied. The session would last ten seconds.
+    world.run_for(Duration::from_millis(100));
+    alone.connection = world.connect(NodeId(1));
+    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+}
+
+/// The session of the only member ends after ten seconds.
+#[test]
+fn offsets_go_some_time_after_the_last_member() {
+    let mut world = world_that_forgets_after_a_minute();
+    let alone = enter(&mut world);
+    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    for _ in 0..100 {
+        world.run_for(Duration::from_secs(1));
+        assert_eq!(beat(&mut world, &alone), ErrorCode::None);
+    }
+    assert_eq!(committed(&mut world, alone.connection), 7, "as long as there is a member");
+    world.run_for(Duration::from_secs(60));
+    assert_eq!(committed(&mut world, alone.connection), 7, "it left less than a minute ago");
+    world.run_for(Duration::from_secs(15));
+    assert_eq!(committed(&mut world, alone.connection), -1);
+}
+
+#[test]
+fn a_clock_that_is_wrong_drops_no_offsets() {
+    let mut world = world_that_forgets_after_a_minute();
+    let alone = enter(&mut world);
+    let node = world.clients[&alone.connection].node;
+    const YEAR: i64 = 365 * 24 * 3_600_000;
+    // What is committed under a clock of the past is not old, either.
+    world.ahead.insert(node, -YEAR);
+    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    world.run_for(Duration::from_secs(15));
+    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    world.ahead.insert(node, YEAR);
+    world.run_for(Duration::from_secs(15));
+    assert_eq!(committed(&mut world, alone.connection), 7);
+    world.ahead.clear();
+    world.run_for(Duration::from_secs(15));
+    assert_eq!(committed(&mut world, alone.connection), 7);
+    world.run_for(Duration::from_secs(40));
+    assert_eq!(committed(&mut world, alone.connection), -1, "now they are old");
+}
+
+#[test]
+fn with_a_node_away_a_clock_that_is_wrong_drops_no_offsets_either() {
+    const YEAR: i64 = 365 * 24 * 3_600_000;
+    for ahead in [-YEAR, YEAR] {
+        let mut world = world_that_forgets_after_a_minute();
+        let alone = enter(&mut world);
+        let node = world.clients[&alone.connection].node;
+        let away = *world.nodes.keys().find(|other| **other != node).unwrap();
+        world.kill(away);
+        world.ahead.insert(node, ahead);
+        world.run_for(Duration::from_secs(2));
+        assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+        world.run_for(Duration::from_secs(15));
+        assert_eq!(committed(&mut world, alone.connection), 7);
+        world.start(away);
+        world.ahead.clear();
+        world.run_for(Duration::from_secs(15));
+        assert_eq!(committed(&mut world, alone.connection), 7);
+    }
+}
+
+/// What a leader stamps is all that a group knows of time, and nothing was stamped before.
+#[test]
+fn what_is_committed_first_of_all_under_a_clock_of_the_past_is_not_old() {
+    let mut world = world_that_forgets_after_a_minute();
+    let node = coordinator(&mut world);
+    let away = *world.nodes.keys().find(|other| **other != node).unwrap();
+    world.kill(away);
+    world.ahead.insert(node, -365 * 24 * 3_600_000);
+    world.run_for(Duration::from_secs(2));
+    let nobody = Alone { connection: world.connect(node), member: Str::default(), generation: -1 };
+    assert_eq!(commit(&mut world, &nobody, 7), ErrorCode::None);
+    world.start(away);
+    world.run_for(Duration::from_secs(15));
+    assert_eq!(committed(&mut world, nobody.connection), 7);
+}
+
+#[test]
+fn who_is_turned_away_from_a_full_group_holds_up_nobody() {
+    let mut world = World::formed_with(1, |config| {
+        config.coordinator_partitions = 1;
+        config.group_initial_delay = Duration::from_millis(100);
+        config.group_members_max = 1;
+    });
+    world.create_topic(1);
+    let node = coordinator(&mut world);
+    let surplus = world.connect(node);
+    let told = join(&mut world, surplus, &Str::default());
+    assert_eq!(told.error_code, ErrorCode::MemberIdRequired);
+    let alone = enter(&mut world);
+    assert_eq!(join(&mut world, surplus, &told.member_id).error_code, ErrorCode::GroupMaxSizeReached);
+    assert_eq!(join(&mut world, surplus, &Str::default()).error_code, ErrorCode::GroupMaxSizeReached);
+    let before = world.clocks().monotonic;
+    assert_eq!(join(&mut world, alone.connection, &alone.member).generation_id, alone.generation + 1);
+    assert!(world.clocks().monotonic.since(before) < Duration::from_secs(1));
+}
+
+/// A client that joins a group of its own with so many bytes of metadata, and then says nothing for long.
+fn enter_with(world: &mut World, node: NodeId, group_id: Str, bytes: usize) -> JoinGroupResponse {
+    let metadata = Bytes::from(vec![7; bytes]);
+    let request = JoinGroupRequest {
+        group_id,
+        session_timeout_ms: 600_000,
+        rebalance_timeout_ms: 600_000,
+        protocol_type: Str::from_static("other"),
+        protocols: vec![JoinGroupRequestProtocol { name: Str::from_static("range"), metadata }],
+        ..Default::default()
+    };
+    let connection = world.connect(node);
+    // Of this version nobody has to join twice.
+    world.call(connection, &request, 3)
+}
+
+#[test]
+fn groups_take_no_more_than_a_replica_can_be_sent() {
+    let mut world = world(1);
+    let alone = enter(&mut world);
+    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    let node = world.clients[&alone.connection].node;
+    let mut errors = (0..20).map(|number| {
+        let (name, bytes) = (Str::from(format!("large-{number}")), 1_000_000);
+        enter_with(&mut world, node, name, bytes).error_code
+    });
+    assert_eq!(errors.by_ref().take_while(|error| *error == ErrorCode::None).count(), 13);
+    assert!(errors.all(|error| error == ErrorCode::GroupMaxSizeReached));
+    assert_eq!(commit(&mut world, &alone, 8), ErrorCode::None, "that takes no room");
+    let other = OffsetCommitRequestPartition { committed_offset: 1, ..Default::default() };
+    let request = OffsetCommitRequest {
+        group_id: Str::from_static("another"),
+        generation_id_or_member_epoch: -1,
+        topics: vec![OffsetCommitRequestTopic { name: Str::from(TOPIC), partitions: vec![other] }],
+        ..Default::default()
+    };
+    let refused = world.call(alone.connection, &request, 9);
+    assert_eq!(refused.topics[0].partitions[0].error_code, ErrorCode::InvalidCommitOffsetSize);
+}
+
+/// The state of both together is too large to lie in the checkpoint itself.
+#[test]
+fn damaged_images_of_large_groups_are_replaced_before_they_are_needed() {
+    let mut world = World::formed_with(1, |config| {
+        config.coordinator_partitions = 1;
+        config.group_initial_delay = Duration::from_millis(100);
+        config.checkpoint_interval = Duration::from_secs(5);
+        config.scrub_interval = Duration::from_secs(5);
+    });
+    world.create_topic(1);
+    let node = coordinator(&mut world);
+    let names = ["left", "right"].map(Str::from_static);
+    let members = names.clone().map(|group| {
+        let joined = enter_with(&mut world, node, group, 700_000);
+        assert_eq!(joined.error_code, ErrorCode::None);
+        joined.member_id
+    });
+    world.run_for(Duration::from_secs(30));
+    let disk = &mut world.nodes.get_mut(&node).unwrap().disk;
+    let images: Vec<FileName> = disk.files().filter(|file| matches!(file, FileName::Image { .. })).collect();
+    assert!(!images.is_empty());
+    images.iter().for_each(|image| disk.flip(*image, 500_000));
+    let noticed = |world: &World| world.inspect(node).scrub.damaged_checkpoints;
+    world.run_until("it is noticed", |world| noticed(world) > 0);
+    world.run_for(Duration::from_secs(60));
+    let all = noticed(&world);
+    assert!(all <= images.len() as u64, "none is named again: {all}");
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(noticed(&world), all);
+    world.kill(node);
+    world.start(node);
+    world.run_until_led(COORDINATOR);
+    for (group_id, member_id) in names.into_iter().zip(members) {
+        let connection = world.connect(node);
+        let request = HeartbeatRequest { group_id, generation_id: 1, member_id, ..Default::default() };
+        assert_eq!(world.call(connection, &request, 3).error_code, ErrorCode::None);
+    }
+}
+
+#[test]
+fn the_topic_of_groups_holds_no_records() {
+    let mut world = world(1);
+    let node = coordinator(&mut world);
+    let connection = world.connect(node);
+    let metadata = world.metadata(node, &["__consumer_offsets"]);
+    assert!(metadata.topics[0].is_internal);
+    let mut produce = produce_request(-1, batch(&["a"]));
+    produce.topic_data[0].name = Str::from("__consumer_offsets");
+    assert_eq!(only_part(world.call(connection, &produce, 9)).error_code, ErrorCode::InvalidTopicException);
+    let mut fetch = fetch_request(0, 0, 0);
+    fetch.topics[0].topic = Str::from("__consumer_offsets");
+    let answer = world.call(connection, &fetch, 12);
+    let data = &answer.responses[0].partitions[0];
+    assert_eq!((data.error_code, data.high_watermark), (ErrorCode::None, 0));
+}
+
+#[test]
+fn one_group_cannot_fill_its_coordinator_with_members_or_with_unused_ids() {
+    let mut world = world(1);
+    let node = coordinator(&mut world);
+    let request = |member_id, bytes| JoinGroupRequest {
+        group_id: Str::from_static("greedy"),
+        session_timeout_ms: 600_000,
+        rebalance_timeout_ms: 600_000,
+        member_id,
+        protocol_type: Str::from_static("consumer"),
+        protocols: vec![JoinGroupRequestProtocol { name: Str::from_static("range"), metadata: vec![0; bytes].into() }],
+        ..Default::default()
+    };
+    let connection = world.connect(node);
+    let mut ask = || world.call(connection, &request(Str::default(), 0), 9);
+    let ids: Vec<Str> = (0..kauri_core::limits::GROUP_IDS_GIVEN_MAX).map(|_| ask().member_id).collect();
+    assert_eq!(ask().error_code, ErrorCode::GroupMaxSizeReached);
+    let other = world.connect(node);
+    assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);
+    let mut refused = 0;
+    for id in ids.into_iter().take(20) {
+        let connection = world.connect(node);
+        world.send(connection, &request(id, 1_000_000), 9);
+        world.settle();
+        refused += usize::from(world.has_answer(connection));
+    }
+    assert!(refused >= 14, "{refused}");
+    assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);
+}
+
+/// For the first partitions of the topic `wide`, by a client that is no member.
+fn commit_wide(world: &mut World, connection: ConnectionId, group: &str, partitions: i32, metadata: &str) -> ErrorCode {
+    let partition = |partition_index| OffsetCommitRequestPartition {
+        partition_index,
+        committed_metadata: Some(Str::from(metadata)),
+        ..Default::default()
+    };
+    let topic =
+        OffsetCommitRequestTopic { name: Str::from("wide"), partitions: (0..partitions).map(partition).collect() };
+    let request = OffsetCommitRequest {
+        group_id: Str::from(group),
+        generation_id_or_member_epoch: -1,
+        topics: vec![topic],
+        ..Default::default()
+    };
+    world.call(connection, &request, 9).topics[0].partitions[0].error_code
+}
+
+#[test]
+fn metadata_of_known_offsets_cannot_grow_beyond_what_a_replica_can_be_sent() {
+    let mut world = world(1);
+    let node = coordinator(&mut world);
+    world.create_topics(node, &["wide"], 100, 1);
+    let (connection, long) = (world.connect(node), "m".repeat(OFFSET_METADATA_BYTES_MAX));
+    let groups: Vec<String> = (0..70).map(|number| number.to_string()).collect();
+    assert!(groups.iter().all(|group| commit_wide(&mut world, connection, group, 100, "") == ErrorCode::None));
+    let taken = groups.iter().filter(|group| commit_wide(&mut world, connection, group, 100, &long) == ErrorCode::None);
+    assert_eq!(taken.count(), GROUPS_BYTES_HARD_MAX / (100 * OFFSET_METADATA_BYTES_MAX));
+    assert_eq!(commit_wide(&mut world, connection, "69", 100, &long), ErrorCode::InvalidCommitOffsetSize);
+    assert_eq!(commit_wide(&mut world, connection, "69", 100, ""), ErrorCode::None, "that takes no room");
+}
+
+#[test]
+fn metrics_do_not_repeat_a_long_group_name_for_each_partition() {
+    let mut world = world(1);
+    let node = coordinator(&mut world);
+    world.create_topics(node, &["wide"], 3, 1);
+    let connection = world.connect(node);
+    for bytes in [GROUP_LABEL_BYTES_MAX, GROUP_LABEL_BYTES_MAX + 1] {
+        assert_eq!(commit_wide(&mut world, connection, &"g".repeat(bytes), 3, ""), ErrorCode::None);
+    }
+    let families = world.nodes[&node].shard.as_ref().unwrap().measure(world.clocks());
+    let samples = |name| &families.iter().find(|family| family.name == name).unwrap().samples;
+    assert_eq!(samples("kauri_group_committed_offset").len(), 3);
+    assert_eq!(samples("kauri_groups_left_out")[0].value, Value::Number(1.0));
+}

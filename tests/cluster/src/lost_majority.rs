@@ -1,0 +1,144 @@
+//! Nodes that lose their connections to a majority, while clients still reach them.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kauri_protocol::{error::ErrorCode, messages::ProduceRequest};
+
+use super::{client::*, world::World};
+use kauri_core::{
+    ids::{GroupId, NodeId},
+    replication::group::Role,
+};
+
+fn others(world: &World, node: NodeId) -> Vec<NodeId> {
+    world.nodes.keys().copied().filter(|other| *other != node).collect()
+}
+
+/// A leader held what producers sent for 7 s, until CheckQuorum ended, while another one led after 1 s.
+#[test]
+fn a_leader_that_is_cut_off_sends_its_clients_to_the_new_one() {
+    type Cut = fn(NodeId, NodeId) -> Vec<(NodeId, NodeId)>;
+    let cuts: [(&str, Cut); 3] = [
+        ("both ways", |leader, other| vec![(leader, other), (other, leader)]),
+        ("nothing comes in", |leader, other| vec![(other, leader)]),
+        ("nothing gets out", |leader, other| vec![(leader, other)]),
+    ];
+    for (how, cut) in cuts {
+        let mut world = World::formed(3);
+        let old = world.create_topic(3);
+        let producer = world.connect(old);
+        assert_eq!(world.produce(producer, batch(&["before"])).error_code, ErrorCode::None);
+        for other in others(&world, old) {
+            world.cuts.extend(cut(old, other));
+        }
+        let begun = world.now;
+        world.send(producer, &produce_request(-1, batch(&["during"])), 9);
+        let refused = only_part(world.wait::<ProduceRequest>(producer));
+        assert_eq!(refused.error_code, ErrorCode::NotLeaderOrFollower, "{how}");
+        let answered = world.now.since(begun);
+        assert!(answered < Duration::from_secs(2), "{how}: after {answered:?}");
+
+        world.run_until("another one leads", |world| world.leader(GROUP).is_some_and(|leader| leader != old));
+        let led = world.now.since(begun);
+        assert!(led < Duration::from_secs(2), "{how}: after {led:?}");
+        assert_ne!(world.groups(old)[&GROUP].role, Role::Leader, "{how}");
+        let named = world.metadata(old, &[TOPIC]).topics[0].partitions[0].leader_id;
+        assert_ne!(named, old.0, "{how}: it names itself no more");
+
+        world.run_for(Duration::from_secs(10));
+        world.cuts.clear();
+        world.run_for(Duration::from_secs(5));
+        world.run_until_equal(GROUP);
+        let values = world.read_all();
+        assert!(values.starts_with(&["before".to_owned()]) && values.len() <= 2, "{how}: {values:?}");
+    }
+}
+
+/// When no link works nobody can be elected, and all leaders step down. Their followers still hold the lease that they
+/// granted them; it must not keep the same nodes from leading again as soon as links work.
+#[test]
+fn leaders_are_back_as_soon_as_links_are() {
+    let mut world = World::formed(3);
+    world.create_topic(3);
+    let ids: Vec<NodeId> = world.nodes.keys().copied().collect();
+    for seconds in [2, 3, 4] {
+        world.run_until_led(GROUP);
+        ids.iter().for_each(|node| world.isolate(*node));
+        world.run_for(Duration::from_secs(seconds));
+        assert_eq!(world.leader(GROUP), None, "after {seconds} s without links");
+        world.cuts.clear();
+        let back = world.run_until("the partition is led again", |world| world.leader(GROUP).is_some());
+        // Links are dialled anew at first.
+        assert!(back < Duration::from_secs(4), "{back:?} after {seconds} s");
+        world.run_for(Duration::from_secs(60));
+    }
+}
+
+/// What takes less time than an election changes nothing, and neither does the loss of fewer nodes than a majority needs.
+#[test]
+fn a_leader_stays_when_links_break_for_a_moment_or_one_follower_is_gone() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let term = world.groups(leader)[&GROUP].term;
+    world.isolate(leader);
+    world.run_for(Duration::from_millis(300));
+    world.cuts.clear();
+    world.run_for(Duration::from_secs(5));
+    world.kill(others(&world, leader)[0]);
+    world.run_for(Duration::from_secs(20));
+    let group = &world.groups(leader)[&GROUP];
+    assert_eq!((group.role, group.term), (Role::Leader, term));
+}
+
+/// Partitions with one replica need nobody.
+#[test]
+fn the_only_replica_leads_on_when_all_others_are_gone() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(1);
+    let term = world.groups(leader)[&GROUP].term;
+    world.isolate(leader);
+    world.run_for(Duration::from_secs(20));
+    let group = &world.groups(leader)[&GROUP];
+    assert_eq!((group.role, group.term, group.serving), (Role::Leader, term, true));
+    assert_ne!(world.groups(leader)[&GroupId::METADATA].role, Role::Leader);
+    let producer = world.connect(leader);
+    assert_eq!(world.produce(producer, batch(&["a record"])).error_code, ErrorCode::None);
+}
+
+/// Without a majority nobody can tell the metadata that nodes went down, and clients tried them for ever. But a node that is
+/// only cut off goes on to name the others, because clients may reach them.
+#[test]
+fn nodes_that_went_down_with_the_majority_are_not_named_for_ever() {
+    let named = |world: &mut World, node| -> BTreeSet<i32> {
+        world.metadata(node, &[TOPIC]).brokers.iter().map(|broker| broker.node_id).collect()
+    };
+    let offline = |world: &mut World, node| {
+        let mut offline = world.metadata(node, &[TOPIC]).topics[0].partitions[0].offline_replicas.clone();
+        offline.sort_unstable();
+        offline
+    };
+    let mut world = World::formed(3);
+    let left = world.create_topic(3);
+    let gone: Vec<i32> = others(&world, left).iter().map(|node| node.0).collect();
+
+    world.isolate(left);
+    world.run_for(Duration::from_secs(60));
+    assert_eq!(named(&mut world, left).len(), 3, "who is cut off names the others");
+    assert_eq!(offline(&mut world, left), gone);
+    world.cuts.clear();
+    world.run_for(Duration::from_secs(10));
+    assert!(offline(&mut world, left).is_empty());
+
+    others(&world, left).into_iter().for_each(|node| world.kill(node));
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(named(&mut world, left).len(), 3, "they may come back in a moment");
+    assert_eq!(offline(&mut world, left), gone);
+    world.run_for(Duration::from_secs(40));
+    assert_eq!(named(&mut world, left), BTreeSet::from([left.0]));
+
+    others(&world, left).into_iter().for_each(|node| world.start(node));
+    world.run_until_led(GROUP);
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(named(&mut world, left).len(), 3);
+    assert!(offline(&mut world, left).is_empty());
+}

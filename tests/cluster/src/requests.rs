@@ -1,0 +1,541 @@
+//! What clients rely on, request by request.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        ApiVersionsRequest, FetchRequest, InitProducerIdRequest, ListOffsetsRequest, MetadataRequest, ProduceRequest,
+        list_offsets::LATEST_TIMESTAMP, offset_for_leader_epoch::EpochEndOffset,
+    },
+    records::Producer,
+    wire::Str,
+};
+
+use super::{client::*, world::World};
+use kauri_core::{
+    ids::{ConnectionId, GroupId, NodeId},
+    replication::group::Role,
+};
+
+#[test]
+fn three_nodes_form_a_cluster_and_keep_what_is_produced() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    let first = world.produce(connection, batch(&["a", "b"]));
+    assert_eq!((first.error_code, first.base_offset), (ErrorCode::None, 0));
+    let second = world.produce(connection, batch(&["c"]));
+    assert_eq!((second.error_code, second.base_offset), (ErrorCode::None, 2));
+    assert_eq!(world.read_all(), ["a", "b", "c"]);
+    world.run_until_equal(GROUP);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_fetch_that_waits_is_answered_as_soon_as_there_are_records() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let (reader, writer) = (world.connect(leader), world.connect(leader));
+    world.send(reader, &fetch_request(0, 30_000, 1), 12);
+    world.run_for(Duration::from_secs(2));
+    assert!(!world.has_answer(reader));
+    assert_eq!(world.produce(writer, batch(&["news"])).error_code, ErrorCode::None);
+    assert!(world.has_answer(reader), "in the very moment");
+    assert_eq!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())), ["news"]);
+
+    world.send(reader, &fetch_request(1, 500, 1), 12);
+    let waited = world.run_until("it is answered", |world| world.has_answer(reader));
+    assert_eq!(waited, Duration::from_millis(500), "its own time and no more");
+    assert!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())).is_empty());
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_leader_says_what_it_remembers_of_producers() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    for base_sequence in [0, 2] {
+        let producer = Producer { id: 7, epoch: 3, base_sequence };
+        assert_eq!(world.produce(connection, batch_of(&["a", "b"], 1, producer)).error_code, ErrorCode::None);
+    }
+    let ask = |world: &mut World, node, indexes: &[i32]| {
+        let connection = world.connect(node);
+        let mut answer = world.call(connection, &describe_producers_request(indexes), 0);
+        answer.topics.remove(0).partitions
+    };
+    let partitions = ask(&mut world, leader, &[0, 1, 0]);
+    assert_eq!(partitions.len(), 2, "each is answered once");
+    let [producer] = &partitions[0].active_producers[..] else { panic!("{partitions:?}") };
+    assert_eq!((producer.producer_id, producer.producer_epoch, producer.last_sequence), (7, 3, 3));
+    assert_eq!((producer.current_txn_start_offset, producer.last_timestamp > 0), (-1, true));
+    assert_eq!(partitions[1].error_code, ErrorCode::UnknownTopicOrPartition);
+    let follower = *world.nodes.keys().find(|node| **node != leader).unwrap();
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(ask(&mut world, follower, &[0])[0], partitions[0], "kafka-transactions asks followers too");
+}
+
+/// Clients throw their position away on OFFSET_OUT_OF_RANGE. A leader that was deposed and has not heard of it does not
+/// know the records that they have read since.
+#[test]
+fn a_deposed_leader_calls_no_offset_wrong() {
+    let mut world = World::formed(3);
+    let old = world.create_topic(3);
+    let connection = world.connect(old);
+    assert_eq!(world.produce(connection, batch(&["a"])).error_code, ErrorCode::None);
+    world.isolate(old);
+    world.run_until("another leads", |world| world.leader(GROUP).is_some_and(|leader| leader != old));
+    let writer = world.connect(world.leader(GROUP).unwrap());
+    assert_eq!(world.produce(writer, batch(&["b", "c"])).base_offset, 1);
+    assert_eq!(world.groups(old)[&GROUP].role, Role::Leader, "it has not heard of it");
+    world.send(connection, &fetch_request(3, 0, 0), 12);
+    world.run_for(Duration::from_millis(1));
+    assert!(!world.has_answer(connection), "only a majority makes an offset wrong");
+    world.cuts.clear();
+    let data = only_data(world.wait::<FetchRequest>(connection));
+    assert_eq!(data.error_code, ErrorCode::NotLeaderOrFollower);
+}
+
+#[test]
+fn who_names_a_topic_by_id_never_gets_records_of_another_one() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    assert_eq!(world.produce(connection, batch(&["a"])).error_code, ErrorCode::None);
+    let id = world.metadata(leader, &[TOPIC]).topics[0].topic_id;
+    let mut request = fetch_request(0, 0, 0);
+    request.topics[0].topic = Str::default();
+    request.topics[0].topic_id = id;
+    let answer = world.call(connection, &request, 16);
+    assert_eq!(answer.responses[0].topic_id, id);
+    assert_eq!(values_of(&answer.responses[0].partitions[0]), ["a"]);
+
+    let other = *world.nodes.keys().find(|node| **node != leader).unwrap();
+    let to_other = world.connect(other);
+    let answer = world.call(to_other, &request, 16);
+    let refused = &answer.responses[0].partitions[0];
+    assert_eq!(refused.error_code, ErrorCode::NotLeaderOrFollower);
+    assert_eq!(refused.current_leader.leader_id, leader.0);
+    let told: Vec<i32> = answer.node_endpoints.iter().map(|endpoint| endpoint.node_id).collect();
+    assert_eq!(told, [leader.0], "where the leader is, saves a request for metadata");
+
+    assert_eq!(world.call(connection, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
+    let created = world.create_topics(leader, &[TOPIC], 1, 3);
+    assert_eq!(created.topics[0].error_code, ErrorCode::None);
+    let answer = world.call(connection, &request, 16);
+    assert_eq!(answer.responses[0].partitions[0].error_code, ErrorCode::UnknownTopicId);
+}
+
+#[test]
+fn what_was_sent_without_acknowledgement_is_written_although_the_client_leaves_at_once() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    for value in 0..3 {
+        world.send(connection, &produce_request(0, batch(&[&value.to_string()])), 9);
+    }
+    world.close(connection);
+    world.run_until_equal(GROUP);
+    assert_eq!(world.read_all(), ["0", "1", "2"]);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn answers_come_in_the_order_of_pipelined_requests() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    for value in 0..20 {
+        world.send(connection, &produce_request(-1, batch(&[&value.to_string()])), 9);
+        world.send(connection, &MetadataRequest::default(), 12);
+    }
+    for value in 0..20 {
+        assert_eq!(only_part(world.wait::<ProduceRequest>(connection)).base_offset, value);
+        world.wait::<MetadataRequest>(connection);
+    }
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn offsets_by_time_and_the_end() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    for at in 0..10 {
+        let batch = batch_of(&["x", "y"], 1_700_000_000_000 + at, Producer::default());
+        assert_eq!(world.produce(connection, batch).error_code, ErrorCode::None);
+    }
+    let end = world.list_offset(leader, LATEST_TIMESTAMP);
+    assert_eq!((end.error_code, end.offset), (ErrorCode::None, 20));
+    let found = world.list_offset(leader, 1_700_000_000_004);
+    assert_eq!((found.error_code, found.offset, found.timestamp), (ErrorCode::None, 8, 1_700_000_000_004));
+    let beyond = world.list_offset(leader, 1_800_000_000_000);
+    assert_eq!((beyond.error_code, beyond.offset), (ErrorCode::None, -1));
+    let follower = *world.nodes.keys().find(|node| **node != leader).unwrap();
+    assert_eq!(world.list_offset(follower, LATEST_TIMESTAMP).error_code, ErrorCode::NotLeaderOrFollower);
+    world.assert_nothing_waits();
+}
+
+/// Older clients give up when they are told that there is no leader yet.
+#[test]
+fn a_new_leader_is_waited_for_by_who_asks_for_the_end() {
+    let mut world = World::formed(3);
+    let old = world.create_topic(3);
+    let connection = world.connect(old);
+    assert_eq!(world.produce(connection, batch(&["a"])).error_code, ErrorCode::None);
+    world.isolate(old);
+    let is_new = |world: &World, node: NodeId| {
+        node != old && world.groups(node).get(&GROUP).is_some_and(|group| group.role == Role::Leader && !group.serving)
+    };
+    let nodes = [1, 2, 3].map(NodeId);
+    world.catch("another leads and does not serve yet", |world| nodes.iter().any(|node| is_new(world, *node)));
+    let new = *nodes.iter().find(|node| is_new(&world, **node)).unwrap();
+    let connection = world.connect(new);
+    let answer = world.call(connection, &list_offsets_request(LATEST_TIMESTAMP), 3);
+    let told = &answer.topics[0].partitions[0];
+    assert_eq!((told.error_code, told.offset), (ErrorCode::None, 1));
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_failed_produce_without_acknowledgement_closes_the_connection_and_a_good_one_does_not() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    let connection = world.connect(leader);
+    world.send(connection, &produce_request(0, batch(&["a"])), 9);
+    world.clients.get_mut(&connection).unwrap().asked.clear();
+    world.run_for(Duration::from_secs(1));
+    assert!(!world.clients[&connection].closed && !world.has_answer(connection));
+    assert_eq!(world.read_all(), ["a"]);
+    let mut damaged = batch(&["b"]).to_vec();
+    *damaged.last_mut().unwrap() ^= 1;
+    world.send(connection, &produce_request(0, Bytes::from(damaged)), 9);
+    world.run_for(Duration::from_secs(1));
+    assert!(world.clients[&connection].closed);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn requests_without_answers_do_not_stop_the_ones_behind_them() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    let connection = world.connect(leader);
+    let values: Vec<String> = (0..2500).map(|value| value.to_string()).collect();
+    for value in &values {
+        world.send(connection, &produce_request(0, batch(&[value])), 9);
+    }
+    world.clients.get_mut(&connection).unwrap().asked.clear();
+    world.settle();
+    assert_eq!(world.read_all(), values);
+    assert_eq!(world.clients[&connection].credit, kauri_core::limits::CLIENT_WINDOW_BYTES, "everything was paid back");
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn what_follows_a_connection_that_closes_is_forgotten() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    world.send(connection, &produce_request(0, Bytes::from_static(b"no batch")), 9);
+    world.send(connection, &fetch_request(0, 60_000, 1), 12);
+    world.settle();
+    assert!(world.clients[&connection].closed);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_client_that_leaves_leaves_nothing_behind() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    for other in world.nodes.keys().copied().collect::<Vec<_>>() {
+        if other != leader {
+            world.cut(leader, other);
+        }
+    }
+    let connection = world.connect(leader);
+    world.send(connection, &produce_request(-1, batch(&["a"])), 9);
+    world.send(connection, &list_offsets_request(LATEST_TIMESTAMP), 8);
+    world.send(connection, &InitProducerIdRequest::default(), 4);
+    world.send(connection, &fetch_request(0, 60_000, 1), 12);
+    world.settle();
+    assert!(world.inspect(leader).outstanding.requests >= 3);
+    world.close(connection);
+    world.settle();
+    let left = world.inspect(leader).outstanding;
+    assert_eq!((left.requests, left.watched, left.deadlines), (0, 0, 0));
+    world.cuts.clear();
+    world.run_for(A_WHILE);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_client_that_means_another_node_or_cluster_is_told_to_bootstrap_again() {
+    let mut world = World::formed(1);
+    let own = world.metadata(NodeId(1), &[]).cluster_id;
+    let connection = world.connect(NodeId(1));
+    let mut ask = |cluster_id: Option<Str>, node_id| {
+        let (client_software_name, client_software_version) = (Str::from("story"), Str::from("1"));
+        let request = ApiVersionsRequest { client_software_name, client_software_version, cluster_id, node_id };
+        world.call(connection, &request, 5).error_code
+    };
+    assert_eq!(ask(None, -1), ErrorCode::None);
+    assert_eq!(ask(own.clone(), 1), ErrorCode::None);
+    assert_eq!(ask(own.clone(), 2), ErrorCode::RebootstrapRequired);
+    assert_eq!(ask(Some("another".into()), 1), ErrorCode::RebootstrapRequired);
+    assert_eq!(ask(own, -1), ErrorCode::InvalidRequest);
+    assert_eq!(ask(None, 1), ErrorCode::InvalidRequest);
+}
+
+#[test]
+fn only_api_versions_answers_an_unknown_version() {
+    let mut world = World::formed(1);
+    let connection = world.connect(NodeId(1));
+    world.call(
+        connection,
+        &ApiVersionsRequest {
+            client_software_name: Str::from("story"),
+            client_software_version: Str::from("1"),
+            ..Default::default()
+        },
+        3,
+    );
+    // Key 18, version 99: answered in version 0 with error 35.
+    world.send_frame(connection, Bytes::from_static(&[0, 18, 0, 99, 0, 0, 0, 7, 0xff, 0xff]));
+    world.settle();
+    let answer = std::mem::take(&mut world.clients.get_mut(&connection).unwrap().received);
+    assert_eq!(answer[4..10], [0, 0, 0, 7, 0, 35]);
+    world.send_frame(connection, Bytes::from_static(&[0, 3, 0, 99, 0, 0, 0, 8, 0xff, 0xff]));
+    world.settle();
+    assert!(world.clients[&connection].closed);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_topic_deleted_under_waiting_requests_answers_them() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let reader = world.connect(leader);
+    world.send(reader, &fetch_request(0, 60_000, 1), 12);
+    world.settle();
+    let admin = world.connect(leader);
+    assert_eq!(world.call(admin, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
+    world.settle();
+    assert!(world.has_answer(reader), "who waits hears of it at once");
+    let data = only_data(world.answer::<FetchRequest>(reader).unwrap());
+    assert_eq!(data.error_code, ErrorCode::UnknownTopicOrPartition);
+
+    // Again under the same name: another topic.
+    let response = world.create_topics(leader, &[TOPIC], 1, 3);
+    assert_eq!(response.topics[0].error_code, ErrorCode::None);
+    let leader = world.leader(GroupId(2)).expect("whoever was told of the topic finds its leader");
+    let connection = world.connect(leader);
+    assert_eq!(world.produce(connection, batch(&["new"])).base_offset, 0);
+    world.run_for(A_WHILE);
+    for node in world.nodes.values() {
+        assert!(!node.disk.files().any(|file| file.directory() == kauri_core::io::Directory::Group(GROUP)));
+    }
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn requests_under_way_end_when_leadership_moves() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let (writer, reader, asker) = (world.connect(leader), world.connect(leader), world.connect(leader));
+    world.isolate(leader);
+    world.send(writer, &produce_request(-1, batch(&["lost"])), 9);
+    world.send(reader, &fetch_request(0, 60_000, 1), 12);
+    world.send(asker, &list_offsets_request(LATEST_TIMESTAMP), 8);
+    world.settle();
+    assert!(!world.has_answer(writer) && !world.has_answer(reader) && !world.has_answer(asker));
+    let took = world.run_until("others elect a leader", |world| world.leader(GROUP).is_some_and(|now| now != leader));
+    assert!(took < Duration::from_secs(1), "{took:?}");
+    let other = world.leader(GROUP).unwrap();
+    let connection = world.connect(other);
+    assert_eq!(world.produce(connection, batch(&["kept"])).base_offset, 0);
+    world.run_for(A_WHILE);
+    let produced = only_part(world.answer::<ProduceRequest>(writer).expect("it is told"));
+    assert!(matches!(produced.error_code, ErrorCode::NotLeaderOrFollower | ErrorCode::RequestTimedOut));
+    let fetched = only_data(world.answer::<FetchRequest>(reader).expect("it is told"));
+    assert_eq!(fetched.error_code, ErrorCode::NotLeaderOrFollower);
+    let listed = world.answer::<ListOffsetsRequest>(asker).expect("it is told");
+    assert_ne!(listed.topics[0].partitions[0].error_code, ErrorCode::None);
+    world.cuts.clear();
+    world.run_for(A_WHILE);
+    assert_eq!(world.read_all(), ["kept"]);
+    world.run_until_equal(GROUP);
+    world.assert_nothing_waits();
+}
+
+/// A consumer believes that records were lost, and moves back, if an epoch ends before its position.
+#[test]
+fn an_epoch_ends_behind_everything_that_was_read_of_it() {
+    let mut world = World::formed(3);
+    let old = world.create_topic(3);
+    let connection = world.connect(old);
+    assert_eq!(world.produce(connection, batch(&["a", "b"])).error_code, ErrorCode::None);
+    let first = world.list_offset(old, LATEST_TIMESTAMP).leader_epoch;
+    let end = |answer: EpochEndOffset| (answer.error_code, answer.leader_epoch, answer.end_offset);
+    assert_eq!(end(world.epoch_end(old, first, first)), (ErrorCode::None, first, 2));
+
+    world.isolate(old);
+    let took = world.run_until("others elect a leader", |world| world.leader(GROUP).is_some_and(|now| now != old));
+    assert!(took < Duration::from_secs(1), "{took:?}");
+    let new = world.leader(GROUP).unwrap();
+    let connection = world.connect(new);
+    assert_eq!(world.produce(connection, batch(&["c"])).base_offset, 2);
+    let second = world.list_offset(new, LATEST_TIMESTAMP).leader_epoch;
+    assert!(second > first);
+    assert_eq!(end(world.epoch_end(new, second, first)), (ErrorCode::None, first, 2));
+    assert_eq!(end(world.epoch_end(new, second, second)), (ErrorCode::None, second, 3));
+    assert_eq!(end(world.epoch_end(new, -1, second + 1)), (ErrorCode::None, -1, -1), "there was none");
+    assert_eq!(world.epoch_end(new, first, first).error_code, ErrorCode::FencedLeaderEpoch);
+    assert_eq!(world.epoch_end(new, second + 1, first).error_code, ErrorCode::UnknownLeaderEpoch);
+    assert_ne!(world.epoch_end(old, -1, second).error_code, ErrorCode::None, "who was deposed says nothing");
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn producer_ids_are_handed_out_once() {
+    let mut world = World::formed(3);
+    let mut ids = std::collections::BTreeSet::new();
+    for node in world.nodes.keys().copied().collect::<Vec<_>>() {
+        let connection = world.connect(node);
+        for _ in 0..5 {
+            let response = world.call(connection, &InitProducerIdRequest::default(), 4);
+            assert_eq!(response.error_code, ErrorCode::None);
+            assert!(ids.insert(response.producer_id));
+        }
+    }
+}
+
+/// Topics take records from an hour ahead at most, and by its own clock this leader would have refused all of today's.
+#[test]
+fn a_leader_whose_clock_is_behind_takes_records_of_today() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    world.ahead.insert(leader, -365 * 24 * 3_600_000);
+    world.run_for(Duration::from_secs(2));
+    let now = world.clocks().wall.0;
+    let connection = world.connect(leader);
+    assert_eq!(world.produce(connection, batch_of(&["now"], now, Producer::default())).error_code, ErrorCode::None);
+    let later = batch_of(&["tomorrow"], now + 24 * 3_600_000, Producer::default());
+    assert_eq!(world.produce(connection, later).error_code, ErrorCode::InvalidTimestamp);
+}
+
+/// What a consumer of [`TOPIC`] and of a topic with this name asks for, in a session unless `epoch` is -1.
+fn fetch_with(other: &str, session: i32, epoch: i32, wait_ms: i32) -> FetchRequest {
+    let mut request = fetch_request(0, wait_ms, 1);
+    (request.session_id, request.session_epoch) = (session, epoch);
+    if epoch > 0 {
+        request.topics.clear();
+    } else {
+        let mut topic = request.topics[0].clone();
+        topic.topic = Str::from(other);
+        request.topics.push(topic);
+    }
+    request
+}
+
+/// Sends a fetch and says how long the answer took, and what each partition that it names got.
+fn timed(world: &mut World, connection: ConnectionId, request: &FetchRequest) -> (u128, i32, Vec<(String, ErrorCode)>) {
+    let asked = world.now;
+    let answer = world.call(connection, request, 12);
+    let topics = answer.responses.iter();
+    let told = topics.map(|topic| (topic.topic.to_string(), topic.partitions[0].error_code)).collect();
+    (world.now.since(asked).as_millis(), answer.session_id, told)
+}
+
+/// Java's consumer asks for a deleted topic as often as it is answered: more than 1,000 times a second.
+#[test]
+fn a_deleted_topic_is_told_at_once_and_then_waits_with_the_others() {
+    let mut world = World::formed(1);
+    let node = world.create_topic(1);
+    world.create_topics(node, &["gone"], 1, 1);
+    world.run_until_led(GroupId(2));
+    let (reader, admin) = (world.connect(node), world.connect(node));
+    let gone = ("gone".to_owned(), ErrorCode::UnknownTopicOrPartition);
+    let (_, session, _) = timed(&mut world, reader, &fetch_with("gone", 0, 0, 0));
+
+    world.send(reader, &fetch_with("gone", session, 1, 60_000), 12);
+    world.settle();
+    let mut delete = delete_request();
+    delete.topics[0].name = Some(Str::from("gone"));
+    assert_eq!(world.call(admin, &delete, 6).responses[0].error_code, ErrorCode::None);
+    assert!(world.has_answer(reader), "it is news");
+    world.answer::<FetchRequest>(reader).unwrap();
+    for epoch in 2..5 {
+        let told = timed(&mut world, reader, &fetch_with("gone", session, epoch, 500));
+        assert_eq!(told, (500, session, vec![gone.clone()]));
+    }
+
+    // Records end the wait, and so does a topic of that name.
+    world.send(reader, &fetch_with("gone", session, 5, 60_000), 12);
+    world.settle();
+    assert!(!world.has_answer(reader));
+    assert_eq!(world.produce(admin, batch(&["a"])).error_code, ErrorCode::None);
+    world.settle();
+    assert!(world.answer::<FetchRequest>(reader).unwrap().responses.iter().any(|topic| topic.topic == TOPIC));
+    let mut behind = fetch_with("gone", session, 6, 60_000);
+    behind.topics = fetch_request(1, 0, 1).topics;
+    world.send(reader, &behind, 12);
+    world.settle();
+    assert!(!world.has_answer(reader));
+    world.create_topics(node, &["gone"], 1, 1);
+    let leader = world.run_until_led(GroupId(3));
+    let writer = world.connect(leader);
+    let mut produce = produce_request(-1, batch(&["b"]));
+    produce.topic_data[0].name = Str::from("gone");
+    world.call(writer, &produce, 9);
+    world.settle();
+    let answer = world.answer::<FetchRequest>(reader).expect("who waits gets the records of a topic that is new");
+    assert_eq!((answer.responses[0].topic.as_str(), answer.responses.len()), ("gone", 1));
+    assert!(answer.responses[0].partitions[0].records.as_ref().is_some_and(|records| !records.is_empty()));
+    world.assert_nothing_waits();
+}
+
+/// librdkafka has no sessions; Kafka answers it like this as well.
+#[test]
+fn without_a_session_a_topic_that_does_not_exist_waits_for_others_only() {
+    let mut world = World::formed(1);
+    let node = world.create_topic(1);
+    let reader = world.connect(node);
+    let none = ("none".to_owned(), ErrorCode::UnknownTopicOrPartition);
+    let (took, _, told) = timed(&mut world, reader, &fetch_with("none", 0, -1, 500));
+    assert_eq!((took, told), (500, vec![(TOPIC.to_owned(), ErrorCode::None), none.clone()]));
+    let mut alone = fetch_with("none", 0, -1, 500);
+    alone.topics.remove(0);
+    let (took, _, told) = timed(&mut world, reader, &alone);
+    assert_eq!((took, told), (0, vec![none]));
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_partition_that_is_led_elsewhere_is_told_at_once_and_again_ten_times_a_second() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let others: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != leader).collect();
+    let reader = world.connect(others[0]);
+    let elsewhere = vec![(TOPIC.to_owned(), ErrorCode::NotLeaderOrFollower)];
+    let mut request = fetch_request(0, 10_000, 1);
+    (request.session_id, request.session_epoch) = (0, 0);
+    let (took, session, told) = timed(&mut world, reader, &request);
+    assert_eq!((took, &told), (0, &elsewhere));
+    request.session_id = session;
+    request.topics.clear();
+    for epoch in 1..4 {
+        request.session_epoch = epoch;
+        assert_eq!(timed(&mut world, reader, &request), (100, session, elsewhere.clone()));
+    }
+
+    // Another leader is news.
+    world.kill(leader);
+    world.run_until("another leads", |world| world.leader(GROUP).is_some());
+    request.session_epoch = 4;
+    let asked = world.now;
+    let answer = world.call(reader, &request, 12);
+    let leads = world.leader(GROUP) == Some(others[0]);
+    assert!(leads || world.now == asked && answer.responses[0].partitions[0].current_leader.leader_id == others[1].0);
+}

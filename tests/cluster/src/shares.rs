@@ -1,0 +1,316 @@
+//! A user who takes all that it can get leaves room for another user.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kauri_protocol::{
+    acl::{Operation, Resource},
+    error::ErrorCode,
+    messages::{
+        CreateTopicsRequest, FetchRequest, FindCoordinatorRequest, InitProducerIdRequest, JoinGroupRequest,
+        MetadataRequest, OffsetCommitRequest, ProduceRequest, TxnOffsetCommitRequest,
+        create_topics::CreatableTopicConfig,
+        join_group::JoinGroupRequestProtocol,
+        offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+        txn_offset_commit::TxnOffsetCommitRequestPartition,
+    },
+    records::Producer,
+    wire::Str,
+};
+
+use super::{
+    access::allow,
+    client::{TOPIC, batch_of, batch_of_bytes, create_request, fetch_request, only_part, produce_request, values_of},
+    logins::{NODE, secure},
+    transactions,
+    world::World,
+};
+use kauri_core::{
+    ids::ConnectionId,
+    limits::{GROUPS_BYTES_MAX, OFFSET_METADATA_BYTES_MAX},
+};
+
+const PARTITIONS: i32 = 50;
+
+/// One node. Eve and Bob may do everything with topics, groups and transactional ids.
+struct Story {
+    world: World,
+    eve: ConnectionId,
+    bob: ConnectionId,
+}
+
+impl Story {
+    fn new() -> Self {
+        let mut world = World::secured(1, secure);
+        let connection = world.connect(NODE);
+        assert_eq!(
+            world.call(connection, &create_request(&[TOPIC], PARTITIONS, 1), 7).topics[0].error_code,
+            ErrorCode::None
+        );
+        let resources = [Resource::Topic, Resource::Group, Resource::TransactionalId];
+        world.grant(&resources.map(|resource| allow("*", Operation::All, resource, "*")));
+        for key_type in [0, 1] {
+            let find = FindCoordinatorRequest { key: "any".into(), key_type, ..Default::default() };
+            while world.call(connection, &find, 3).error_code != ErrorCode::None {
+                world.run_for(Duration::from_millis(100));
+            }
+        }
+        let [eve, bob] = ["eve", "bob"].map(|user| world.connect_as(NODE, user));
+        Self { world, eve, bob }
+    }
+
+    /// Owners have to survive it.
+    fn restart(&mut self) {
+        self.world.run_for(kauri_core::limits::CHECKPOINT_INTERVAL + Duration::from_secs(1));
+        self.world.kill(NODE);
+        self.world.start(NODE);
+        self.world.run_for(Duration::from_secs(3));
+        [self.eve, self.bob] = ["eve", "bob"].map(|user| self.world.connect_as(NODE, user));
+    }
+
+    /// Offsets of all partitions, each with so many bytes of metadata.
+    fn commit(&mut self, connection: ConnectionId, group: &str, bytes: usize) -> ErrorCode {
+        let committed_metadata = Some(Str::from("m".repeat(bytes)));
+        let one = OffsetCommitRequestPartition { committed_metadata, ..Default::default() };
+        let partitions =
+            (0..PARTITIONS).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..one.clone() });
+        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions: partitions.collect() }];
+        let request = OffsetCommitRequest {
+            group_id: group.into(),
+            generation_id_or_member_epoch: -1,
+            topics,
+            ..Default::default()
+        };
+        self.world.call(connection, &request, 9).topics[0].partitions[0].error_code
+    }
+
+    fn init(&mut self, connection: ConnectionId, id: Option<&str>) -> Result<(i64, i16), ErrorCode> {
+        let request = InitProducerIdRequest { transactional_id: id.map(Str::from), ..transactions::init(60_000) };
+        let response = self.world.call(connection, &request, 4);
+        match response.error_code {
+            ErrorCode::None => Ok((response.producer_id, response.producer_epoch)),
+            error => Err(error),
+        }
+    }
+
+    /// Opens a transaction with offsets of all partitions.
+    fn send_offsets(&mut self, connection: ConnectionId, id: &str) -> ErrorCode {
+        let producer = self.init(connection, Some(id)).unwrap();
+        let mut request = TxnOffsetCommitRequest {
+            transactional_id: id.into(),
+            group_id: id.into(),
+            ..transactions::offsets(producer, 1)
+        };
+        let committed_metadata = Some(Str::from("m".repeat(OFFSET_METADATA_BYTES_MAX)));
+        let one = TxnOffsetCommitRequestPartition { committed_metadata, ..Default::default() };
+        request.topics[0].partitions = (0..PARTITIONS)
+            .map(|partition_index| TxnOffsetCommitRequestPartition { partition_index, ..one.clone() })
+            .collect();
+        self.world.call(connection, &request, 5).topics[0].partitions[0].error_code
+    }
+}
+
+/// Its response repeats the names, and is larger than all memory for responses.
+fn long_names() -> ProduceRequest {
+    let mut produce = produce_request(-1, Bytes::new());
+    produce.topic_data[0].name = Str::from("t".repeat(i16::MAX as usize));
+    produce.topic_data[0].partition_data.clear();
+    produce.topic_data = vec![produce.topic_data[0].clone(); 3000];
+    produce
+}
+
+fn join(group: &str, member_id: Str) -> JoinGroupRequest {
+    JoinGroupRequest {
+        group_id: group.into(),
+        session_timeout_ms: 600_000,
+        member_id,
+        protocol_type: "consumer".into(),
+        protocols: vec![JoinGroupRequestProtocol { name: "range".into(), metadata: Bytes::new() }],
+        ..Default::default()
+    }
+}
+
+#[test]
+fn a_user_with_many_groups_does_not_fill_the_coordinator() {
+    let mut story = Story::new();
+    let group_bytes = PARTITIONS as usize * OFFSET_METADATA_BYTES_MAX;
+    // Known offsets may grow further than new ones, so Eve makes them known first.
+    let groups: Vec<String> = (0..2 * GROUPS_BYTES_MAX / group_bytes).map(|number| format!("eve-{number}")).collect();
+    groups.iter().for_each(|group| assert_eq!(story.commit(story.eve, group, 0), ErrorCode::None));
+    let grown =
+        groups.iter().filter(|group| story.commit(story.eve, group, OFFSET_METADATA_BYTES_MAX) == ErrorCode::None);
+    assert_eq!((grown.count() * group_bytes) >> 20, 17, "three quarters of 24 MiB");
+    story.restart();
+    assert_eq!(story.commit(story.eve, "eve-more", 0), ErrorCode::InvalidCommitOffsetSize);
+    assert_eq!(story.commit(story.eve, &groups[0], OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
+    assert_eq!(
+        story.world.call(story.eve, &join("eve-more", Str::default()), 3).error_code,
+        ErrorCode::GroupMaxSizeReached
+    );
+    assert_eq!(story.commit(story.bob, "bob", OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
+    assert_eq!(story.world.call(story.bob, &join("bob", Str::default()), 3).error_code, ErrorCode::None);
+}
+
+#[test]
+fn a_user_who_asks_for_member_ids_takes_none_from_another_user() {
+    let mut story = Story::new();
+    let given = story.world.call(story.bob, &join("z", Str::default()), 9);
+    assert_eq!(given.error_code, ErrorCode::MemberIdRequired);
+    // A long name counts as a hundred ids.
+    for number in 0..200 {
+        story.world.call(story.eve, &join(&format!("{number:025600}"), Str::default()), 9);
+    }
+    assert_eq!(story.world.call(story.bob, &join("z", given.member_id), 9).error_code, ErrorCode::None);
+}
+
+#[test]
+fn open_transactions_of_one_user_hold_up_no_offsets_of_another() {
+    let mut story = Story::new();
+    let open = (0..20).take_while(|number| story.send_offsets(story.eve, &format!("eve-{number}")) == ErrorCode::None);
+    assert_eq!(open.count(), 7, "half of 3 MiB");
+    assert_eq!(story.send_offsets(story.bob, "bob"), ErrorCode::None);
+}
+
+#[test]
+fn a_user_with_many_transactional_ids_does_not_fill_the_coordinator() {
+    let mut story = Story::new();
+    let id = |number: usize| format!("{number:01024}");
+    let mut errors = Vec::new();
+    for first in (0..8000).step_by(500) {
+        for number in first..first + 500 {
+            let request =
+                InitProducerIdRequest { transactional_id: Some(id(number).into()), ..transactions::init(60_000) };
+            story.world.send(story.eve, &request, 4);
+        }
+        errors.extend((0..500).map(|_| story.world.wait::<InitProducerIdRequest>(story.eve).error_code));
+    }
+    let taken = errors.iter().filter(|error| **error == ErrorCode::None).count();
+    assert!((7000..7500).contains(&taken), "half of 16 MiB: {taken}");
+    story.restart();
+    assert_eq!(story.init(story.eve, Some("more")), Err(ErrorCode::PolicyViolation));
+    assert!(story.init(story.eve, Some(&id(0))).is_ok() && story.init(story.bob, Some("bob")).is_ok());
+}
+
+#[test]
+fn the_configurations_of_one_user_do_not_fill_the_metadata() {
+    let mut story = Story::new();
+    let create = |story: &mut Story, connection, name: &str| {
+        let mut request: CreateTopicsRequest = create_request(&[name], 1, 1);
+        let value = Some(Str::from(["1:1"; 1024].join(",")));
+        let names = ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"];
+        request.topics[0].configs =
+            names.map(|name| CreatableTopicConfig { name: name.into(), value: value.clone() }).into();
+        story.world.call(connection, &request, 7).topics[0].error_code
+    };
+    let eve = story.eve;
+    let created = (0..600).take_while(|number| create(&mut story, eve, &format!("eve-{number}")) == ErrorCode::None);
+    assert_eq!(created.count(), 256, "half of 4 MiB");
+    story.restart();
+    let Story { eve, bob, .. } = story;
+    assert_eq!(create(&mut story, eve, "eve"), ErrorCode::PolicyViolation);
+    assert_eq!(create(&mut story, bob, "bob"), ErrorCode::None);
+}
+
+#[test]
+fn a_batch_with_the_producer_id_of_another_user_is_refused() {
+    let mut story = Story::new();
+    let (idempotent, transactional) = (story.init(story.bob, None).unwrap(), story.init(story.bob, Some("t")).unwrap());
+    let mut write = |connection, (id, epoch), value| {
+        let batch = batch_of(&[value], 0, Producer { id, epoch, base_sequence: 0 });
+        story.world.produce(connection, batch).error_code
+    };
+    assert_eq!(write(story.eve, idempotent, "in Bob's place"), ErrorCode::ClusterAuthorizationFailed);
+    assert_eq!(write(story.eve, (transactional.0, 9), "fences Bob"), ErrorCode::ClusterAuthorizationFailed);
+    assert_eq!(write(story.bob, idempotent, "idempotent"), ErrorCode::None);
+    let response = story.world.call(story.bob, &transactions::produce(transactional, 0, "transactional"), 12);
+    assert_eq!(only_part(response).error_code, ErrorCode::None);
+    let into_open = transactions::produce(transactional, 1, "in Bob's transaction");
+    let response =
+        story.world.call(story.eve, &ProduceRequest { transactional_id: Some("eve".into()), ..into_open }, 12);
+    assert_eq!(only_part(response).error_code, ErrorCode::ClusterAuthorizationFailed);
+    assert_eq!(values_of(&story.world.fetch(story.bob, 0)), ["idempotent", "transactional"]);
+}
+
+#[test]
+fn a_turn_starts_few_requests_of_one_user_and_all_its_connections_get_on() {
+    let mut story = Story::new();
+    let connections: Vec<_> = (0..100).map(|_| story.world.connect_as(NODE, "eve")).collect();
+    for connection in connections.iter().flat_map(|connection| [*connection; 10]) {
+        story.world.send(connection, &MetadataRequest::default(), 12);
+    }
+    let last = story.world.connect_as(NODE, "bob");
+    story.world.send(last, &MetadataRequest::default(), 12);
+    story.world.settle();
+    let answered = |world: &World| connections.iter().filter(|connection| world.has_answer(**connection)).count();
+    assert!(story.world.has_answer(last) && answered(&story.world) < 30, "{}", answered(&story.world));
+    story.world.run_for(Duration::from_millis(30));
+    assert_eq!(answered(&story.world), connections.len());
+    for connection in connections.iter().flat_map(|connection| [*connection; 10]) {
+        story.world.wait::<MetadataRequest>(connection);
+    }
+}
+
+#[test]
+fn a_user_who_reads_no_response_delays_no_other_user() {
+    let mut story = Story::new();
+    for _ in 0..16 {
+        assert_eq!(story.world.produce(story.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
+    }
+    let mut fetch: FetchRequest = fetch_request(0, 0, 0);
+    (fetch.max_bytes, fetch.topics[0].partitions[0].partition_max_bytes) = (i32::MAX, i32::MAX);
+    for number in 0..40 {
+        let stuck = story.world.connect_as(NODE, "eve");
+        story.world.clients.get_mut(&stuck).unwrap().stuck = true;
+        if number < 39 {
+            story.world.send(stuck, &fetch, 12);
+        } else {
+            story.world.send(stuck, &long_names(), 3);
+        }
+        story.world.run_for(Duration::from_millis(1));
+        let start = story.world.now;
+        assert!(!values_of(&story.world.fetch(story.bob, 0)).is_empty(), "after {number} connections");
+        assert!(story.world.now.since(start) < Duration::from_millis(100), "after {number} connections");
+    }
+}
+
+#[test]
+fn a_user_who_reads_no_response_gets_no_slow_reader_of_another_user_closed() {
+    let mut story = Story::new();
+    assert_eq!(story.world.produce(story.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
+    story.world.clients.get_mut(&story.bob).unwrap().stuck = true;
+    story.world.send(story.bob, &fetch_request(0, 0, 0), 12);
+    for _ in 0..2 {
+        let [stuck, waiting] = ["eve"; 2].map(|user| story.world.connect_as(NODE, user));
+        story.world.clients.get_mut(&stuck).unwrap().stuck = true;
+        story.world.send(stuck, &long_names(), 3);
+        story.world.settle();
+        story.world.send(waiting, &MetadataRequest::default(), 12);
+        story.world.run_for(Duration::from_secs(4));
+        assert!(story.world.clients[&stuck].closed && !story.world.clients[&story.bob].closed);
+    }
+}
+
+#[test]
+fn the_waiting_fetches_of_a_user_have_a_bounded_number_of_partitions() {
+    let mut story = Story::new();
+    let mut fetch = fetch_request(0, 60_000, i32::MAX);
+    fetch.topics[0].partitions = vec![fetch.topics[0].partitions[0].clone(); 45_000];
+    let waits = ["eve", "eve", "eve", "eve", "eve", "bob"].map(|user| {
+        let connection = story.world.connect_as(NODE, user);
+        story.world.send(connection, &fetch, 4);
+        story.world.run_for(Duration::from_millis(100));
+        !story.world.has_answer(connection)
+    });
+    assert_eq!(waits, [true, true, true, true, false, true]);
+}
+
+#[test]
+fn batches_that_wait_for_their_turn_are_written_when_their_client_closes() {
+    let mut story = Story::new();
+    for _ in 0..3000 {
+        story.world.send(story.eve, &produce_request(0, batch_of_bytes(1, 1)), 9);
+    }
+    story.world.close(story.eve);
+    story.world.run_for(Duration::from_secs(1));
+    assert_eq!(story.world.fetch(story.bob, 0).high_watermark, 3000);
+}

@@ -1,0 +1,139 @@
+//! A WAL that fills up faster than checkpoints can empty it.
+
+use std::time::Duration;
+
+use kauri_protocol::{error::ErrorCode, messages::ProduceRequest};
+
+use super::{client::*, world::World};
+use kauri_core::{
+    config::NodeConfig,
+    ids::{GroupId, NodeId},
+    io::FileName,
+};
+
+const FILE_BYTES: u64 = 256 << 10;
+const FILES: u64 = 8;
+
+fn small(config: &mut NodeConfig) {
+    config.wal_file_bytes = FILE_BYTES;
+    config.wal_budget_bytes = FILES * FILE_BYTES;
+}
+
+#[test]
+fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
+    let mut world = World::formed_with(3, small);
+    let leader = world.create_topic(3);
+    // Three times what the WAL may take, from many clients in the same moment.
+    let connections: Vec<_> = (0..120).map(|_| world.connect(leader)).collect();
+    for (round, connection) in connections.iter().enumerate() {
+        world.send(*connection, &produce_request(-1, batch_of_bytes(48_000, round as u8)), 9);
+    }
+    world.run_until("everybody is answered", |world| {
+        for (id, node) in &world.nodes {
+            let wal = node.disk.sizes().filter(|(file, _)| matches!(file, FileName::Wal(_)));
+            let bytes = wal.map(|(_, bytes)| bytes).sum::<u64>();
+            assert!(bytes <= FILES * FILE_BYTES, "the WAL of node {id} takes {bytes} bytes");
+        }
+        connections.iter().all(|connection| world.has_answer(*connection))
+    });
+    let mut offsets: Vec<i64> = connections
+        .iter()
+        .map(|connection| {
+            let response = world.answer::<ProduceRequest>(*connection).expect("it is there");
+            let partition = only_part(response);
+            assert_eq!(partition.error_code, ErrorCode::None);
+            partition.base_offset
+        })
+        .collect();
+    offsets.sort_unstable();
+    assert!(offsets.into_iter().eq(0..120));
+    assert_eq!(world.run_until_led(GROUP), leader, "nobody took it for dead");
+    world.run_until_equal(GROUP);
+}
+
+/// One of three disks is full for a while. The others serve everything; it has no part in that, and comes back.
+#[test]
+fn a_node_with_a_full_disk_leads_nothing_and_takes_no_more() {
+    let mut world = World::formed_with(3, small);
+    let full = world.create_topic(3);
+    let set_full = |world: &mut World, is_full| {
+        let disk = &mut world.nodes.get_mut(&full).unwrap().disk;
+        (disk.has_no_room_for_logs, disk.has_no_room_for_checkpoints) = (is_full, is_full);
+    };
+    set_full(&mut world, true);
+    let connection = world.connect(full);
+    let mut written = 0;
+    let refused = loop {
+        match world.produce(connection, batch_of_bytes(48_000, 1)).error_code {
+            ErrorCode::None => written += 1,
+            error => break error,
+        }
+        assert!(written < 100, "the log has an end");
+    };
+    assert_eq!(refused, ErrorCode::KafkaStorageError);
+    world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|leader| leader != full));
+    let leader = world.run_until_led(GROUP);
+    let connection = world.connect(leader);
+    let bytes = |world: &World| world.nodes[&full].disk.wal_bytes();
+    let before = bytes(&world);
+    for _ in 0..60 {
+        assert_eq!(world.produce(connection, batch_of_bytes(48_000, 2)).error_code, ErrorCode::None);
+        world.run_for(Duration::from_millis(50));
+    }
+    assert_eq!(bytes(&world), before);
+    assert_eq!(world.leader(GROUP), Some(leader));
+
+    set_full(&mut world, false);
+    world.run_until_equal(GROUP);
+    assert_eq!(world.produce(connection, batch(&["one more"])).error_code, ErrorCode::None);
+    world.run_until("it leads again what it is preferred for", |world| world.leader(GROUP) == Some(full));
+}
+
+/// Each node leads a partition, and filled its log with what the others never got. None has room for all that another one
+/// would have it append at once, and each has to take some of it for anything to go on.
+#[test]
+fn logs_that_are_full_of_what_others_lack_come_together() {
+    full_logs_come_together(Duration::ZERO);
+}
+
+/// By then the leaders have stepped down, and checkpoints carry their entries.
+#[test]
+fn logs_that_were_full_of_what_others_lack_come_together_later_too() {
+    full_logs_come_together(Duration::from_secs(4));
+}
+
+fn full_logs_come_together(after: Duration) {
+    let mut world = World::formed_with(3, small);
+    let connection = world.connect(NodeId(1));
+    let created = world.call(connection, &create_request(&[TOPIC], 3, 3), 7);
+    assert_eq!(created.topics[0].error_code, ErrorCode::None);
+    let groups = [1, 2, 3].map(GroupId);
+    world.run_until("each leads one", |world| {
+        let mut leaders = groups.map(|group| world.leader(group));
+        leaders.sort_unstable();
+        leaders == [1, 2, 3].map(|node| Some(NodeId(node)))
+    });
+    let led = groups.map(|group| world.run_until_led(group));
+    [1, 2, 3].into_iter().for_each(|node| world.isolate(NodeId(node)));
+    for (index, leader) in led.into_iter().enumerate() {
+        for fill in 0..40 {
+            let connection = world.connect(leader);
+            world.send(connection, &produce_parts(-1, vec![(index as i32, batch_of_bytes(48_000, fill))]), 9);
+        }
+    }
+    world.run_for(Duration::from_millis(900));
+    for leader in led {
+        let bytes = world.nodes[&leader].disk.wal_bytes();
+        assert!(bytes > 4 * FILE_BYTES, "the log of node {leader} has {bytes} bytes only");
+    }
+    world.run_for(after);
+    world.cuts.clear();
+    groups.into_iter().for_each(|group| world.run_until_equal(group));
+    for (index, group) in groups.into_iter().enumerate() {
+        let leader = world.run_until_led(group);
+        let connection = world.connect(leader);
+        let request = produce_parts(-1, vec![(index as i32, batch(&["one more"]))]);
+        assert_eq!(only_part(world.call(connection, &request, 9)).error_code, ErrorCode::None, "partition {index}");
+        world.run_until_equal(group);
+    }
+}

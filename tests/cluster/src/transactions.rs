@@ -1,0 +1,469 @@
+//! Transactions from the first request to what a consumer sees, and the late requests that break them in Apache Kafka.
+
+use std::time::Duration;
+
+use kauri_protocol::{
+    ErrorCode, Uuid,
+    messages::{
+        add_partitions_to_txn::AddPartitionsToTxnTopic,
+        offset_fetch::OffsetFetchRequestTopic,
+        txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+        write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic},
+        *,
+    },
+    records::{BatchBuilder, BatchKind, Batches, Compression, Producer},
+};
+
+use super::{client::*, world::World};
+use kauri_core::{
+    config::NodeConfig,
+    ids::{ConnectionId, NodeId},
+    limits::{ABORTED_LISTED_MAX, ABORTED_PAGE_ROWS},
+};
+
+/// Producer id and epoch.
+type Identity = (i64, i16);
+
+pub(super) fn init(transaction_timeout_ms: i32) -> InitProducerIdRequest {
+    InitProducerIdRequest { transactional_id: Some("t".into()), transaction_timeout_ms, ..Default::default() }
+}
+
+pub(super) fn add_partition((id, epoch): Identity) -> AddPartitionsToTxnRequest {
+    AddPartitionsToTxnRequest {
+        v3_and_below_transactional_id: "t".into(),
+        v3_and_below_producer_id: id,
+        v3_and_below_producer_epoch: epoch,
+        v3_and_below_topics: vec![AddPartitionsToTxnTopic { name: TOPIC.into(), partitions: vec![0] }],
+    }
+}
+
+pub(super) fn produce((id, epoch): Identity, base_sequence: i32, value: &str) -> ProduceRequest {
+    let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::Transactional);
+    builder.append(-1, None, Some(value.as_bytes()), &[]).unwrap();
+    let batch = builder.build(Producer { id, epoch, base_sequence }).unwrap();
+    ProduceRequest { transactional_id: Some("t".into()), ..produce_request(-1, batch) }
+}
+
+pub(super) fn offsets((producer_id, producer_epoch): Identity, committed_offset: i64) -> TxnOffsetCommitRequest {
+    let partitions = vec![TxnOffsetCommitRequestPartition { committed_offset, ..Default::default() }];
+    let topics = vec![TxnOffsetCommitRequestTopic { name: TOPIC.into(), partitions, ..Default::default() }];
+    let (transactional_id, group_id) = ("t".into(), "g".into());
+    TxnOffsetCommitRequest { transactional_id, group_id, producer_id, producer_epoch, topics, ..Default::default() }
+}
+
+pub(super) fn end((producer_id, producer_epoch): Identity, committed: bool) -> EndTxnRequest {
+    EndTxnRequest { transactional_id: "t".into(), producer_id, producer_epoch, committed }
+}
+
+pub(super) fn abort_by_operator((producer_id, producer_epoch): Identity) -> WriteTxnMarkersRequest {
+    let topics = vec![WritableTxnMarkerTopic { name: TOPIC.into(), partition_indexes: vec![0] }];
+    WriteTxnMarkersRequest {
+        markers: vec![WritableTxnMarker { producer_id, producer_epoch, topics, ..Default::default() }],
+    }
+}
+
+/// One node, and a producer that has started.
+struct Story {
+    world: World,
+    connection: ConnectionId,
+    producer: Identity,
+}
+
+fn small(config: &mut NodeConfig) {
+    config.coordinator_partitions = 1;
+    config.producer_id_expiration_check = Duration::from_secs(5);
+}
+
+impl Story {
+    fn new() -> Self {
+        Self::with(small)
+    }
+
+    fn with(change_config: fn(&mut NodeConfig)) -> Self {
+        let mut world = World::formed_with(1, change_config);
+        world.create_topic(1);
+        let connection = world.connect(NodeId(1));
+        for key_type in [0, 1] {
+            let request = FindCoordinatorRequest { key: "t".into(), key_type, ..Default::default() };
+            assert_eq!(world.call(connection, &request, 3).error_code, ErrorCode::None);
+        }
+        let started = world.call(connection, &init(30_000), 4);
+        Self { world, connection, producer: (started.producer_id, started.producer_epoch) }
+    }
+
+    fn call<R: RequestMessage>(&mut self, request: &R, version: i16) -> R::Response {
+        self.world.call(self.connection, request, version)
+    }
+
+    /// On a connection that the producer has left.
+    fn late<R: RequestMessage>(&mut self, request: &R, version: i16) {
+        let connection = self.world.connect(NodeId(1));
+        self.world.call(connection, request, version);
+    }
+
+    fn write(&mut self, version: i16, sequence: i32, value: &str) -> ErrorCode {
+        if version < 12 {
+            self.call(&add_partition(self.producer), 3);
+        }
+        only_part(self.call(&produce(self.producer, sequence, value), version)).error_code
+    }
+
+    fn send_offset(&mut self, version: i16, offset: i64) -> ErrorCode {
+        if version < 5 {
+            let (transactional_id, group_id, (producer_id, producer_epoch)) = ("t".into(), "g".into(), self.producer);
+            self.call(&AddOffsetsToTxnRequest { transactional_id, producer_id, producer_epoch, group_id }, 3);
+        }
+        self.call(&offsets(self.producer, offset), version).topics[0].partitions[0].error_code
+    }
+
+    fn end(&mut self, version: i16, is_commit: bool) -> ErrorCode {
+        let ended = self.call(&end(self.producer, is_commit), version);
+        if ended.producer_id >= 0 {
+            self.producer = (ended.producer_id, ended.producer_epoch);
+        }
+        ended.error_code
+    }
+
+    fn stable_offset(&mut self) -> (ErrorCode, i64) {
+        let topics = Some(vec![OffsetFetchRequestTopic { name: TOPIC.into(), partition_indexes: vec![0] }]);
+        let told = self
+            .call(&OffsetFetchRequest { group_id: "g".into(), topics, require_stable: true, ..Default::default() }, 7);
+        (told.topics[0].partitions[0].error_code, told.topics[0].partitions[0].committed_offset)
+    }
+
+    fn fetch(&mut self, offset: i64) -> fetch::FetchPartitionData {
+        only_data(self.call(&FetchRequest { isolation_level: 1, ..fetch_request(offset, 0, 0) }, 12))
+    }
+
+    /// What a read_committed consumer gets of this one producer, and whether it is at the high watermark then.
+    fn committed(&mut self) -> (Vec<String>, bool) {
+        self.world.run_for(Duration::from_millis(100));
+        let told = self.fetch(0);
+        let (mut values, mut is_aborted) = (Vec::new(), false);
+        for batch in Batches::new(told.records.unwrap().to_bytes()).map(Result::unwrap) {
+            let header = batch.header();
+            is_aborted |= told.aborted_transactions.iter().flatten().any(|it| it.first_offset == header.base_offset);
+            let value = batch.records(usize::MAX).unwrap().next().unwrap().unwrap().value.unwrap();
+            if header.attributes.is_control() {
+                is_aborted = false;
+            } else if !is_aborted {
+                values.push(String::from_utf8(value.to_vec()).unwrap());
+            }
+        }
+        (values, told.last_stable_offset == told.high_watermark)
+    }
+}
+
+fn stable(values: &[&str]) -> (Vec<String>, bool) {
+    (values.iter().map(|value| (*value).to_owned()).collect(), true)
+}
+
+#[test]
+fn records_and_offsets_show_with_the_commit_in_both_versions() {
+    for (produce, other) in [(11, 4), (12, 5)] {
+        let mut story = Story::new();
+        for (round, (value, is_commit)) in (0..).zip([("a", false), ("b", true), ("c", false)]) {
+            assert_eq!(story.write(produce, if produce == 12 { 0 } else { round }, value), ErrorCode::None);
+            assert_eq!(story.send_offset(other, round.into()), ErrorCode::None);
+            assert!(!story.committed().1 && !story.committed().0.contains(&value.to_owned()));
+            assert_eq!(story.stable_offset().0, ErrorCode::UnstableOffsetCommit);
+            let latest = story.call(&ListOffsetsRequest { isolation_level: 1, ..list_offsets_request(-1) }, 7);
+            assert_eq!(latest.topics[0].partitions[0].offset, 2 * i64::from(round));
+            assert_eq!(story.end(other, is_commit), ErrorCode::None);
+        }
+        assert_eq!((story.committed(), story.stable_offset()), (stable(&["b"]), (ErrorCode::None, 1)));
+        story.world.assert_nothing_waits();
+    }
+}
+
+#[test]
+fn a_partition_that_was_not_added_takes_no_batch() {
+    let mut story = Story::new();
+    let errors = [9, 11].map(|version| only_part(story.call(&produce(story.producer, 0, "a"), version)).error_code);
+    assert_eq!(errors, [ErrorCode::InvalidTxnState, ErrorCode::TransactionAbortable]);
+    assert_eq!(story.committed(), stable(&[]));
+}
+
+#[test]
+fn a_commit_ahead_of_its_batches_may_be_repeated_once() {
+    let mut story = Story::new();
+    for value in ["a", "b"] {
+        assert_eq!(story.end(5, true), ErrorCode::ConcurrentTransactions);
+        assert_eq!((story.write(12, 0, value), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    }
+    let without_batches = [story.end(5, true), story.end(5, true)];
+    assert_eq!(without_batches, [ErrorCode::ConcurrentTransactions, ErrorCode::InvalidTxnState]);
+    assert_eq!(story.committed(), stable(&["a", "b"]));
+}
+
+#[test]
+fn a_late_end_does_not_end_the_next_transaction() {
+    for is_commit in [true, false] {
+        let mut story = Story::new();
+        story.write(11, 0, "a");
+        story.end(4, is_commit);
+        story.write(11, 1, "b");
+        story.late(&end(story.producer, is_commit), 4);
+        story.write(11, 2, "c");
+        assert_eq!(story.end(4, !is_commit), ErrorCode::None);
+        assert_eq!(story.committed(), stable(if is_commit { &["a"] } else { &["b", "c"] }));
+    }
+}
+
+#[test]
+fn a_late_add_partitions_opens_no_transaction_that_would_time_out() {
+    let mut story = Story::new();
+    story.write(11, 0, "a");
+    story.end(4, true);
+    story.late(&add_partition(story.producer), 3);
+    story.world.run_for(Duration::from_secs(40));
+    assert_eq!((story.write(11, 1, "b"), story.end(4, true)), (ErrorCode::None, ErrorCode::None));
+}
+
+#[test]
+fn a_late_batch_does_not_take_the_place_of_the_true_one() {
+    let mut story = Story::new();
+    story.write(11, 0, "a");
+    story.end(4, false);
+    story.call(&add_partition(story.producer), 3);
+    story.late(&produce(story.producer, 1, "of the aborted one"), 11);
+    assert_eq!(story.write(11, 0, "same sequence"), ErrorCode::OutOfOrderSequenceNumber, "not acknowledged and lost");
+    assert_eq!((story.write(11, 1, "b"), story.end(4, true)), (ErrorCode::None, ErrorCode::None));
+    assert_eq!(story.committed(), stable(&["b"]));
+}
+
+#[test]
+fn late_offsets_are_not_committed() {
+    let mut story = Story::new();
+    story.send_offset(4, 100);
+    story.end(4, false);
+    story.send_offset(4, 7);
+    story.late(&offsets(story.producer, 100), 4);
+    story.end(4, true);
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 7), "those of an aborted transaction");
+    let mut story = Story::new();
+    story.send_offset(5, 5);
+    story.send_offset(5, 9);
+    story.late(&offsets(story.producer, 5), 5);
+    story.end(5, true);
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 9), "earlier ones of the same transaction");
+}
+
+#[test]
+fn another_process_commits_after_a_restart_at_its_second_attempt() {
+    let mut story = Story::new();
+    story.write(11, 0, "a");
+    story.world.kill(NodeId(1));
+    story.world.start(NodeId(1));
+    story.world.run_for(Duration::from_secs(5));
+    story.connection = story.world.connect(NodeId(1));
+    assert_eq!([story.end(4, true), story.end(4, true)], [ErrorCode::ConcurrentTransactions, ErrorCode::None]);
+    assert_eq!(story.committed(), stable(&["a"]));
+}
+
+#[test]
+fn a_timeout_a_new_instance_and_an_operator_abort_and_fence() {
+    let aborts: [fn(&mut Story); 3] = [
+        |story| story.world.run_for(Duration::from_secs(31)),
+        |story| assert_eq!(story.call(&init(30_000), 4).producer_epoch, 2),
+        |story| drop(story.call(&abort_by_operator(story.producer), 1)),
+    ];
+    for abort in aborts {
+        let mut story = Story::new();
+        story.write(12, 0, "a");
+        story.send_offset(5, 3);
+        abort(&mut story);
+        assert_eq!((story.committed(), story.stable_offset()), (stable(&[]), (ErrorCode::None, -1)));
+        assert_eq!(story.write(12, 1, "b"), ErrorCode::InvalidProducerEpoch);
+        assert_eq!(
+            [story.end(5, true), story.end(1, true)],
+            [ErrorCode::ProducerFenced, ErrorCode::InvalidProducerEpoch]
+        );
+    }
+}
+
+#[test]
+fn a_deleted_topic_does_not_hold_a_transaction_up() {
+    let mut story = Story::new();
+    story.write(12, 0, "a");
+    story.call(&delete_request(), 6);
+    story.call(&create_request(&[TOPIC], 1, 1), 7);
+    assert_eq!(story.end(5, true), ErrorCode::None);
+    assert_eq!((story.write(12, 0, "b"), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    assert_eq!((story.committed(), story.fetch(0).high_watermark), (stable(&["b"]), 2), "the old marker is not here");
+}
+
+#[test]
+fn a_transaction_whose_coordinator_is_deleted_does_not_hang() {
+    let mut story = Story::new();
+    story.write(12, 0, "a");
+    story.call(
+        &DeleteTopicsRequest {
+            topic_names: vec!["__transaction_state".into()],
+            timeout_ms: 5_000,
+            ..Default::default()
+        },
+        5,
+    );
+    assert!(!story.committed().1);
+    story.world.run_for(Duration::from_secs(15));
+    assert_eq!(story.committed(), stable(&[]));
+}
+
+#[test]
+fn aborted_transactions_are_listed_from_the_log_after_they_have_left_the_state() {
+    let mut story = Story::new();
+    let count = usize::from(ABORTED_PAGE_ROWS) + 10;
+    for _ in 0..count {
+        assert_eq!((story.write(12, 0, "a"), story.end(5, false)), (ErrorCode::None, ErrorCode::None));
+    }
+    story.write(12, 0, "open");
+    assert_eq!(story.fetch(0).aborted_transactions.unwrap().len(), count);
+    assert_eq!(story.fetch(21).aborted_transactions.unwrap()[0].first_offset, 20, "its marker is the first batch");
+    let end = story.fetch(0).high_watermark;
+    assert_eq!(story.world.delete_records(story.connection, end), Ok(end));
+    assert_eq!(story.fetch(end).last_stable_offset, end, "never below the log start");
+}
+
+#[test]
+fn a_fetch_that_repeats_a_partition_lists_a_bounded_number_of_aborted_transactions() {
+    let mut story = Story::new();
+    for _ in 0..40 {
+        assert_eq!((story.write(12, 0, "a"), story.end(5, false)), (ErrorCode::None, ErrorCode::None));
+    }
+    story.write(12, 0, "open");
+    let mut request = FetchRequest { isolation_level: 1, ..fetch_request(0, 0, 0) };
+    request.topics[0].partitions = vec![request.topics[0].partitions[0].clone(); 3_000];
+    let told = story.call(&request, 12);
+    let parts = || told.responses.iter().flat_map(|topic| &topic.partitions);
+    let listed = |part: &fetch::FetchPartitionData| part.aborted_transactions.as_ref().map_or(0, Vec::len);
+    assert!((40..ABORTED_LISTED_MAX + 40).contains(&parts().map(listed).sum()));
+    assert!(parts().all(|part| listed(part) > 0 || part.records.as_ref().is_none_or(|records| records.is_empty())));
+}
+
+#[test]
+fn a_member_that_lost_its_generation_sends_no_offsets() {
+    let mut story = Story::new();
+    let protocols = vec![join_group::JoinGroupRequestProtocol { name: "any".into(), ..Default::default() }];
+    let (group_id, protocol_type, session_timeout_ms) = ("g".into(), "any".into(), 10_000);
+    let request = JoinGroupRequest { group_id, protocol_type, session_timeout_ms, protocols, ..Default::default() };
+    let member_id = story.call(&request, 0).member_id;
+    let told = story.call(&TxnOffsetCommitRequest { member_id, generation_id: -1, ..offsets(story.producer, 1) }, 5);
+    assert_eq!(told.topics[0].partitions[0].error_code, ErrorCode::IllegalGeneration);
+}
+
+#[test]
+fn offsets_name_their_topics_by_id_from_version_6_on() {
+    let mut story = Story::new();
+    let mut request = offsets(story.producer, 7);
+    let topic_id = story.world.metadata(NodeId(1), &[TOPIC]).topics[0].topic_id;
+    request.topics.push(TxnOffsetCommitRequestTopic { topic_id, ..request.topics[0].clone() });
+    request.topics[0].topic_id = Uuid([9; 16]);
+    let told = story.call(&request, 6).topics;
+    let told: Vec<_> = told.iter().map(|topic| (topic.topic_id, topic.partitions[0].error_code)).collect();
+    assert_eq!(told, [(request.topics[0].topic_id, ErrorCode::UnknownTopicId), (topic_id, ErrorCode::None)]);
+}
+
+#[test]
+fn an_idle_producer_is_remembered_while_its_transaction_is_open() {
+    let mut story = Story::with(|config| {
+        small(config);
+        config.producer_id_expiration = Duration::from_secs(10);
+    });
+    story.write(12, 0, "a");
+    story.world.run_for(Duration::from_secs(25));
+    assert_eq!((story.write(12, 0, "a"), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    assert_eq!(story.committed(), stable(&["a"]));
+}
+
+#[test]
+fn a_pattern_lists_the_ids_that_it_matches_as_a_whole() {
+    let mut story = Story::new();
+    story.call(&InitProducerIdRequest { transactional_id: Some("tt".into()), ..init(30_000) }, 4);
+    let mut list = |pattern: &'static str| {
+        let request = ListTransactionsRequest { transactional_id_pattern: Some(pattern.into()), ..Default::default() };
+        let told = story.call(&request, 2);
+        let ids: Vec<&str> = told.transaction_states.iter().map(|listed| listed.transactional_id.as_str()).collect();
+        (told.error_code, ids.join(" "))
+    };
+    for (pattern, ids) in [("t", "t"), ("t+", "t tt"), ("", "t tt"), ("u.*", "")] {
+        assert_eq!(list(pattern), (ErrorCode::None, ids.to_owned()), "{pattern}");
+    }
+    for malformed in ["(", "t)|(u"] {
+        assert_eq!(list(malformed), (ErrorCode::InvalidRegularExpression, String::new()), "{malformed}");
+    }
+}
+
+#[test]
+fn a_batch_for_an_unknown_topic_id_is_refused() {
+    let mut story = Story::new();
+    let topics = story.call(&MetadataRequest { topics: None, ..Default::default() }, 12).topics;
+    let known = topics.iter().find(|topic| topic.name.as_deref() == Some(TOPIC)).unwrap().topic_id;
+    for (topic_id, value, error) in [(Uuid::ZERO, "a", ErrorCode::UnknownTopicId), (known, "b", ErrorCode::None)] {
+        let mut request = produce(story.producer, 0, value);
+        request.topic_data[0].topic_id = topic_id;
+        let told = story.call(&request, 13);
+        assert_eq!((told.responses[0].topic_id, only_part(told).error_code), (topic_id, error));
+    }
+    assert_eq!((story.end(5, true), story.committed()), (ErrorCode::None, stable(&["b"])));
+}
+
+#[test]
+fn a_write_that_names_the_producer_of_another_transactional_id_fails_alone() {
+    let mut story = Story::new();
+    let (forger, producer) = (story.world.connect(NodeId(1)), story.producer);
+    let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(producer, 9) };
+    story.world.send(forger, &forged, 5);
+    assert_eq!(story.send_offset(5, 1), ErrorCode::None);
+    let refused = story.world.wait::<TxnOffsetCommitRequest>(forger);
+    assert_eq!(refused.topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
+}
+
+#[test]
+fn offsets_cannot_enter_the_open_transaction_of_another_transactional_id() {
+    let mut story = Story::new();
+    assert_eq!(story.send_offset(5, 1), ErrorCode::None);
+    let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(story.producer, 9) };
+    // The first request confirms the connection.
+    story.call(&forged, 5);
+    assert_eq!(story.call(&forged, 5).topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
+    assert_eq!(story.send_offset(5, 2), ErrorCode::None);
+    assert_eq!(story.end(5, true), ErrorCode::None);
+    story.world.run_for(Duration::from_millis(100));
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 2));
+}
+
+#[test]
+fn an_offset_does_not_expire_while_a_transaction_has_another_one_pending() {
+    let mut story = Story::with(|config| {
+        small(config);
+        (config.offsets_retention, config.offsets_retention_check) = (Duration::from_secs(60), Duration::from_secs(5));
+    });
+    assert_eq!((story.send_offset(5, 1), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    story.world.run_for(Duration::from_secs(55));
+    assert_eq!(story.send_offset(5, 2), ErrorCode::None);
+    story.world.run_for(Duration::from_secs(22));
+    assert_eq!(story.end(5, false), ErrorCode::None);
+    story.world.run_for(Duration::from_millis(100));
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 1), "the input is read again from here");
+    story.world.run_for(Duration::from_secs(10));
+    assert_eq!(story.stable_offset(), (ErrorCode::None, -1), "it was old enough");
+}
+
+#[test]
+fn a_marker_passes_a_full_disk() {
+    let mut story = Story::with(|config| {
+        small(config);
+        (config.segment_bytes, config.checkpoint_interval) = (700_000, Duration::from_secs(1));
+    });
+    assert_eq!(story.write(12, 0, "a"), ErrorCode::None);
+    story.world.set_full(&[NodeId(1)], true);
+    let connection = story.world.connect(NodeId(1));
+    let mut fill = || story.world.produce(connection, batch_of_bytes(900_000, 1)).error_code;
+    assert_eq!((0..300).map(|_| fill()).find(|code| code.is_error()), Some(ErrorCode::KafkaStorageError));
+    assert_eq!(story.fetch(0).last_stable_offset, 0);
+    story.world.run_for(Duration::from_secs(31));
+    let told = story.fetch(0);
+    assert_eq!(told.last_stable_offset, told.high_watermark, "the transaction has timed out");
+    assert_eq!(story.world.produce(connection, batch(&["b"])).error_code, ErrorCode::KafkaStorageError);
+}
