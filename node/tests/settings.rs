@@ -62,6 +62,38 @@ fn a_short_file_and_its_defaults() {
 }
 
 #[test]
+fn lists_and_unexpanded_values_are_refused() {
+    let secured = [
+        ("KAURI_CLUSTER_KEY", "/key"),
+        ("KAURI_OAUTH_JWKS", "/jwks"),
+        ("KAURI_OAUTH_ISSUER", "i"),
+        ("KAURI_OAUTH_AUDIENCE", "a"),
+    ];
+    for (key, text, advice) in [
+        (Key::DataDirectory, "/disk1,/disk2", "one data directory"),
+        (Key::DataDirectory, "/disk1:/disk2", "one data directory"),
+        (Key::DataDirectory, "/disk1 /disk2", "one data directory"),
+        (Key::DataDirectory, "~/kauri", "~ is not expanded"),
+        (Key::DataDirectory, "$HOME/kauri", "not expanded"),
+        (Key::DataDirectory, "\"/data\"", "quotes"),
+        (Key::DataDirectory, "/data\r", "spaces"),
+        (Key::AuditLog, "/a,/b", "one file"),
+        (Key::Advertised, "one,two:9092", "one HOST:PORT"),
+        (Key::Advertised, "$(POD_NAME).kauri:9092", "not expanded"),
+        (Key::Listen, "PLAINTEXT://:9092", "without a listener name"),
+        (Key::Rack, "${ZONE}", "not expanded"),
+        (Key::SuperUsers, "User:ann,User:bob", "put ; between"),
+        (Key::OAuthAudience, "one,two", "one audience"),
+    ] {
+        let said = settings(FILE, &secured, &[(key, text)]).expect_err(text).to_string();
+        assert!(said.starts_with(&key.flag()) && said.contains(advice), "{said}");
+    }
+    for flag in [(Key::DataDirectory, "/my data/a~b"), (Key::SuperUsers, "User:CN=a,O=b;User:host$")] {
+        settings(FILE, &secured, &[flag]).expect(flag.1);
+    }
+}
+
+#[test]
 fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
     // Each with a value that is not its default, and what it looks like in a file.
     let keys = [

@@ -58,7 +58,7 @@ pub(super) struct Dev {
     #[arg(long, value_name = "PORT", default_value_t = 9092)]
     port: u16,
     /// Where to keep the data of all nodes [default: kauri/dev in the user's state directory]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = one_directory)]
     data_dir: Option<PathBuf>,
     /// Keep the data in a temporary directory and remove it at the end
     #[arg(long, conflicts_with = "data_dir")]
@@ -163,6 +163,13 @@ impl Dev {
         })?;
         ports.into_iter().map(|port| running::listen("--port", &endpoint(port))).collect()
     }
+}
+
+fn one_directory(text: &str) -> Result<PathBuf, &'static str> {
+    use crate::settings::{Key, literal::mistake};
+    mistake(Key::DataDirectory, text)
+        .or(text.is_empty().then_some("name a directory"))
+        .map_or_else(|| Ok(text.into()), Err)
 }
 
 fn node_directory(directory: &Path, node: NodeId) -> PathBuf {

@@ -8,6 +8,7 @@ mod environment;
 mod file;
 mod key;
 mod layer;
+pub(crate) mod literal;
 mod nearest;
 mod node_id;
 mod security;

@@ -18,6 +18,7 @@ use slog::Level;
 use super::{
     key::Key,
     layer::{Layer, Origin},
+    literal,
     node_id::{self, NodeSetting},
     security::SecuritySettings,
 };
@@ -69,6 +70,8 @@ pub enum SettingsError {
     NodeKeyMissing { origin: Origin, key: &'static str },
     #[error("{origin}: {key} must be {expected}, and \"{text}\" is not")]
     Value { origin: Origin, key: &'static str, expected: &'static str, text: String },
+    #[error("{origin}: {key} cannot be \"{text}\": {advice}")]
+    NotLiteral { origin: Origin, key: &'static str, text: String, advice: &'static str },
     #[error("{key} is missing: set it in the configuration file, with {variable}, or with {flag}")]
     Missing { key: &'static str, variable: String, flag: String },
     #[error(
@@ -233,6 +236,14 @@ impl Values {
     ) -> Result<Vec<T>, SettingsError> {
         let values = self.0.values.get(&key).map_or(&[][..], Vec::as_slice);
         let parse = |(text, origin): &(String, Origin)| {
+            if let Some(advice) = literal::mistake(key, text) {
+                return Err(SettingsError::NotLiteral {
+                    origin: origin.clone(),
+                    key: key.name(),
+                    text: text.clone(),
+                    advice,
+                });
+            }
             parse(text).ok_or_else(|| SettingsError::Value {
                 origin: origin.clone(),
                 key: key.name(),

@@ -1,0 +1,39 @@
+//! Finds values that were written for another program: Kafka's lists, and what a shell or a template should have expanded.
+//!
+//! Almost any text is a valid path or name. Invariant: such a value is refused, because the node would otherwise start
+//! and use a place or a name that nobody meant.
+
+use super::key::Key;
+
+/// What is wrong with the value of a key, and what to write instead.
+pub(crate) fn mistake(key: Key, text: &str) -> Option<&'static str> {
+    match key {
+        Key::DataDirectory if text.contains([',', ';']) || text.contains(":/") || text.contains(" /") => Some(
+            "a node has one data directory, unlike Kafka's log.dirs: name one, and join several disks with RAID or LVM",
+        ),
+        Key::ClusterKey | Key::ClientCa | Key::AuditLog if text.contains(',') => Some("name one file"),
+        Key::DataDirectory | Key::ClusterKey | Key::ClientCa | Key::AuditLog if text.starts_with('~') => {
+            Some("~ is not expanded: write the whole path")
+        }
+        Key::Listen | Key::Advertised | Key::PeerListen | Key::PeerAdvertised | Key::MetricsListen
+            if text.contains([',', ';', '/', ' ']) =>
+        {
+            Some("write one HOST:PORT, without a listener name or a scheme")
+        }
+        Key::SuperUsers if text.split(';').any(|user| user.matches("User:").count() > 1) => {
+            Some("put ; between users, because the name of a certificate can contain commas")
+        }
+        Key::OAuthAudience if text.contains(',') => Some("name one audience"),
+        // Its replacements refer to groups with `$`.
+        Key::PrincipalMappingRules => None,
+        _ if has_variable(text) => Some("variables are not expanded: write the value"),
+        _ if text.trim() != text || text.starts_with(['"', '\'']) => Some("remove the quotes or spaces around it"),
+        _ => None,
+    }
+}
+
+/// `$NAME`, `${NAME}`, Kubernetes's `$(NAME)`, or a template's `{{ name }}`.
+fn has_variable(text: &str) -> bool {
+    let is_name = |rest: &str| rest.starts_with(|next: char| next.is_ascii_uppercase() || matches!(next, '{' | '('));
+    text.contains("{{") || text.split('$').skip(1).any(is_name)
+}
