@@ -411,6 +411,11 @@ fn settle(
         }
     };
     broker.forget(context.id);
+    match &reply {
+        Reply::Frame { errors, .. } => errors.iter().for_each(|error| measured.failed(context.api, error.name())),
+        Reply::Close(_) => measured.failed(context.api, "CONNECTION_CLOSED"),
+        Reply::Silent => {}
+    }
     measured.answered(context.api, now.monotonic.since(context.started), context.frame_bytes, reply.bytes());
     sessions.add_work(now, &context.client, api::work::of_response(context.api, reply.bytes()));
     sessions.reply(context.id, reply);

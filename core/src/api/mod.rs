@@ -135,7 +135,9 @@ fn respond<M: Message>(context: &RequestContext, body: &M) -> Reply {
 /// Its records keep `beside_bytes` alive that they are not made of.
 fn respond_with_records<M: Message>(context: &RequestContext, body: &M, beside_bytes: usize) -> Reply {
     match respond(context, body) {
-        Reply::Frame { slices, beside_bytes: own } => Reply::Frame { slices, beside_bytes: own + beside_bytes },
+        Reply::Frame { slices, beside_bytes: own, errors } => {
+            Reply::Frame { slices, beside_bytes: own + beside_bytes, errors }
+        }
         reply @ (Reply::Silent | Reply::Close(_)) => reply,
     }
 }
@@ -143,8 +145,10 @@ fn respond_with_records<M: Message>(context: &RequestContext, body: &M, beside_b
 fn respond_in_version<M: Message>(context: &RequestContext, body: &M, version: i16) -> Reply {
     let mut writer = Writer::for_frame();
     ResponseHeader { correlation_id: context.correlation }.encode(&mut writer, context.api, version);
-    match body.encode(&mut writer, version).and_then(|()| writer.into_frame()) {
-        Ok(slices) => Reply::Frame { slices, beside_bytes: 0 },
+    let encoded = body.encode(&mut writer, version);
+    let errors = writer.take_errors();
+    match encoded.and_then(|()| writer.into_frame()) {
+        Ok(slices) => Reply::Frame { slices, beside_bytes: 0, errors },
         // A message may quote a name that the client chose.
         Err(EncodeError::TooLong { .. }) => Reply::Close(CloseReason::TooLarge),
         Err(error) => panic!("a handler fills only what the version has: {error}"),

@@ -28,6 +28,12 @@ impl Broker {
         self.measure_transactions(now, families);
         self.measure_storage(now, families);
         self.measure_moves(now, families);
+        let mut up = Family::new(Gauge, "kauri_peer_up", "1 if this node reaches that other member of the cluster.");
+        for node in self.image.nodes().filter(|node| node.id != self.config.node) {
+            let is_up = self.peers.is_up_with(node.id, node.directory);
+            up.add([("peer", node.id.to_string().into())], f64::from(u8::from(is_up)));
+        }
+        families.push(up);
         self.follower_fetch.measure(families);
         families.push(self.security.audit.measure());
     }
@@ -45,8 +51,12 @@ impl Broker {
         let (mut led, mut under_replicated) = (0, 0);
         for (id, replica) in self.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
             led += 1;
-            under_replicated +=
-                usize::from(in_sync(&self.peers, replica, now).len() < replica.group.membership().voters.len());
+            // After `kauri recover` a group has fewer voters than its replication factor.
+            let factor = self.image.partition_of_group(*id).map_or(0, |partition| {
+                partition.replicas.len().min(partition.moving.as_ref().map_or(usize::MAX, |moving| moving.from.len()))
+            });
+            let wanted = replica.group.membership().voters.len().max(factor);
+            under_replicated += usize::from(in_sync(&self.peers, replica, now).len() < wanted);
             let (Some(partition), Some((topic, index))) = (replica.partition(), self.image.topic_of_group(*id)) else {
                 continue;
             };
@@ -261,6 +271,13 @@ impl Broker {
             ),
             memory,
         ]);
+        if let Some(space) = self.disk_space() {
+            let single = |name, help, bytes: u64| Family::single(Gauge, name, help, bytes as f64);
+            families.extend([
+                single("kauri_disk_size_bytes", "Size of the data directory's file system.", space.total_bytes),
+                single("kauri_disk_free_bytes", "Space on it that this node can still use.", space.free_bytes),
+            ]);
+        }
         if let Some(offset) = self.peers.median_clock_offset(now) {
             families.push(Family::single(
                 Gauge,

@@ -26,7 +26,12 @@ const HEADER_BYTES_MIN: usize = 8;
 #[derive(Debug)]
 pub enum Reply {
     /// A complete response frame, length prefix included, and how much memory its slices keep alive beside themselves.
-    Frame { slices: Vec<Bytes>, beside_bytes: usize },
+    Frame {
+        slices: Vec<Bytes>,
+        beside_bytes: usize,
+        /// The distinct error codes in the response, for metrics.
+        errors: Vec<kauri_protocol::ErrorCode>,
+    },
     /// Nothing is sent (Produce with acks=0).
     Silent,
     /// The connection is closed, after the answers of earlier requests.
@@ -71,7 +76,7 @@ impl Reply {
     /// Memory that waits for the client.
     fn held_bytes(&self) -> usize {
         match self {
-            Self::Frame { slices, beside_bytes } => slices.iter().map(Bytes::len).sum::<usize>() + beside_bytes,
+            Self::Frame { slices, beside_bytes, .. } => slices.iter().map(Bytes::len).sum::<usize>() + beside_bytes,
             Self::Silent | Self::Close(_) => 0,
         }
     }
@@ -376,7 +381,7 @@ mod tests {
     }
 
     fn frame(bytes: &'static [u8]) -> Reply {
-        Reply::Frame { slices: vec![Bytes::from_static(bytes)], beside_bytes: 0 }
+        Reply::Frame { slices: vec![Bytes::from_static(bytes)], beside_bytes: 0, errors: Vec::new() }
     }
 
     #[test]
@@ -409,7 +414,11 @@ mod tests {
         connection.receive(metadata_frame(1));
         let first = connection.start_next(Monotonic(0)).unwrap();
         // Six bytes that keep much more alive, as a small batch that is a part of a large read does.
-        let reply = Reply::Frame { slices: vec![Bytes::from_static(b"answer")], beside_bytes: CLIENT_UNSENT_BYTES_MAX };
+        let reply = Reply::Frame {
+            slices: vec![Bytes::from_static(b"answer")],
+            beside_bytes: CLIENT_UNSENT_BYTES_MAX,
+            errors: Vec::new(),
+        };
         connection.reply(first.context.id.sequence, reply);
         assert!(connection.start_next(Monotonic(0)).is_none());
         connection.flush();

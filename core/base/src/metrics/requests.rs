@@ -19,6 +19,7 @@ struct Answered {
     times: Histogram,
     bytes_in: u64,
     bytes_out: u64,
+    errors: BTreeMap<&'static str, u64>,
 }
 
 impl Requests {
@@ -30,18 +31,28 @@ impl Requests {
         answered.bytes_out += bytes_out as u64;
     }
 
+    /// A response had this error, for one or more of its parts.
+    pub fn failed(&mut self, api: ApiKey, error: &'static str) {
+        *self.by_api.entry(api).or_default().errors.entry(error).or_default() += 1;
+    }
+
     pub fn measure(&self, families: &mut Vec<Family>) {
         let mut times =
             Family::new(Kind::Histogram, "kauri_request_seconds", "Time from taking a request up to its answer.");
         let mut bytes_in =
             Family::new(Kind::Counter, "kauri_request_bytes_total", "Bytes of requests that were answered.");
         let mut bytes_out = Family::new(Kind::Counter, "kauri_response_bytes_total", "Bytes of answers.");
+        let mut errors =
+            Family::new(Kind::Counter, "kauri_request_errors_total", "Responses that contained this error.");
         for (api, answered) in &self.by_api {
             let labels = || [("api", api.api().name.into())];
             times.add_times(labels(), &answered.times);
             bytes_in.add(labels(), answered.bytes_in as f64);
             bytes_out.add(labels(), answered.bytes_out as f64);
+            for (error, count) in &answered.errors {
+                errors.add([("api", api.api().name.into()), ("error", (*error).into())], *count as f64);
+            }
         }
-        families.extend([times, bytes_in, bytes_out]);
+        families.extend([times, bytes_in, bytes_out, errors]);
     }
 }

@@ -78,7 +78,7 @@ impl Wire for ErrorCode {
     }
 
     fn encode(&self, writer: &mut Writer, _: Context) -> Result<(), EncodeError> {
-        writer.put_i16(self.code());
+        writer.put_error_code(*self);
         Ok(())
     }
 }

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use super::EncodeError;
+use crate::error::ErrorCode;
 
 /// Byte strings of at least this length are not copied.
 pub const SEGMENT_BYTES_MIN: usize = 4096;
@@ -18,6 +19,7 @@ pub struct Writer {
     /// Segments that are not copied, each with the length `small` had when it was written.
     large: Vec<(usize, Bytes)>,
     large_bytes: usize,
+    errors: Vec<ErrorCode>,
 }
 
 impl Writer {
@@ -45,6 +47,20 @@ impl Writer {
         let prefix = i32::try_from(length).map_err(|_| EncodeError::TooLong { length })?;
         self.small[..4].copy_from_slice(&prefix.to_be_bytes());
         Ok(self.into_segments())
+    }
+
+    /// Writes an error code, and remembers it for [`Writer::take_errors`].
+    #[inline]
+    pub fn put_error_code(&mut self, code: ErrorCode) {
+        self.put_i16(code.code());
+        if code.is_error() && !self.errors.contains(&code) {
+            self.errors.push(code);
+        }
+    }
+
+    /// The distinct errors that were written so far, at any depth of the message.
+    pub fn take_errors(&mut self) -> Vec<ErrorCode> {
+        std::mem::take(&mut self.errors)
     }
 
     /// Bytes written so far.
