@@ -12,7 +12,7 @@ use slog::Logger;
 use crate::{
     api,
     api::{Pending, Progress, table::AfterDisconnect},
-    broker::{AwaitedMarker, Broker, Depth, Inspection, PlacementCounts},
+    broker::{AwaitedMarker, Broker, Depth, Inspection, PlacementCounts, health::NotReady},
     config::NodeConfig,
     ids::{ConnectionId, LinkId, OperationId, RequestId},
     io::{DiskError, DiskOutput, Effects, Exit, Input, Urgency},
@@ -302,11 +302,13 @@ impl Shard {
         }
     }
 
-    /// Whether a client that asks now is served.
-    pub fn is_ready(&self) -> bool {
+    /// Whether this node serves clients and its replicas are in sync, so that a rollout may stop the next node.
+    /// Takes time in proportion to the partitions of the cluster.
+    pub fn readiness(&self) -> Result<(), NotReady> {
         match &self.phase {
-            Phase::Running(broker) => broker.is_ready(),
-            Phase::Starting(_) | Phase::Over(_) => false,
+            Phase::Running(broker) => broker.readiness(),
+            Phase::Starting(_) => Err(NotReady::Starting),
+            Phase::Over(_) => Err(NotReady::Stopping),
         }
     }
 

@@ -75,7 +75,7 @@ impl Broker {
     fn announce_in_sync(&mut self, now: Now) {
         for (id, replica) in self.schedule.active(&self.replicas) {
             if replica.is_serving() {
-                self.leaders.announce(*id, replica.group.term(), in_sync(&self.peers, replica, now));
+                self.leaders.announce(*id, replica.group.term(), in_sync(&self.peers, replica, now), voters(replica));
             }
         }
     }
@@ -83,7 +83,7 @@ impl Broker {
     /// A leader of this node serves: everybody may send clients to it.
     pub(super) fn announce_leader(&mut self, now: Now, id: GroupId) {
         let Some(replica) = self.replicas.get(&id) else { return };
-        self.leaders.announce(id, replica.group.term(), in_sync(&self.peers, replica, now));
+        self.leaders.announce(id, replica.group.term(), in_sync(&self.peers, replica, now), voters(replica));
         self.reveal_partition(now, id);
     }
 
@@ -141,6 +141,12 @@ impl Broker {
             }
         }
     }
+}
+
+/// The replicas that vote. A change that is not applied yet may promote any learner.
+fn voters(replica: &Replica) -> Vec<ReplicaId> {
+    let membership = replica.group.membership();
+    Vec::from_iter(if replica.group.is_changing() { membership.members() } else { membership.voters.clone() })
 }
 
 /// Nodes that are up and whose replicas have nearly everything, the leader's own included. Whether a node is up is asked

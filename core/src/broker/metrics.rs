@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::{Broker, leadership::in_sync, replica::Replica};
+use super::{Broker, health::NotReady, leadership::in_sync, replica::Replica};
 use crate::{
     coordinator::{
         group::{classic::ClassicGroup, state::GroupsState},
@@ -88,7 +88,7 @@ impl Broker {
 
     /// Whether somebody serves the group, as far as can be seen from here. What nodes told of their leaderships outlives
     /// them, so the leader has to be up, too.
-    fn is_served(&self, id: GroupId) -> bool {
+    pub(super) fn is_served(&self, id: GroupId) -> bool {
         match self.leader_of(id) {
             Some(leader) if leader.node == self.config.node => self.replicas.get(&id).is_some_and(Replica::is_serving),
             Some(leader) => self.peers.is_up(leader.node),
@@ -96,9 +96,8 @@ impl Broker {
         }
     }
 
-    /// Whether clients are served here: requests are taken, the node is not ending, and it reaches the metadata group.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.takes_requests() && !self.shutdown.has_begun() && self.is_served(GroupId::METADATA)
+    pub(crate) fn readiness(&self) -> Result<(), NotReady> {
+        self.readiness.check(self)
     }
 
     fn measure_replicas(&self, families: &mut Vec<Family>) {

@@ -28,6 +28,7 @@ mod feature_level;
 pub(crate) mod fetch_sessions;
 mod follower_fetch;
 mod full_disks;
+pub mod health;
 mod inspect;
 mod leadership;
 mod liveness;
@@ -194,6 +195,7 @@ pub struct Broker {
     leaders: Leaders,
     new_partitions: NewPartitions,
     liveness: Liveness,
+    readiness: health::Readiness,
     lost_majority: LostMajority,
     campaigns: Campaigns,
     controller: Controller,
@@ -296,6 +298,7 @@ impl Broker {
             leaders: Leaders::new(config.node),
             new_partitions: NewPartitions::default(),
             liveness: Liveness::default(),
+            readiness: health::Readiness::default(),
             lost_majority: LostMajority::default(),
             campaigns: Campaigns::new(stream("campaign")),
             controller: Controller::default(),

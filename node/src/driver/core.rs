@@ -4,6 +4,7 @@
 //! what a core asks for.
 
 use kauri_core::{
+    broker::health::NotReady,
     io::{Effects, Input, Urgency},
     metrics::Family,
     shard::Shard,
@@ -22,9 +23,9 @@ pub trait Core {
     /// When [`Core::poll`] wants to be called again even if nothing happens. Asked after each poll.
     fn next_deadline(&self) -> Option<Monotonic>;
 
-    /// Whether it serves clients. May be asked at any time.
-    fn is_ready(&self) -> bool {
-        true
+    /// Whether a rollout may stop the next node. May be asked at any time.
+    fn readiness(&self) -> Result<(), NotReady> {
+        Ok(())
     }
 
     /// What it can be watched by. May be asked at any time.
@@ -46,8 +47,8 @@ impl Core for Shard {
         Self::next_deadline(self)
     }
 
-    fn is_ready(&self) -> bool {
-        Self::is_ready(self)
+    fn readiness(&self) -> Result<(), NotReady> {
+        Self::readiness(self)
     }
 
     fn measure(&self, now: Now) -> Vec<Family> {

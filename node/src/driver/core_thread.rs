@@ -105,7 +105,7 @@ impl World {
             Event::LinkFrame(LinkFrame { link, frame, _room }) => Input::LinkFrame { link, frame },
             // Whoever asked may have given up.
             Event::AskReady(answer) => {
-                let _ = answer.send(core.is_ready());
+                let _ = answer.send(core.readiness());
                 return Ok(Urgency::CanWait);
             }
             Event::Measure(answer) => {

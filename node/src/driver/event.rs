@@ -6,6 +6,7 @@
 use std::{net::IpAddr, sync::mpsc};
 
 use kauri_core::{
+    broker::health::NotReady,
     ids::{ConnectionId, LinkId},
     io::Input,
     metrics::Family,
@@ -30,8 +31,8 @@ pub(crate) enum Event {
     LinkAccepted { id: LinkId, link: Link },
     /// Becomes [`Input::LinkFrame`].
     LinkFrame(LinkFrame),
-    /// Somebody wants to know whether clients are served.
-    AskReady(oneshot::Sender<bool>),
+    /// Somebody wants to know whether the node is ready.
+    AskReady(oneshot::Sender<Result<(), NotReady>>),
     /// Somebody wants to know how the node is.
     Measure(oneshot::Sender<Vec<Family>>),
     /// A thread of the node is gone, so the node cannot go on.

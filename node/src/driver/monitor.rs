@@ -15,7 +15,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
-use kauri_core::metrics::Family;
+use kauri_core::{broker::health::NotReady, metrics::Family};
 use kauri_protocol::sasl::Secret;
 use slog::{Logger, debug, warn};
 use tokio::{
@@ -38,6 +38,8 @@ const RESPONSE_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// What was measured is told for so long.
 const FRESH: Duration = Duration::from_secs(1);
+/// The same for the readiness, for which the core visits all partitions.
+const READINESS_FRESH: Duration = Duration::from_millis(100);
 const HIDDEN: &str =
     "# Samples that name topics or groups need the bearer token that `kauri key metrics-token` prints.\n";
 
@@ -48,6 +50,7 @@ pub(super) struct Monitor {
     logger: Logger,
     /// Who wants to know while somebody else asks gets the same answer.
     measured: Arc<Mutex<Option<Measured>>>,
+    checked: Arc<Mutex<Option<Checked>>>,
     /// `None`: no token is needed.
     tokens: Option<Arc<[Secret]>>,
 }
@@ -58,6 +61,12 @@ struct Measured {
     all: Bytes,
     /// For requests without a token.
     public: Bytes,
+}
+
+struct Checked {
+    at: Instant,
+    /// `None`: the core did not respond.
+    readiness: Option<Result<(), NotReady>>,
 }
 
 /// Answers for ever.
@@ -86,7 +95,7 @@ pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
 
 impl Monitor {
     pub(super) fn new(events: Events, tokens: Option<Vec<Secret>>, logger: Logger) -> Self {
-        Self { events, logger, measured: Arc::default(), tokens: tokens.map(Arc::from) }
+        Self { events, logger, measured: Arc::default(), checked: Arc::default(), tokens: tokens.map(Arc::from) }
     }
 
     async fn converse(self, stream: TcpStream) {
@@ -128,21 +137,14 @@ impl Monitor {
                 }
                 None => hangs(),
             },
-            "/healthz" => match self.ask(Event::AskReady).await {
+            "/healthz" | "/readyz" | "/readyz/clients" => match self.readiness().await {
+                Some(Err(why)) if path == "/readyz" || path == "/readyz/clients" && !why.serves_clients() => {
+                    say(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
+                }
                 Some(_) => say(StatusCode::OK, "ok\n"),
                 None => hangs(),
             },
-            "/readyz" => match self.ask(Event::AskReady).await {
-                Some(true) => say(StatusCode::OK, "ok\n"),
-                Some(false) => say(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "clients are not served: the node is starting or stopping, or does not reach a majority of \
-                     the voters; a new \
-                     cluster begins when all its nodes are there, and the log names those that are missing\n",
-                ),
-                None => hangs(),
-            },
-            _ => say(StatusCode::NOT_FOUND, "there are /metrics, /healthz and /readyz\n"),
+            _ => say(StatusCode::NOT_FOUND, "there are /metrics, /healthz, /readyz and /readyz/clients\n"),
         }
     }
 
@@ -151,6 +153,15 @@ impl Monitor {
         let given =
             given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"Bearer ")).map(|(_, token)| Secret::new(token));
         self.tokens.as_ref().is_none_or(|tokens| given.is_some_and(|given| tokens.contains(&given)))
+    }
+
+    async fn readiness(&self) -> Option<Result<(), NotReady>> {
+        let mut checked = self.checked.lock().await;
+        if let Some(fresh) = checked.as_ref().filter(|checked| checked.at.elapsed() < READINESS_FRESH) {
+            return fresh.readiness.clone();
+        }
+        let readiness = self.ask(Event::AskReady).await;
+        checked.insert(Checked { at: Instant::now(), readiness }).readiness.clone()
     }
 
     async fn metrics(&self) -> Option<Measured> {

@@ -42,7 +42,10 @@ pub(super) fn run(_: Extent) {
 
     for node in &cluster.nodes {
         check(&get(node, "/metrics").1);
-        assert_eq!((get(node, "/healthz").0, get(node, "/readyz").0, get(node, "/other").0), (200, 200, 404));
+        assert_eq!(["/healthz", "/readyz/clients", "/other"].map(|path| get(node, path).0), [200, 200, 404]);
+        until("the new partitions in sync", PATIENCE, || (get(node, "/readyz").0 == 200).then_some(()));
+        let [free, size] = ["kauri_disk_free_bytes", "kauri_disk_size_bytes"].map(|name| read(node, name, &[]));
+        assert!(0.0 < free && free <= size, "{free} of {size} bytes are free");
     }
     let of_partition = [("topic", TOPIC), ("partition", "1")];
     assert_eq!(sum(&cluster, "kauri_partition_end_offset", &of_partition), 10.0);
@@ -57,6 +60,7 @@ pub(super) fn run(_: Extent) {
 
     cluster.nodes[0].kill();
     await_sums("all partitions led by two nodes, and not in sync", &cluster.nodes[1..], [all, all, 0.0]);
+    assert_eq!(["1", "3"].map(|peer| read(&cluster.nodes[1], "kauri_peer_up", &[("peer", peer)])), [0.0, 1.0]);
     cluster.nodes[0].start();
     cluster.wait_until_ready();
     until("everything in sync", PATIENCE, || {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{GroupId, LeaderEpoch, NodeId, Term},
+    ids::{GroupId, LeaderEpoch, NodeId, ReplicaId, Term},
     limits::{CLUSTER_NODES_MAX, CLUSTER_PARTITIONS_MAX, LEADER_RECORDS_MAX},
 };
 
@@ -30,6 +30,8 @@ pub struct Leader {
     pub leads: bool,
     /// Nodes whose replicas keep up, the leader's own included; sorted.
     pub in_sync: Vec<NodeId>,
+    /// The replicas that vote, or may vote after a change that is under way.
+    pub voters: Vec<ReplicaId>,
 }
 
 /// The table of one node.
@@ -76,25 +78,25 @@ impl Leaders {
     }
 
     /// A replica of this node leads `group`, with these nodes in sync. Called when it starts to lead and whenever the
-    /// in-sync nodes change.
-    pub fn announce(&mut self, group: GroupId, term: Term, mut in_sync: Vec<NodeId>) {
+    /// in-sync nodes or the voters change.
+    pub fn announce(&mut self, group: GroupId, term: Term, mut in_sync: Vec<NodeId>, voters: Vec<ReplicaId>) {
         in_sync.sort_unstable();
         in_sync.dedup();
-        self.say(group, term, true, in_sync);
+        self.say(group, term, true, in_sync, voters);
     }
 
     /// A replica of this node that led `group` in `term` does so no longer.
     pub fn withdraw(&mut self, group: GroupId, term: Term) {
-        self.say(group, term, false, Vec::new());
+        self.say(group, term, false, Vec::new(), Vec::new());
     }
 
-    fn say(&mut self, group: GroupId, term: Term, leads: bool, in_sync: Vec<NodeId>) {
+    fn say(&mut self, group: GroupId, term: Term, leads: bool, in_sync: Vec<NodeId>, voters: Vec<ReplicaId>) {
         let sequence = match self.known.get(&group) {
             // Gossip was faster than the group's own messages: somebody leads in a later term already.
             Some(known) if known.term > term => return,
             Some(known) if known.term == term => {
                 assert_eq!(known.node, self.own, "a term has one leader");
-                if known.leads == leads && known.in_sync == in_sync {
+                if known.leads == leads && known.in_sync == in_sync && known.voters == voters {
                     return;
                 }
                 known.sequence + 1
@@ -102,7 +104,7 @@ impl Leaders {
             Some(_) | None if !leads => return,
             Some(_) | None => 0,
         };
-        self.known.insert(group, Leader { term, sequence, node: self.own, leads, in_sync });
+        self.known.insert(group, Leader { term, sequence, node: self.own, leads, in_sync, voters });
         self.unsent.insert(group);
         self.generation += 1;
     }
@@ -148,6 +150,8 @@ impl Leaders {
                 for node in &leader.in_sync {
                     out.put_i32(node.0);
                 }
+                out.put_count(leader.voters.len());
+                leader.voters.iter().for_each(|voter| out.put_u64(voter.0));
             }
             Bytes::from(out)
         };
@@ -178,17 +182,18 @@ fn decode(sender: NodeId, message: &[u8]) -> Result<Vec<(GroupId, Leader)>, Code
     if NodeId(from.i32()?) != sender {
         return Err(CodecError::Value("the sender of a message about leaders"));
     }
-    let records = from.list(25, |from| {
+    let records = from.list(29, |from| {
         let group = GroupId(from.u64()?);
         let term = Term(from.u64()?);
         let sequence = from.u32()?;
         let leads = from.bool()?;
         let in_sync = from.list(4, |from| Ok(NodeId(from.i32()?)))?;
+        let voters = from.list(8, |from| Ok(ReplicaId(from.u64()?)))?;
         // What is no leader epoch was never a term of ours.
         if i32::try_from(term.0).is_err() || in_sync.len() > CLUSTER_NODES_MAX {
             return Err(CodecError::Value("a record about a leader"));
         }
-        Ok((group, Leader { term, sequence, node: sender, leads, in_sync }))
+        Ok((group, Leader { term, sequence, node: sender, leads, in_sync, voters }))
     })?;
     from.finish()?;
     Ok(records)
@@ -214,12 +219,13 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(3), nodes(&[2, 1, 2]));
+        one.announce(GROUP, Term(3), nodes(&[2, 1, 2]), vec![ReplicaId(9)]);
         #[rustfmt::skip]
         let golden = [
             &[1][..], &[0, 0, 0, 1], &[0, 0, 0, 1],
             &[0, 0, 0, 0, 0, 0, 0, 7], &[0, 0, 0, 0, 0, 0, 0, 3], &[0; 4], &[1],
             &[0, 0, 0, 2], &[0, 0, 0, 1], &[0, 0, 0, 2],
+            &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 9],
         ]
         .concat();
         assert_eq!(one.take_delta(), [Bytes::from(golden)]);
@@ -230,13 +236,13 @@ mod tests {
         let mut one = Leaders::new(NodeId(1));
         let mut two = Leaders::new(NodeId(2));
         let mut three = Leaders::new(NodeId(3));
-        one.announce(GROUP, Term(4), nodes(&[1, 2]));
+        one.announce(GROUP, Term(4), nodes(&[1, 2]), Vec::new());
         let first = one.take_delta();
         assert_eq!(tell(&first, 1, &mut three), [GROUP]);
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(1));
         assert_eq!(three.leader(GROUP).unwrap().epoch(), LeaderEpoch(4));
 
-        two.announce(GROUP, Term(5), nodes(&[2]));
+        two.announce(GROUP, Term(5), nodes(&[2]), Vec::new());
         tell(&two.take_delta(), 2, &mut three);
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(2));
         assert!(tell(&first, 1, &mut three).is_empty(), "an old message changes nothing");
@@ -244,7 +250,7 @@ mod tests {
 
         // The one who was replaced hears of it before its own replica does.
         tell(&two.digest(), 2, &mut one);
-        one.announce(GROUP, Term(4), nodes(&[1]));
+        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
         one.withdraw(GROUP, Term(4));
         assert_eq!(one.leader(GROUP).unwrap().node, NodeId(2));
         assert!(one.take_delta().is_empty());
@@ -255,7 +261,7 @@ mod tests {
     fn who_steps_down_is_no_leader_and_its_term_is_remembered() {
         let mut one = Leaders::new(NodeId(1));
         let mut two = Leaders::new(NodeId(2));
-        one.announce(GROUP, Term(4), nodes(&[1]));
+        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
         let announced = one.take_delta();
         one.withdraw(GROUP, Term(4));
         tell(&one.take_delta(), 1, &mut two);
@@ -270,13 +276,13 @@ mod tests {
     #[test]
     fn only_changes_are_told() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(4), nodes(&[1, 2]));
+        one.announce(GROUP, Term(4), nodes(&[1, 2]), Vec::new());
         one.take_delta();
         let generation = one.generation();
-        one.announce(GROUP, Term(4), nodes(&[2, 1]));
+        one.announce(GROUP, Term(4), nodes(&[2, 1]), Vec::new());
         assert!(one.take_delta().is_empty());
         assert_eq!(one.generation(), generation);
-        one.announce(GROUP, Term(4), nodes(&[1]));
+        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
         assert_eq!(one.take_delta().len(), 1);
         assert_ne!(one.generation(), generation);
     }
@@ -284,7 +290,7 @@ mod tests {
     #[test]
     fn deleted_groups_do_not_come_back() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(4), nodes(&[1]));
+        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
         let announced = one.take_delta();
         let mut image = MetadataImage::empty();
         std::sync::Arc::make_mut(&mut image.deleted).insert(GROUP, GROUP);
@@ -299,7 +305,7 @@ mod tests {
     fn a_large_digest_comes_in_pieces() {
         let mut one = Leaders::new(NodeId(1));
         for group in 0..LEADER_RECORDS_MAX as u64 + 1 {
-            one.announce(GroupId(group), Term(1), nodes(&[1]));
+            one.announce(GroupId(group), Term(1), nodes(&[1]), Vec::new());
         }
         let digest = one.digest();
         assert_eq!(digest.len(), 2);
@@ -310,7 +316,7 @@ mod tests {
     #[test]
     fn a_node_speaks_for_itself_only() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(4), nodes(&[1]));
+        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
         let mut two = Leaders::new(NodeId(2));
         assert!(two.merge(NodeId(3), &one.take_delta()[0], &MetadataImage::empty()).is_err());
         assert_eq!(two.record(GROUP), None);
@@ -337,7 +343,7 @@ mod tests {
                 if steps_down {
                     tables[node].withdraw(id, Term(terms[group]));
                 } else {
-                    tables[node].announce(id, Term(terms[group]), nodes(&[node as i32]));
+                    tables[node].announce(id, Term(terms[group]), nodes(&[node as i32]), Vec::new());
                 }
                 sent.extend(tables[node].take_delta().into_iter().map(|message| (node as i32, message)));
             }
