@@ -26,7 +26,8 @@ use std::{
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        DescribeClusterRequest, DescribeLogDirsRequest, ListGroupsRequest, ListTransactionsRequest, Request, Response,
+        DescribeClusterRequest, DescribeLogDirsRequest, DescribeReplicasRequest, DescribeReplicasResponse,
+        ListGroupsRequest, ListTransactionsRequest, Request, Response,
     },
     wire::Str,
 };
@@ -120,6 +121,7 @@ pub enum AdminAnswer {
     FeatureFinalized,
     Balance(Balance),
     Outage(Outage),
+    Replicas(DescribeReplicasResponse),
 }
 
 #[derive(Debug)]
@@ -143,6 +145,7 @@ enum Task {
     ListGroups { node: i32 },
     ListTransactions { node: i32, states: Vec<Str> },
     DescribeLogDirs { node: i32 },
+    DescribeReplicas { node: i32, topic: Option<Str> },
     Group(Box<GroupTask>),
     AddPartitions(AddPartitions),
     DeleteRecords(DeleteRecords),
@@ -329,6 +332,12 @@ impl Admin {
         self.start(now, Task::DescribeLogDirs { node }, timeout)
     }
 
+    /// Ends with [`AdminAnswer::Replicas`]: the Raft state of the replicas on one node, of one topic or of all. It needs
+    /// `Describe` on the cluster, and ends with [`AdminError::Unsendable`] on brokers other than Kauri.
+    pub fn describe_replicas(&mut self, now: Now, node: i32, topic: Option<&str>, timeout: Duration) -> OperationId {
+        self.start(now, Task::DescribeReplicas { node, topic: topic.map(Str::from) }, timeout)
+    }
+
     /// Ends with [`AdminAnswer::Group`].
     pub fn describe_group(&mut self, now: Now, group: &str, timeout: Duration) -> OperationId {
         self.start_group(now, group, GroupAction::Describe, timeout)
@@ -483,6 +492,9 @@ impl Admin {
                 Target::Node(*node),
                 ListTransactionsRequest { state_filters: states.clone(), ..Default::default() }.into(),
             ),
+            Task::DescribeReplicas { node, topic } => {
+                (Target::Node(*node), DescribeReplicasRequest { topic: topic.clone() }.into())
+            }
             Task::DescribeLogDirs { node } => (Target::Node(*node), DescribeLogDirsRequest { topics: None }.into()),
             Task::Group(task) => match task.coordinator.reach(now, &mut self.cluster) {
                 Some(target) => (target, task.request()),
@@ -640,6 +652,10 @@ impl Operation {
                     Err(error) => done_or_again(error),
                 }
             }
+            (Task::DescribeReplicas { .. }, Response::DescribeReplicas(response)) => match response.error_code {
+                error if error.is_error() => done_or_again(AdminError::Refused { error, message: None }),
+                _ => Progress::Done(Ok(AdminAnswer::Replicas(response))),
+            },
             (Task::DescribeBalance(task), Response::DescribeBalance(response)) => {
                 task.take(response).map_or_else(done_or_again, |it| Progress::Done(Ok(AdminAnswer::Balance(it))))
             }
@@ -693,6 +709,7 @@ impl Operation {
                 | Task::ListGroups { .. }
                 | Task::ListTransactions { .. }
                 | Task::DescribeLogDirs { .. }
+                | Task::DescribeReplicas { .. }
                 | Task::Group(_)
                 | Task::AnyBroker(_)
                 | Task::DescribeBalance(_)
@@ -726,6 +743,7 @@ impl Operation {
             | Task::ListGroups { .. }
             | Task::ListTransactions { .. }
             | Task::DescribeLogDirs { .. }
+            | Task::DescribeReplicas { .. }
             | Task::Group(_)
             | Task::AddPartitions(_)
             | Task::AnyBroker(_)

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_channel::oneshot;
-use kauri_protocol::wire::Str;
+use kauri_protocol::{messages::DescribeReplicasResponse, wire::Str};
 
 use crate::{
     admin::{
@@ -187,6 +187,18 @@ impl Operations {
     pub async fn describe_log_dirs(&self, node: i32) -> Result<Vec<LogDirectory>, AdminError> {
         match self.run(|admin, now, timeout| admin.describe_log_dirs(now, node, timeout)).await? {
             AdminAnswer::LogDirectories(directories) => Ok(directories),
+            other => unexpected(&other),
+        }
+    }
+
+    /// See [`Admin::describe_replicas`].
+    pub async fn describe_replicas(
+        &self,
+        node: i32,
+        topic: Option<&str>,
+    ) -> Result<DescribeReplicasResponse, AdminError> {
+        match self.run(|admin, now, timeout| admin.describe_replicas(now, node, topic, timeout)).await? {
+            AdminAnswer::Replicas(replicas) => Ok(replicas),
             other => unexpected(&other),
         }
     }

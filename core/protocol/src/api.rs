@@ -132,6 +132,8 @@ macro_rules! with_api_table {
                 unpin_partitions::{UnpinPartitionsRequest, UnpinPartitionsResponse};
             CheckStop = 21003, supported 0..=0, advertised from 0, flexible from 0,
                 check_stop::{CheckStopRequest, CheckStopResponse};
+            DescribeReplicas = 21004, supported 0..=0, advertised from 0, flexible from 0,
+                describe_replicas::{DescribeReplicasRequest, DescribeReplicasResponse};
         }
     };
 }

@@ -109,6 +109,7 @@ table! {
     DescribeBalance: describe_balance::start, [Describe Cluster], Responses, Drop;
     UnpinPartitions: reassignments::unpin, [Alter Cluster], Responses, Drop;
     CheckStop: check_stop::start, [Describe Cluster], Responses, Drop;
+    DescribeReplicas: describe_replicas::start, [Describe Cluster], Responses, Drop;
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `kauri doctor`: why partitions cannot be written, what holds their consumers back, and what to do.
 //!
-//! Owns the judgement, which is a function of what was seen: [`Seen::findings`]. Looks and asks, and changes nothing. What a
-//! node keeps to itself, such as a slow disk, is in its metrics.
+//! Combines what the replicas on all nodes report: [`Seen::findings`]. Invariant: a partition counts as writable only if its
+//! leader says so itself, has a majority of working voters, and applies what it has appended. Changes nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,22 +10,24 @@ use std::{
 };
 
 use clap::Args;
-use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations, PartitionDescription};
-use kauri_protocol::error::ErrorCode;
+use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations};
+use kauri_protocol::messages::describe_replicas::{METADATA_TOPIC, ReplicaReport, VoterReport};
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    moves::{self, span},
+    moves::span,
     say, transaction,
 };
 
 /// Partitions that are named one by one.
 const NAMED_MAX: usize = 20;
-/// So long a node may take to say how its disk is.
+/// So long a node may take to describe its replicas.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// An election is over by then: what has no leader now is looked at once more.
+const LOOK_PAUSE: Duration = Duration::from_millis(250);
+/// An election or a write is over by then. The command looks again for so long while a partition seems stopped.
 const ELECTION: Duration = Duration::from_secs(4);
 
 /// A node that is down for less is probably restarting.
@@ -60,36 +62,44 @@ impl Doctor {
     async fn examine(self) -> Result<(), Failure> {
         let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
         let mut seen = self.look(&admin, &nodes).await?;
-        if seen.partitions.values().any(|partition| partition.leader.is_none()) {
-            tokio::time::sleep(ELECTION).await;
-            seen = self.look(&admin, &nodes).await?;
+        let until = Instant::now() + ELECTION;
+        while seen.findings().iter().any(|finding| finding.cause.stops()) && Instant::now() < until {
+            sleep(LOOK_PAUSE).await;
+            seen = self.look(&admin, &nodes).await?.after(&seen);
         }
         // Without a controller there are worse findings.
         let balance = nodes.describe_balance(&[]).await.ok();
-        balance.iter().for_each(|balance| seen.keep_voters(balance));
         let mut findings = seen.findings();
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings.extend(self.old_transactions(&seen).await);
         let stopped: BTreeSet<&Place> =
             findings.iter().filter(|finding| finding.cause.stops()).flat_map(|finding| &finding.partitions).collect();
+        let is_metadata_stopped = stopped.contains(&metadata_place());
+        let (all, stopped) = (seen.partitions.len() - 1, stopped.len() - usize::from(is_metadata_stopped));
         if self.json {
             let findings: Vec<Value> = findings.iter().map(Finding::json).collect();
             let told = json!({
-                "partitions": seen.partitions.len(),
-                "stopped": stopped.len(),
+                "partitions": all,
+                "stopped": stopped,
+                "metadata_stopped": is_metadata_stopped,
                 "findings": findings,
             });
             say(&format!("{told:#}\n"))?;
         } else {
             say(&findings.iter().map(Finding::text).collect::<String>())?;
-            let (all, nodes) = (seen.partitions.len(), seen.nodes.len());
-            say(&if stopped.is_empty() {
-                format!("{all} partitions on {nodes} nodes can be written\n")
-            } else {
-                format!("{} of {all} partitions cannot be written\n", stopped.len())
-            })?;
+            if is_metadata_stopped {
+                say("the metadata cannot be written: topics cannot change, and new producers may get no id\n")?;
+            }
+            if stopped > 0 {
+                say(&format!("{stopped} of {all} partitions cannot be written\n"))?;
+            } else if !is_metadata_stopped {
+                say(&format!("{all} partitions on {} nodes can be written\n", seen.nodes.len()))?;
+            }
         }
-        if stopped.is_empty() { Ok(()) } else { Err(Failure::NotWritable(stopped.len())) }
+        match stopped + usize::from(is_metadata_stopped) {
+            0 => Ok(()),
+            stopped => Err(Failure::NotWritable(stopped)),
+        }
     }
 
     /// Coordinators that do not answer show in the other findings.
@@ -119,20 +129,42 @@ impl Doctor {
             }
         };
         let mut seen = Seen::default();
+        seen.partitions.insert(metadata_place(), PartitionSeen::default());
         for topic in topics {
-            let places =
-                topic.partitions.into_iter().map(|(index, partition)| ((topic.name.to_string(), index), partition));
-            seen.partitions.extend(places);
+            for (index, partition) in topic.partitions {
+                seen.nodes.extend(partition.replicas.iter().map(|node| (*node, NodeSeen::Down)));
+                let partition =
+                    PartitionSeen { leader: partition.leader, nodes: partition.replicas, ..Default::default() };
+                seen.partitions.insert((topic.name.to_string(), index), partition);
+            }
         }
-        let replicas = seen.partitions.values().flat_map(|partition| partition.replicas.iter().copied());
-        seen.nodes = replicas.map(|node| (node, NodeSeen::Down)).collect();
         let asked = cluster.nodes.into_values().map(|node| {
-            let nodes = nodes.clone();
-            let address = format!("{}:{}", node.host, node.port);
-            (node.id, tokio::spawn(async move { NodeSeen::new(address, nodes.describe_log_dirs(node.id).await) }))
+            let (nodes, topic, address) = (nodes.clone(), self.topic.clone(), format!("{}:{}", node.host, node.port));
+            (node.id, address, tokio::spawn(async move { nodes.describe_replicas(node.id, topic.as_deref()).await }))
         });
-        for (id, answer) in asked.collect::<Vec<_>>() {
-            let node = answer.await.expect("asking a node does not panic");
+        for (id, address, response) in asked.collect::<Vec<_>>() {
+            let node = match response.await.expect("asking a node does not panic") {
+                Ok(response) => {
+                    for report in response.replicas {
+                        if let Some(partition) =
+                            seen.partitions.get_mut(&(report.topic.to_string(), report.partition_index))
+                        {
+                            if &*report.topic == METADATA_TOPIC && report.leader_id >= 0 {
+                                partition.leader = Some(report.leader_id);
+                            }
+                            partition.reports.insert(id, report);
+                        }
+                    }
+                    NodeSeen::Up { disk_is_full: response.is_disk_full }
+                }
+                Err(error @ (AdminError::Refused { .. } | AdminError::Unsendable(_))) => {
+                    return Err(Failure::Administration {
+                        what: format!("node {id} does not describe its replicas"),
+                        error,
+                    });
+                }
+                Err(error) => NodeSeen::OutOfReach { address, error: error.to_string() },
+            };
             seen.nodes.insert(id, node);
         }
         Ok(seen)
@@ -145,7 +177,57 @@ type Place = (String, i32);
 #[derive(Debug, Default)]
 struct Seen {
     nodes: BTreeMap<i32, NodeSeen>,
-    partitions: BTreeMap<Place, PartitionDescription>,
+    /// The metadata group is one of them.
+    partitions: BTreeMap<Place, PartitionSeen>,
+}
+
+fn metadata_place() -> Place {
+    (METADATA_TOPIC.to_owned(), 0)
+}
+
+#[derive(Debug, Default)]
+struct PartitionSeen {
+    /// The leader that clients are sent to.
+    leader: Option<i32>,
+    /// The nodes of its replicas, whether they vote or not.
+    nodes: Vec<i32>,
+    reports: BTreeMap<i32, ReplicaReport>,
+    /// Since the first look, it has applied an entry or has had none to apply.
+    has_advanced: bool,
+}
+
+impl PartitionSeen {
+    /// A leader that is cut off does not know of its successor yet.
+    fn leader_report(&self) -> Option<(i32, &ReplicaReport)> {
+        let leaders = self.reports.iter().filter(|(_, report)| report.is_leader);
+        leaders.max_by_key(|(_, report)| report.leader_epoch).map(|(node, report)| (*node, report))
+    }
+
+    fn newest_report(&self) -> Option<&ReplicaReport> {
+        self.reports.values().filter(|report| !report.voters.is_empty()).max_by_key(|report| report.applied_index)
+    }
+
+    fn is_advancing(&self) -> bool {
+        self.has_advanced || self.leader_report().is_some_and(|(_, report)| !report.has_unapplied)
+    }
+}
+
+/// Whether a majority of the voters passes a test, in both halves of a joint configuration.
+fn has_majority(report: &ReplicaReport, passes: impl Fn(&VoterReport) -> bool) -> bool {
+    [&report.voters, &report.outgoing_voters]
+        .into_iter()
+        .all(|voters| voters.is_empty() || 2 * voters.iter().filter(|voter| passes(voter)).count() > voters.len())
+}
+
+/// The nodes of the voters that pass a test, sorted.
+fn voter_nodes(report: &ReplicaReport, passes: impl Fn(&VoterReport) -> bool) -> Vec<i32> {
+    let voters =
+        report.voters.iter().chain(&report.outgoing_voters).filter(|voter| voter.node_id >= 0 && passes(voter));
+    sorted(voters.map(|voter| voter.node_id))
+}
+
+fn sorted(nodes: impl Iterator<Item = i32>) -> Vec<i32> {
+    nodes.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,30 +244,25 @@ enum NodeSeen {
     },
 }
 
-impl NodeSeen {
-    fn new(address: String, answer: Result<Vec<kauri_client::admin::LogDirectory>, AdminError>) -> Self {
-        match answer {
-            Ok(directories) => {
-                Self::Up { disk_is_full: directories.iter().any(|directory| directory.usable_bytes == Some(0)) }
-            }
-            // It speaks, so it is there.
-            Err(AdminError::Refused { error, .. }) => Self::Up { disk_is_full: error == ErrorCode::KafkaStorageError },
-            Err(error) => Self::OutOfReach { address, error: error.to_string() },
-        }
-    }
-}
-
 /// Why a partition cannot be written, or soon might not be.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
+    /// So many voters have lost their disks that the others are no majority.
+    MajorityLost,
+    /// No replica has an intact copy of an entry.
+    EntryLost,
     /// So many of the nodes that hold it are down that the others are no majority.
     NoMajority { down: Vec<i32>, of: usize },
+    /// Too many of its replicas cannot apply an entry.
+    Held { nodes: Vec<i32> },
     /// A majority is up and elects nobody.
     NoLeader { nodes: Vec<i32> },
     /// Who leads it cannot be reached from here.
     LeaderOutOfReach { node: i32, address: String, error: String },
-    /// No majority of its disks has room.
+    /// The leader's disk has no room, or no majority has.
     DisksFull { nodes: Vec<i32> },
+    /// Its leader has a majority, and its entries are not committed and applied.
+    Stalled { nodes: Vec<i32> },
     /// It can be written, and lacks a replica.
     NotInSync { nodes: Vec<i32> },
     /// It can be written, and a transaction holds its last stable offset back.
@@ -208,12 +285,23 @@ impl Cause {
     const fn stops(&self) -> bool {
         matches!(
             self,
-            Self::NoMajority { .. } | Self::NoLeader { .. } | Self::LeaderOutOfReach { .. } | Self::DisksFull { .. }
+            Self::MajorityLost
+                | Self::EntryLost
+                | Self::Held { .. }
+                | Self::Stalled { .. }
+                | Self::NoMajority { .. }
+                | Self::NoLeader { .. }
+                | Self::LeaderOutOfReach { .. }
+                | Self::DisksFull { .. }
         )
     }
 
     const fn name(&self) -> &'static str {
         match self {
+            Self::MajorityLost => "majority-lost",
+            Self::EntryLost => "entry-lost",
+            Self::Held { .. } => "replicas-held",
+            Self::Stalled { .. } => "writes-stalled",
             Self::NoMajority { .. } => "no-majority",
             Self::NoLeader { .. } => "no-leader",
             Self::LeaderOutOfReach { .. } => "leader-out-of-reach",
@@ -231,6 +319,10 @@ impl Cause {
 
     fn why(&self) -> String {
         match self {
+            Self::MajorityLost => "too many of their voters have lost their disks to ever elect a leader".to_owned(),
+            Self::EntryLost => "an entry of their log is damaged on every replica that has it".to_owned(),
+            Self::Held { nodes } => format!("the replicas on the nodes {} cannot apply an entry", list(nodes)),
+            Self::Stalled { nodes } => format!("their leaders finish no write on the nodes {}", list(nodes)),
             Self::NoMajority { down, of } => {
                 format!("of the {of} nodes that hold them, {} do not answer: {}", down.len(), list(down))
             }
@@ -251,6 +343,10 @@ impl Cause {
                 format!("node {node} leads them, and {address} cannot be reached from here: {error}")
             }
             Self::DisksFull { nodes } => format!("the disks of the nodes {} are full", list(nodes)),
+            Self::NotInSync { nodes } if nodes.is_empty() => {
+                "they can be written, but a voter has lost its disk, and their moves have not replaced it yet"
+                    .to_owned()
+            }
             Self::NotInSync { nodes } => {
                 format!("they can be written, but the replicas on the nodes {} are down or behind", list(nodes))
             }
@@ -267,6 +363,15 @@ impl Cause {
 
     fn advice(&self) -> &'static str {
         match self {
+            Self::MajorityLost | Self::EntryLost => {
+                "waiting does not help: keep every data directory, old ones too, stop all nodes, and run `kauri recover` \
+                 as docs/recover.md describes"
+            }
+            Self::Held { .. } => "their logs name the entry and the reason: start them with a build that can apply it",
+            Self::Stalled { .. } => {
+                "check kauri_filling_replicas there: writes go on when a majority has caught up. Otherwise check \
+                 their disks (kauri_wal_write_seconds) and the network between them"
+            }
             Self::NoMajority { .. } => {
                 "start them again; if their disks are lost for good, read docs/recover.md before you start anything"
             }
@@ -280,7 +385,9 @@ impl Cause {
             Self::DisksFull { .. } => {
                 "make room: `kauri topic configure TOPIC --set retention.bytes=...`, `kauri topic delete-records`, or a larger disk"
             }
-            Self::NotInSync { .. } => "start the nodes that are down; their replicas catch up automatically",
+            Self::NotInSync { .. } => {
+                "stop no other node, and start those that are down; replicas catch up automatically, and /readyz shows when"
+            }
             Self::OpenTransaction { .. } => {
                 "check its producer; wait for the timeout, or use `kauri transaction abort ID`"
             }
@@ -308,21 +415,29 @@ impl Seen {
     /// What is wrong, the worst first. Each partition has one cause at most.
     fn findings(&self) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<Place>> = BTreeMap::new();
+        let mut of_metadata = None;
         for (place, partition) in &self.partitions {
-            if let Some(cause) = self.cause(partition) {
-                findings.entry(cause).or_default().push(place.clone());
+            match self.cause(partition) {
+                // Clients need not reach the controller.
+                Some(Cause::LeaderOutOfReach { .. }) if place.0 == METADATA_TOPIC => {}
+                Some(cause) if place.0 == METADATA_TOPIC => of_metadata = Some((cause, vec![place.clone()])),
+                Some(cause) => findings.entry(cause).or_default().push(place.clone()),
+                None => {}
             }
         }
-        findings.into_iter().map(|(cause, partitions)| Finding { cause, partitions }).collect()
+        findings.into_iter().chain(of_metadata).map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
 
-    /// A replica that a move is still filling or has dropped does not vote, and nothing is wrong with it.
-    fn keep_voters(&mut self, balance: &Balance) {
-        for it in moves::running(balance).into_values() {
-            if let Some(partition) = self.partitions.get_mut(&(it.topic.clone(), it.partition)) {
-                partition.replicas = moves::voters(partition, Some(it));
-            }
+    /// Notes which partitions have advanced since an earlier look.
+    fn after(mut self, earlier: &Self) -> Self {
+        let applied = |partition: &PartitionSeen| partition.newest_report().map(|report| report.applied_index);
+        for (place, partition) in &mut self.partitions {
+            partition.has_advanced = earlier
+                .partitions
+                .get(place)
+                .is_some_and(|before| before.is_advancing() || applied(before) < applied(partition));
         }
+        self
     }
 
     /// What the controller knows: blocked moves, and nodes that need an operator.
@@ -349,36 +464,70 @@ impl Seen {
         findings.into_iter().map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
 
-    fn cause(&self, partition: &PartitionDescription) -> Option<Cause> {
-        let replicas = &partition.replicas;
-        let among = |is: &dyn Fn(&i32) -> bool| {
-            let nodes: BTreeSet<i32> = replicas.iter().copied().filter(|node| is(node)).collect();
-            nodes.into_iter().collect::<Vec<_>>()
-        };
-        // Without a majority nobody can decide that a node is down. Then it counts whether it answers here.
-        let is_down = |node: &i32| match self.nodes.get(node) {
-            None | Some(NodeSeen::Down) => true,
-            Some(NodeSeen::OutOfReach { .. }) => partition.leader.is_none(),
-            Some(NodeSeen::Up { .. }) => partition.offline.contains(node),
-        };
-        let is_full = |node: &i32| self.nodes.get(node) == Some(&NodeSeen::Up { disk_is_full: true });
-        let is_majority = |count: usize| count > replicas.len() / 2;
-        let (down, full) = (among(&is_down), among(&is_full));
-        let Some(leader) = partition.leader else {
-            return Some(if is_majority(replicas.len() - down.len()) {
-                Cause::NoLeader { nodes: among(&|node| !is_down(node)) }
+    fn responds(&self, node: i32) -> bool {
+        matches!(self.nodes.get(&node), Some(NodeSeen::Up { .. }))
+    }
+
+    fn cause(&self, partition: &PartitionSeen) -> Option<Cause> {
+        let Some((leader, report)) = partition.leader_report() else { return Some(self.without_leader(partition)) };
+        let is_held = |voter: &VoterReport| partition.reports.get(&voter.node_id).is_some_and(|it| it.is_held);
+        let is_full = |node: i32| self.nodes.get(&node) == Some(&NodeSeen::Up { disk_is_full: true });
+        let works = |voter: &VoterReport| voter.is_up && !is_held(voter);
+        if !has_majority(report, works) {
+            // It is about to step down.
+            return Some(self.without_leader(partition));
+        }
+        // A full disk has a reserve for the metadata.
+        let lacks_room = |node: i32| is_full(node) && &*report.topic != METADATA_TOPIC;
+        if lacks_room(leader) || !has_majority(report, |voter| works(voter) && !lacks_room(voter.node_id)) {
+            return Some(Cause::DisksFull { nodes: voter_nodes(report, |voter| is_full(voter.node_id)) });
+        }
+        // An idle partition has nothing to apply, but its next write would wait for the voters that are far behind.
+        if !partition.is_advancing() || !report.has_unapplied && !has_majority(report, |voter| voter.is_in_sync) {
+            return Some(Cause::Stalled { nodes: voter_nodes(report, works) });
+        }
+        let in_sync = voter_nodes(report, |voter| voter.is_in_sync && works(voter) && !lacks_room(voter.node_id));
+        let expected = voter_nodes(report, |_| true).into_iter().chain(report.required_node_ids.iter().copied());
+        let behind = sorted(expected.filter(|node| !in_sync.contains(node)));
+        (!behind.is_empty() || report.voters.iter().any(|voter| voter.is_lost))
+            .then_some(Cause::NotInSync { nodes: behind })
+    }
+
+    fn without_leader(&self, partition: &PartitionSeen) -> Cause {
+        if let Some(node) = partition.leader
+            && let Some(NodeSeen::OutOfReach { address, error }) = self.nodes.get(&node)
+        {
+            return Cause::LeaderOutOfReach { node, address: address.clone(), error: error.clone() };
+        }
+        let silent = |nodes: &[i32]| sorted(nodes.iter().copied().filter(|node| !self.responds(*node)));
+        let Some(report) = partition.newest_report() else {
+            let (down, of) = (silent(&partition.nodes), partition.nodes.len());
+            return if !down.is_empty() {
+                Cause::NoMajority { down, of }
+            } else if of > 0 && partition.reports.len() == of {
+                // Every replica is empty, and waits to be filled by another one.
+                Cause::MajorityLost
             } else {
-                Cause::NoMajority { down, of: replicas.len() }
-            });
+                Cause::NoLeader { nodes: sorted(partition.nodes.iter().copied()) }
+            };
         };
-        if let Some(NodeSeen::OutOfReach { address, error }) = self.nodes.get(&leader) {
-            return Some(Cause::LeaderOutOfReach { node: leader, address: address.clone(), error: error.clone() });
+        let lost = voter_nodes(report, |voter| voter.is_lost);
+        let nodes = sorted(voter_nodes(report, |_| true).into_iter().chain(partition.nodes.iter().copied()));
+        let down: Vec<i32> = silent(&nodes).into_iter().filter(|node| !lost.contains(node)).collect();
+        let runs = |voter: &VoterReport| !voter.is_lost && (voter.is_up || self.responds(voter.node_id));
+        let is_held = |voter: &VoterReport| partition.reports.get(&voter.node_id).is_some_and(|it| it.is_held);
+        // `kauri recover` can lose records. A node that does not respond may have newer voters, or the missing entry.
+        if down.is_empty() && !has_majority(report, |voter| !voter.is_lost) {
+            Cause::MajorityLost
+        } else if down.is_empty() && partition.reports.values().any(|report| report.has_lost_entry) {
+            Cause::EntryLost
+        } else if !down.is_empty() && !has_majority(report, runs) {
+            Cause::NoMajority { down, of: nodes.len() }
+        } else if has_majority(report, runs) && !has_majority(report, |voter| runs(voter) && !is_held(voter)) {
+            Cause::Held { nodes: voter_nodes(report, is_held) }
+        } else {
+            Cause::NoLeader { nodes: voter_nodes(report, runs) }
         }
-        if !full.is_empty() && !is_majority(among(&|node| !is_down(node) && !is_full(node)).len()) {
-            return Some(Cause::DisksFull { nodes: full });
-        }
-        let behind = among(&|node| !partition.in_sync.contains(node));
-        (!behind.is_empty()).then_some(Cause::NotInSync { nodes: behind })
     }
 }
 
@@ -418,22 +567,75 @@ mod tests {
     const UP: NodeSeen = NodeSeen::Up { disk_is_full: false };
     const FULL: NodeSeen = NodeSeen::Up { disk_is_full: true };
 
-    /// The cause for one partition on the nodes 1, 2 and 3.
-    fn cause(nodes: [NodeSeen; 3], leader: Option<i32>, in_sync: &[i32]) -> Option<Cause> {
-        let partition = PartitionDescription {
-            leader,
-            leader_epoch: 1,
-            replicas: vec![1, 2, 3],
-            in_sync: in_sync.to_vec(),
-            offline: Vec::new(),
+    /// One partition with voters on the nodes 1, 2 and 3. `change` edits the report of each node.
+    fn seen(
+        nodes: [NodeSeen; 3],
+        leader: Option<i32>,
+        in_sync: &[i32],
+        change: impl Fn(i32, &mut ReplicaReport),
+    ) -> Seen {
+        let mut seen = Seen { nodes: (1..).zip(nodes).collect(), ..Seen::default() };
+        let voter = |node_id| {
+            let is_in_sync = leader.is_some() && in_sync.contains(&node_id);
+            VoterReport { node_id, is_up: is_in_sync || seen.responds(node_id), is_in_sync, is_lost: false }
         };
-        let seen = Seen {
-            nodes: (1..).zip(nodes).collect(),
-            partitions: BTreeMap::from([(("orders".to_owned(), 0), partition)]),
+        let report = |node| {
+            let voters = (1..=3).map(voter).collect();
+            let mut report = ReplicaReport { is_leader: leader == Some(node), voters, ..Default::default() };
+            change(node, &mut report);
+            (node, report)
         };
+        let reports = (1..=3).filter(|node| seen.responds(*node)).map(report).collect();
+        let partition = PartitionSeen { leader, nodes: vec![1, 2, 3], reports, has_advanced: false };
+        seen.partitions.insert(("orders".to_owned(), 0), partition);
+        seen
+    }
+
+    fn only_cause(seen: &Seen) -> Option<Cause> {
         let mut findings = seen.findings();
         assert!(findings.len() <= 1);
         findings.pop().map(|finding| finding.cause)
+    }
+
+    fn cause(nodes: [NodeSeen; 3], leader: Option<i32>, in_sync: &[i32]) -> Option<Cause> {
+        only_cause(&seen(nodes, leader, in_sync, |_, _| {}))
+    }
+
+    const LOST: VoterReport = VoterReport { node_id: -1, is_up: false, is_in_sync: false, is_lost: true };
+
+    #[test]
+    fn recover_is_named_only_if_no_node_can_help() {
+        let lost = |nodes, from: usize| only_cause(&seen(nodes, None, &[], |_, it| it.voters[from..].fill(LOST)));
+        assert_eq!(lost([UP, UP, UP], 1), Some(Cause::MajorityLost));
+        assert!(Cause::MajorityLost.advice().contains("kauri recover"));
+        for from in [1, 2] {
+            assert_eq!(lost([UP, NodeSeen::Down, UP], from), Some(Cause::NoMajority { down: vec![2], of: 3 }));
+        }
+        assert_eq!(only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.voters.clear())), Some(Cause::MajorityLost));
+        assert_eq!(
+            only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.has_lost_entry = true)),
+            Some(Cause::EntryLost)
+        );
+    }
+
+    #[test]
+    fn a_leader_needs_a_majority_of_its_real_voters() {
+        let led = |nodes, change: fn(i32, &mut ReplicaReport)| only_cause(&seen(nodes, Some(1), &[1, 3], change));
+        let stopped = Some(Cause::NoMajority { down: vec![2], of: 3 });
+        assert_eq!(led([UP, NodeSeen::Down, UP], |_, it| it.voters[2] = LOST), stopped, "node 3 is a learner");
+        assert_eq!(led([UP, NodeSeen::Down, UP], |_, it| it.outgoing_voters = it.voters[..2].to_vec()), stopped);
+        assert_eq!(led([UP, UP, UP], |node, it| it.is_held = node > 1), Some(Cause::Held { nodes: vec![2, 3] }));
+        assert_eq!(led([UP, UP, UP], |_, it| it.voters.retain(|it| it.node_id != 2)), None, "a move fills node 2");
+    }
+
+    #[test]
+    fn a_leader_that_finishes_no_write_is_stalled() {
+        let at = |index| {
+            seen([UP, UP, UP], Some(1), &[1, 2, 3], |_, it| (it.applied_index, it.has_unapplied) = (index, true))
+        };
+        assert_eq!(only_cause(&at(7).after(&at(7))), Some(Cause::Stalled { nodes: vec![1, 2, 3] }));
+        assert_eq!(only_cause(&at(8).after(&at(7))), None);
+        assert_eq!(cause([UP, NodeSeen::Down, UP], Some(1), &[1]), Some(Cause::Stalled { nodes: vec![1, 3] }));
     }
 
     #[test]
@@ -493,10 +695,11 @@ mod tests {
     }
 
     #[test]
-    fn full_disks_stop_a_partition_only_if_no_majority_has_room() {
+    fn full_disks_stop_a_partition_if_its_leader_or_its_majority_has_no_room() {
         assert_eq!(cause([FULL, FULL, UP], Some(1), &[1, 2, 3]), Some(Cause::DisksFull { nodes: vec![1, 2] }));
         assert_eq!(cause([UP, FULL, NodeSeen::Down], Some(1), &[1, 2]), Some(Cause::DisksFull { nodes: vec![2] }));
-        assert_eq!(cause([UP, FULL, UP], Some(1), &[1, 2, 3]), None);
+        assert_eq!(cause([UP, FULL, UP], Some(1), &[1, 2, 3]), Some(Cause::NotInSync { nodes: vec![2] }));
+        assert_eq!(cause([FULL, UP, UP], Some(1), &[1, 2, 3]), Some(Cause::DisksFull { nodes: vec![1] }));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! How commands show nodes and moves: tables, JSON, and the progress line.
 //!
-//! Owns the text, and which replicas count during a move. Tables and JSON go to standard output, and progress to standard error.
+//! Owns the text. Tables and JSON go to standard output, and progress to standard error.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus, PartitionDescription};
+use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -73,20 +73,6 @@ pub(super) fn moves_table(moves: &[Move], rows: usize) -> String {
         text.push_str(&format!("and {} more\n", moves.len() - rows));
     }
     text + &obstacles(moves).into_values().collect::<String>()
-}
-
-/// The moves under way, by topic and partition.
-pub(super) fn running(balance: &Balance) -> BTreeMap<(&str, i32), &Move> {
-    balance.moves.iter().filter(|it| it.running_for.is_some()).map(|it| ((&*it.topic, it.partition), it)).collect()
-}
-
-/// The nodes whose replicas vote. During a move, Metadata also lists those that are being filled or were dropped.
-pub(super) fn voters(partition: &PartitionDescription, running: Option<&Move>) -> Vec<i32> {
-    let Some(Move { from, to, .. }) = running else { return partition.replicas.clone() };
-    // Only voters are in sync.
-    let votes = |nodes: &[i32], not: &[i32]| nodes.iter().any(|id| !not.contains(id) && partition.in_sync.contains(id));
-    let only_drops = to.iter().all(|id| from.contains(id));
-    if votes(to, from) || only_drops && !votes(from, to) { to.clone() } else { from.clone() }
 }
 
 /// A line for each obstacle, by its text.
@@ -321,20 +307,6 @@ mod tests {
             bytes_left,
             obstacle: obstacle.map(str::to_owned),
         }
-    }
-
-    #[test]
-    fn the_voters_of_a_moving_partition_are_its_old_or_its_new_nodes() {
-        let voters = |to: &[i32], in_sync: &[i32]| {
-            let (replicas, in_sync) = (vec![1, 2, 3, 4], in_sync.to_vec());
-            let partition =
-                PartitionDescription { leader: Some(1), leader_epoch: 1, replicas, in_sync, offline: vec![] };
-            voters(&partition, Some(&Move { to: to.to_vec(), ..moving(0, 0, None) }))
-        };
-        assert_eq!(voters(&[1, 2, 3], &[1, 2]), [1, 2, 4], "node 3 is being filled, and node 4 is behind");
-        assert_eq!(voters(&[1, 2, 3], &[1, 2, 3]), [1, 2, 3]);
-        assert_eq!(voters(&[1, 2], &[1, 4]), [1, 2, 4]);
-        assert_eq!(voters(&[1, 2], &[1, 2]), [1, 2]);
     }
 
     #[test]

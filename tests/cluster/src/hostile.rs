@@ -10,7 +10,7 @@ use kauri_protocol::{
         AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, CreateAclsRequest, DeleteAclsRequest,
         DeleteGroupsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest,
         DescribeClientQuotasRequest, DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest,
-        DescribeLogDirsRequest, DescribeQuorumRequest, DescribeTopicPartitionsRequest,
+        DescribeLogDirsRequest, DescribeQuorumRequest, DescribeReplicasRequest, DescribeTopicPartitionsRequest,
         DescribeUserScramCredentialsRequest, ElectLeadersRequest, FindCoordinatorRequest, HeartbeatRequest,
         IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest,
         ListConfigResourcesRequest, ListGroupsRequest, ListPartitionReassignmentsRequest, MetadataRequest,
@@ -136,6 +136,7 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
         all(&UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() }, frames);
     }
     for topics in [None, Some(vec![Str::from(TOPIC), Str::from("none")])] {
+        all(&DescribeReplicasRequest { topic: topics.iter().flatten().next().cloned() }, frames);
         all(&UnpinPartitionsRequest { topics }, frames);
     }
 }

@@ -162,7 +162,11 @@ macro_rules! each_request {
             ApiKey::ListTransactions => $check!(ListTransactionsRequest),
             ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsRequest),
             ApiKey::UnregisterBroker => $check!(UnregisterBrokerRequest),
-            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions | ApiKey::CheckStop => {
+            ApiKey::AlterNodes
+            | ApiKey::DescribeBalance
+            | ApiKey::UnpinPartitions
+            | ApiKey::CheckStop
+            | ApiKey::DescribeReplicas => {
                 unreachable!("Kauri's own")
             }
         }
@@ -224,7 +228,11 @@ macro_rules! each_response {
             ApiKey::ListTransactions => $check!(ListTransactionsResponse),
             ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsResponse),
             ApiKey::UnregisterBroker => $check!(UnregisterBrokerResponse),
-            ApiKey::AlterNodes | ApiKey::DescribeBalance | ApiKey::UnpinPartitions | ApiKey::CheckStop => {
+            ApiKey::AlterNodes
+            | ApiKey::DescribeBalance
+            | ApiKey::UnpinPartitions
+            | ApiKey::CheckStop
+            | ApiKey::DescribeReplicas => {
                 unreachable!("Kauri's own")
             }
         }

@@ -3,9 +3,11 @@
 //! Invariant: both are computed when they are requested, and the broker decides nothing by them.
 
 mod readiness;
+mod reports;
 
 pub use self::readiness::NotReady;
 pub(super) use self::readiness::Readiness;
+pub(crate) use self::reports::describe_replicas;
 use crate::{
     ids::{AssignmentNumber, GroupId, NodeId, ReplicaId},
     metadata::{MetadataImage, Node, Partition, Replica},

@@ -1,0 +1,65 @@
+//! DescribeReplicas (21004, Kauri's own): what the replicas on one node know of their Raft groups.
+//! It needs neither a controller nor a leader.
+
+use crate::error::ErrorCode;
+use crate::wire::Str;
+
+/// Stands for the metadata group, with partition 0, as in DescribeQuorum.
+pub const METADATA_TOPIC: &str = "__cluster_metadata";
+
+message! {
+    DescribeReplicas request -> DescribeReplicasResponse
+    pub struct DescribeReplicasRequest {
+        /// Null: all topics. The metadata group is always described.
+        topic: Option<Str> [0..],
+    }
+}
+
+message! {
+    DescribeReplicas response
+    pub struct DescribeReplicasResponse {
+        throttle_time_ms: i32 [0..],
+        error_code: ErrorCode [0..],
+        is_disk_full: bool [0..],
+        replicas: Vec<ReplicaReport> [0..],
+    }
+}
+
+structure! {
+    pub struct ReplicaReport {
+        topic: Str [0..],
+        partition_index: i32 [0..],
+        /// -1 if it reaches no leader.
+        leader_id: i32 [0..] = -1,
+        leader_epoch: i32 [0..],
+        /// An index of the Raft log, not an offset.
+        applied_index: i64 [0..],
+        /// Its log has entries after that one.
+        has_unapplied: bool [0..],
+        /// It leads, and serves clients.
+        is_leader: bool [0..],
+        /// It takes no part, because it cannot apply an entry.
+        is_held: bool [0..],
+        /// It needs an entry that no member has intact.
+        has_lost_entry: bool [0..],
+        /// The nodes that should have a voter. Empty during a move.
+        required_node_ids: Vec<i32> [0..],
+        /// As of the applied entries. Empty until a new replica has been filled.
+        voters: Vec<VoterReport> [0..],
+        /// During a joint change, the group needs a majority of these too.
+        outgoing_voters: Vec<VoterReport> [0..],
+    }
+}
+
+structure! {
+    pub struct VoterReport {
+        /// -1 if the metadata does not name the replica.
+        node_id: i32 [0..],
+        /// The responding node reaches it.
+        is_up: bool [0..],
+        /// Only a leader knows this.
+        is_in_sync: bool [0..],
+        /// Its node has another data directory now.
+        is_lost: bool [0..],
+    }
+}

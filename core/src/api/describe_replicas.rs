@@ -1,0 +1,21 @@
+//! DescribeReplicas: what the replicas on this node know of their Raft groups.
+
+use kauri_protocol::messages::{DescribeReplicasRequest, DescribeReplicasResponse};
+
+use super::{Operation, Progress, RequestContext, access, done};
+use crate::{
+    broker::{Broker, health},
+    time::Now,
+};
+
+pub(super) fn start(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: DescribeReplicasRequest,
+) -> Progress {
+    if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
+        return done(context, &DescribeReplicasResponse { error_code, ..Default::default() });
+    }
+    done(context, &health::describe_replicas(broker, now, request.topic.as_deref()))
+}
