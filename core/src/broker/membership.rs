@@ -5,7 +5,8 @@
 //! leader can continue. At the end of a move the leader reports to the controller, and only then are replicas deleted.
 //!
 //! Invariants: a group never has fewer voters than the smaller one of its old and new number. Each change carries the number
-//! of its target, and a leader whose image has an older target does nothing. A leader never removes itself.
+//! of its target, and a leader whose image has an older target does nothing. A leader never removes itself. A move drops
+//! a voter only after the replicas that stay have verified their segments.
 
 use std::collections::BTreeSet;
 
@@ -161,6 +162,19 @@ impl Target {
     }
 }
 
+/// The replicas that must be intact before a change: the in-sync voters after it, if it drops a voter that still has its data.
+fn to_verify(group: GroupView<'_>, steps: &[MembershipStep]) -> Vec<ReplicaId> {
+    let GroupView { own, membership, is_in_sync, is_lost, .. } = group;
+    let is_dropped = |voter: &ReplicaId| steps.contains(&MembershipStep::Remove(*voter));
+    if !membership.voters.iter().any(|voter| is_dropped(voter) && !is_lost(*voter)) {
+        return Vec::new();
+    }
+    let promoted = membership.learners.iter().filter(|learner| steps.contains(&MembershipStep::Promote(**learner)));
+    let staying =
+        membership.voters.iter().filter(|voter| !is_dropped(voter) && (**voter == own || is_in_sync(**voter)));
+    staying.chain(promoted).copied().collect()
+}
+
 /// Whether this replica leads a group that has not reached its target, or has to report that it has.
 pub(super) fn has_changes_pending(image: &MetadataImage, id: GroupId, replica: &Replica) -> bool {
     let is_pending = |target: Target| target.is_move || !target.is_reached(replica.group.membership());
@@ -173,7 +187,7 @@ impl Broker {
         let led = self.schedule.active(&self.replicas).filter(|(_, replica)| replica.has_moved && replica.is_serving());
         let (mut proposed, mut reports) = (0, Vec::new());
         for id in led.map(|(id, _)| *id).collect::<Vec<_>>() {
-            match self.next_step(id) {
+            match self.next_step(now, id) {
                 Some((Next::Change(steps), number)) if proposed < CHANGES_MAX => {
                     proposed += usize::from(self.propose_change(id, &steps, number));
                 }
@@ -197,13 +211,13 @@ impl Broker {
 
     /// Called in each turn of a group, before it applies. Under steady load a learner has everything only for the moments
     /// after its acknowledgements, which the periodic look would miss.
-    pub(super) fn promote_if_caught_up(&mut self, id: GroupId) {
+    pub(super) fn promote_if_caught_up(&mut self, now: Now, id: GroupId) {
         let Some(replica) = self.replicas.get(&id).filter(|replica| replica.has_moved && id != GroupId::METADATA)
         else {
             return;
         };
         if replica.group.membership().learners.iter().any(|learner| replica.group.has_caught_up(*learner))
-            && let Some((Next::Change(steps), number)) = self.next_step(id)
+            && let Some((Next::Change(steps), number)) = self.next_step(now, id)
             && matches!(steps[0], MembershipStep::Promote(_))
         {
             self.propose_change(id, &steps, number);
@@ -211,7 +225,7 @@ impl Broker {
     }
 
     /// What this node has to do as the leader of a group, and the number of the target.
-    fn next_step(&self, id: GroupId) -> Option<(Next, AssignmentNumber)> {
+    fn next_step(&mut self, now: Now, id: GroupId) -> Option<(Next, AssignmentNumber)> {
         let replica = self.replicas.get(&id)?;
         let group = &replica.group;
         if replica.is_paused() || !replica.is_serving() || group.is_changing() || self.shutdown.has_begun() {
@@ -231,14 +245,23 @@ impl Broker {
         let is_lost = &|member| replica.node_of(member).is_none();
         let has_caught_up = &|member| group.has_caught_up(member);
         let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
-        let next =
-            match target.next(GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost })? {
-                // A report gets replicas deleted. Any further entry makes the membership known.
-                Next::Report(_) if !group.is_membership_known() => {
-                    (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
-                }
-                next => next,
-            };
+        let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost };
+        let next = match target.next(view)? {
+            // A report gets replicas deleted. Any further entry makes the membership known.
+            Next::Report(_) if !group.is_membership_known() => {
+                (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
+            }
+            next => next,
+        };
+        if let Next::Change(steps) = &next
+            && target.is_move
+            && replica.partition().is_some()
+        {
+            let staying = to_verify(view, steps);
+            if !staying.is_empty() && !self.logs.are_verified(now.monotonic, (id, own), target.number, &staying) {
+                return None;
+            }
+        }
         Some((next, target.number))
     }
 

@@ -137,6 +137,11 @@ impl Broker {
                 self.logs.counts().compactions,
             ),
             counter(
+                "kauri_move_verified_bytes_total",
+                "Bytes that this node has read before moves dropped other replicas.",
+                self.logs.counts().verified_bytes,
+            ),
+            counter(
                 "kauri_repaired_total",
                 "Entries and chunks of segments that were damaged and replaced by those of other nodes.",
                 self.repairs.repaired + self.logs.counts().repairs.repaired,

@@ -115,7 +115,7 @@ impl Broker {
         if self.replicas.get(&id).is_some_and(|replica| replica.is_paused()) {
             return;
         }
-        self.promote_if_caught_up(id);
+        self.promote_if_caught_up(now, id);
         let mut out = std::mem::take(&mut self.group_output);
         // Every pass may make another necessary: an entry that is applied frees budget for proposals.
         for pass in 0.. {

@@ -48,6 +48,7 @@ impl Broker {
                         self.schedule.mark(group);
                     }
                 }
+                LogEvent::Verified(group) => self.schedule.mark(group),
                 LogEvent::EntryDamaged(read) => self.entry_damaged(&read),
                 LogEvent::EntryReadForPeer(read, asked, payload) => self.repair_read_ended(&read, &asked, payload),
                 LogEvent::TransferRead(pending, result) => self.transfer_read_ended(&pending, result),

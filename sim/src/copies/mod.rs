@@ -8,8 +8,8 @@
 //! crash had torn it. In runs over budget it is dealt all the same, and the groups that it breaks are *forfeited*, with
 //! the reason: these and no others may stop, and none may answer wrongly.
 //!
-//! While replicas move, only the copies of voters that the target names count for rule (1). Each damaged copy of a learner
-//! counts against one of them, because the move may put that learner in the place of an intact voter.
+//! While replicas move, only the copies of voters that the target names count for rule (1). A move verifies segments before it
+//! drops a voter, but not the WAL. So each damaged entry of a learner counts against one intact copy.
 //!
 //! Invariant: what is intact is read off the platters whenever it is asked for, never remembered, so that repair counts
 //! as soon as it is durable. Does not damage anything.
@@ -470,15 +470,8 @@ impl<'a> Platters<'a> {
 }
 
 impl Piece {
-    fn overlaps(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Entry(one), Self::Entry(other)) => (one.group, one.index) == (other.group, other.index),
-            (Self::Segment { file, offset, bytes, .. }, Self::Segment { file: of, offset: at, bytes: more, .. }) => {
-                file == of && *offset < at + more.len() as u64 && *at < offset + bytes.len() as u64
-            }
-            (Self::Compacted { group, .. }, Self::Compacted { group: of, .. }) => group == of,
-            _ => false,
-        }
+    fn is_same_entry(&self, other: &Self) -> bool {
+        matches!((self, other), (Self::Entry(one), Self::Entry(other)) if (one.group, one.index) == (other.group, other.index))
     }
 
     fn group(&self) -> GroupId {
@@ -576,12 +569,12 @@ impl Copies {
         self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(group, node)))
     }
 
-    /// The intact copies that stay, without that of `lost`. A move may replace an intact voter by a learner whose copy was
+    /// The intact copies that stay, without that of `lost`. A move may replace an intact voter by a learner whose entry was
     /// damaged after it had arrived, so each such copy costs one.
     fn copies_left(&self, platters: &Platters<'_>, lost: usize, piece: &Piece) -> usize {
         let group = piece.group();
         let is_damaged = |node: usize| {
-            let mut damage = self.pieces.iter().filter(|(hurt, hit)| *hurt == node && hit.overlaps(piece));
+            let mut damage = self.pieces.iter().filter(|(hurt, hit)| *hurt == node && hit.is_same_entry(piece));
             damage.any(|(_, hit)| !platters.holds(node, hit))
         };
         let others = (0..platters.disks.len()).filter(|node| *node != lost && !self.spent.contains(node));
@@ -606,7 +599,7 @@ impl Copies {
     /// Pieces of which no other node is sure to keep an intact copy.
     fn missing(&self, platters: &Platters<'_>, node: usize, pieces: &[Piece]) -> Option<Excess> {
         let is_missing = |piece: &&Piece| {
-            let needed = if self.is_keeper(node, piece.group()) { 1 } else { 2 };
+            let needed = if self.is_keeper(node, piece.group()) || !matches!(piece, Piece::Entry(_)) { 1 } else { 2 };
             self.copies_left(platters, node, piece) < needed && !platters.is_outvoted(node, piece)
         };
         let missing: Vec<&Piece> = pieces.iter().filter(is_missing).collect();

@@ -63,6 +63,13 @@ pub struct Scrubbed {
     pub digest: Option<SegmentDigest>,
 }
 
+impl ScrubCursor {
+    /// Whether the walk has finished all segments with records before this offset.
+    pub fn has_passed(&self, offset: Offset) -> bool {
+        self.base.is_some_and(|base| base >= offset)
+    }
+}
+
 impl ScrubPlan {
     pub fn action(&self) -> DiskAction {
         match self {

@@ -20,6 +20,7 @@ mod retention;
 mod scrub;
 mod segment_repair;
 mod small_segments;
+mod verification;
 mod write_behind;
 mod writer;
 
@@ -86,6 +87,7 @@ pub(super) struct PartitionLogs {
     compacted_copies: CompactedCopies,
     scrub: Scrub,
     segment_repairs: SegmentRepairs,
+    verifications: verification::Verifications,
     removals: Removals,
     events: Vec<LogEvent>,
 }
@@ -114,6 +116,8 @@ pub(super) enum LogEvent {
     /// The payloads of Raft entries from this index on; `None` for damaged ones.
     EntriesRead(GroupId, LogIndex, Vec<Option<Payload>>),
     EntryDamaged(EntryRead),
+    /// A replica of a group that this node leads is intact.
+    Verified(GroupId),
     EntryReadForPeer(EntryRead, Box<AskedFor>, Option<Payload>),
     TransferRead(Box<PendingResponse>, Result<Vec<Bytes>, Option<ReadError>>),
     /// It is time to check the cache of Raft entries, and to free at least so many bytes of it.
@@ -126,6 +130,7 @@ pub(super) enum LogEvent {
 /// For metrics and checks.
 pub(super) struct LogCounts {
     pub(super) open_reads: usize,
+    pub(super) verified_bytes: u64,
     pub(super) compactions: u64,
     pub(super) repairs: RepairCounts,
     pub(super) scrub: ScrubCounts,
@@ -157,6 +162,7 @@ impl PartitionLogs {
             compacted_copies: CompactedCopies::default(),
             scrub: Scrub::new(now, config, random),
             segment_repairs: SegmentRepairs::new(damaged),
+            verifications: verification::Verifications::default(),
             removals: Removals::new(removed),
             events: Vec::new(),
         }
@@ -180,8 +186,13 @@ impl PartitionLogs {
     }
 
     /// The control messages that [`PartitionLogs::receive`] takes.
-    pub(super) const MESSAGES: [ControlKind; 4] =
-        [segment_repair::REQUEST, segment_repair::RESPONSE, compacted_copies::REQUEST, compacted_copies::RESPONSE];
+    pub(super) const MESSAGES: [ControlKind; 5] = [
+        segment_repair::REQUEST,
+        segment_repair::RESPONSE,
+        compacted_copies::REQUEST,
+        compacted_copies::RESPONSE,
+        verification::MESSAGE,
+    ];
 
     pub(super) fn receive(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, kind: ControlKind, bytes: &Bytes) {
         match kind {
@@ -189,6 +200,7 @@ impl PartitionLogs {
             segment_repair::RESPONSE => self.heard_segment_answer(host, now, from, bytes),
             compacted_copies::REQUEST => self.heard_compacted_question(host, now, from, bytes),
             compacted_copies::RESPONSE => self.heard_compacted_answer(host, now, from, bytes),
+            verification::MESSAGE => self.receive_verification(host, now, from, bytes),
             _ => unreachable!("the caller checked the kind"),
         }
     }
@@ -196,6 +208,7 @@ impl PartitionLogs {
     /// Continues repairs, scrubbing and compaction.
     pub(super) fn poll(&mut self, host: &mut Host<'_>, now: Now) {
         self.advance_segment_repairs(host, now);
+        self.advance_verifications(host, now);
         self.advance_scrub(host, now);
         self.advance_compactions(host, now);
         self.advance_compacted_copies(host, now);
@@ -205,6 +218,7 @@ impl PartitionLogs {
         let deadlines = [
             self.write_deadline(),
             self.segment_repairs.next_deadline(),
+            self.verifications.next_deadline(),
             self.scrub.next_deadline(),
             self.retention.next_deadline(),
             self.compactions.next_deadline(),
@@ -266,6 +280,7 @@ impl PartitionLogs {
     pub(super) fn forget(&mut self, group: GroupId) {
         self.writer.scheduler.touch(group);
         self.segment_repairs.forget(group);
+        self.verifications.forget(group);
         self.compactions.forget(group);
         self.compacted_copies.forget(group);
     }
@@ -324,6 +339,7 @@ impl PartitionLogs {
     pub(super) fn counts(&self) -> LogCounts {
         LogCounts {
             open_reads: self.reads.len(),
+            verified_bytes: self.verifications.bytes(),
             compactions: self.compactions.done + self.compacted_copies.done,
             repairs: self.segment_repairs.counts,
             scrub: self.scrub.counts,

@@ -145,6 +145,11 @@ pub(super) enum Purpose {
         group: GroupId,
         plan: ScrubPlan,
     },
+    /// Of a replica that a move relies on.
+    Verify {
+        group: GroupId,
+        plan: ScrubPlan,
+    },
     /// Bytes for another replica's repair.
     Serve {
         plan: ServePlan,
@@ -176,6 +181,7 @@ impl Reads {
             | Purpose::Compact { .. }
             | Purpose::Part { .. }
             | Purpose::Scrub { .. }
+            | Purpose::Verify { .. }
             | Purpose::Serve { .. } => None,
         })
     }
@@ -502,6 +508,7 @@ impl PartitionLogs {
                     self.removals.read_ended(group, |removal| removal.scrub_ended(plan));
                 }
             }
+            Purpose::Verify { group, plan } => self.finish_verification_read(host, now.monotonic, group, plan, result),
             Purpose::Serve { plan, node, question } => {
                 match host.replicas.get_mut(&question.group).and_then(|replica| replica.partition_mut()) {
                     Some(partition) => {
