@@ -3,7 +3,7 @@
 use std::{rc::Rc, sync::Arc};
 
 use kauri_core::{
-    broker::{self, GroupInspection, Inspection, PlacementCounts},
+    broker::{self, GroupInspection, Inspection, PlacementCounts, health::NotReady},
     config::NodeConfig,
     ids::GroupId,
     io::{Effects, Input, Urgency},
@@ -100,6 +100,10 @@ impl Core for Shard {
             (0..).zip(groups).map(move |(index, group)| (name.clone(), index, group))
         };
         image.topics().flat_map(of_topic).collect()
+    }
+
+    fn readiness(&self) -> Result<(), NotReady> {
+        Self::readiness(self)
     }
 
     fn image(&self) -> Option<&MetadataImage> {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
-    broker::{AwaitedMarker, Inspection, PlacementCounts},
+    broker::{AwaitedMarker, Inspection, PlacementCounts, health::NotReady},
     config::NodeConfig,
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
     io::{Effects, Input, Urgency},
@@ -30,7 +30,11 @@ pub trait Core: Sized {
     fn partitions(&self) -> Vec<(String, i32, GroupId)>;
     /// The replicas of the node, and who belongs to their groups as far as they know.
     fn members(&self) -> Vec<Members>;
-    /// The metadata that the node has applied. This and the next two are for elastic plans only.
+    /// What the node responds to a readiness probe.
+    fn readiness(&self) -> Result<(), NotReady> {
+        Ok(())
+    }
+    /// The metadata that the node has applied.
     fn image(&self) -> Option<&MetadataImage> {
         None
     }

@@ -98,7 +98,9 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     world.run_until(chaos_ends)?;
     let mut until = chaos_ends;
     let is_quiet = |world: &World<C>| {
-        world.have_clients_healed() && (plan.budget.over || world.is_refilled().is_ok()) && world.is_at_rest().is_ok()
+        world.have_clients_healed()
+            && (plan.budget.over || world.is_refilled().is_ok() && world.are_all_ready().is_ok())
+            && world.is_at_rest().is_ok()
     };
     // The last move may begin at the end of the time to heal.
     let rest = if plan.elastic.is_some() && plan.heal > Span::ZERO { elastic::REST } else { Span::ZERO };
@@ -136,6 +138,9 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     check::progress_after_heal::check(&world.clients_wait_for())?;
     world.is_at_rest()?;
     world.is_refilled()?;
+    if plan.heal > Span::ZERO {
+        world.are_all_ready()?;
+    }
     if plan.is_full() {
         check::floor::check(world.now().since(Instant::default()), world.history().written())?;
     }

@@ -31,6 +31,7 @@ pub mod one_owner;
 pub mod order;
 pub mod placement_converges;
 pub mod progress_after_heal;
+mod readiness;
 pub mod real_time_order;
 pub mod recovered_keeps_best_copy;
 pub mod refilled;

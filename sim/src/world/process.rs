@@ -178,6 +178,7 @@ impl<C: Core> World<C> {
             self.nodes[index].viewed_at = now;
             let deep = now.0 / DEEP_LOOK.0 != (now.0 - since.0) / DEEP_LOOK.0;
             self.look(index, if deep { Depth::Deep } else { Depth::Shallow })?;
+            self.look_at_rollout(index).map_err(|failure| failure.at(now))?;
         }
         Ok(())
     }

@@ -37,6 +37,8 @@ pub struct Inside {
     pub acknowledged_is_intact: AcknowledgedIsIntact,
     pub markers_are_written: MarkersAreWritten,
     pub rests_when_idle: RestsWhenIdle,
+    /// The node that a rollout would wait for.
+    pub last_started: Option<usize>,
 }
 
 impl Inside {
@@ -51,11 +53,13 @@ impl Inside {
             acknowledged_is_intact: AcknowledgedIsIntact::new(nodes),
             markers_are_written: MarkersAreWritten::new(nodes),
             rests_when_idle: RestsWhenIdle::new(nodes),
+            last_started: None,
         }
     }
 
     /// The process of a node starts: it may be behind what its predecessor had applied.
     pub fn node_started(&mut self, node: usize) {
+        self.last_started = Some(node);
         self.positions_monotonic.node_started(node);
         self.acknowledged_is_intact.node_started(node);
     }

@@ -1,0 +1,71 @@
+//! A rollout can rely on the readiness of nodes.
+//!
+//! - `ready_keeps_majority`: at the first moment after a start at which all members are ready, every group has all its
+//!   voters, and they run. So the rollout can stop or wipe any node.
+//! - `ready_after_heal`: all members become ready after the chaos, however many of them were stopped at once.
+
+use kauri_core::{
+    broker::Inspection,
+    ids::{GroupId, ReplicaId},
+    metadata::MetadataImage,
+};
+
+use crate::{core::Core, failure::Failure, node::node_id, world::World};
+
+impl<C: Core> World<C> {
+    fn newest_image(&self) -> Option<&MetadataImage> {
+        let images = self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.image());
+        images.max_by_key(|image| image.version())
+    }
+
+    /// Probes the members of the cluster.
+    pub(crate) fn are_all_ready(&self) -> Result<(), Failure> {
+        let Some(image) = self.newest_image() else { return Ok(()) };
+        let members = || self.nodes.iter().filter(|node| image.node(node_id(node.index)).is_some());
+        let down = members().find(|node| node.process.is_none()).map(|node| (node.index, "it is down".to_owned()));
+        let probe = || {
+            members().find_map(|node| Some((node.index, node.process.as_ref()?.core.readiness().err()?.to_string())))
+        };
+        match down.or_else(probe) {
+            None => Ok(()),
+            Some((node, why)) => Err(Failure::new("ready_after_heal", format!("node {node} is not ready: {why}"))),
+        }
+    }
+
+    /// To be called with each look into a node. Only the node that has started last causes probes.
+    pub(crate) fn look_at_rollout(&mut self, node: usize) -> Result<(), Failure> {
+        if self.inside.last_started != Some(node) || self.is_over_budget() {
+            return Ok(());
+        }
+        let is_ready = self.nodes[node].process.as_ref().is_some_and(|process| process.core.readiness().is_ok());
+        if !is_ready || self.are_all_ready().is_err() {
+            return Ok(());
+        }
+        self.inside.last_started = None;
+        let nodes: Vec<Inspection> =
+            self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.placement()).collect();
+        let Some(image) = self.newest_image() else { return Ok(()) };
+        let mut groups = image.partitions().map(|partition| partition.group).chain([GroupId::METADATA]);
+        groups.try_for_each(|group| has_all_voters(image, &nodes, group))
+    }
+}
+
+fn has_all_voters(image: &MetadataImage, nodes: &[Inspection], group: GroupId) -> Result<(), Failure> {
+    let replicas = || nodes.iter().flat_map(|node| &node.groups).filter(|replica| replica.group == group);
+    let newest = replicas().max_by_key(|replica| replica.applied).and_then(|replica| replica.membership.as_ref());
+    let Some(membership) = newest else { return Ok(()) };
+    let partition = image.partition_of_group(group);
+    // The node of a new partition may not have heard of it yet.
+    let is_coming = |voter: ReplicaId| {
+        let named = partition.and_then(|partition| partition.created_with().iter().find(|it| it.id == voter));
+        named.is_some_and(|named| nodes.iter().any(|node| node.directory == named.directory))
+    };
+    let runs = |voter: ReplicaId| replicas().any(|replica| replica.replica == voter) || is_coming(voter);
+    let factor = partition.filter(|partition| partition.moving.is_none()).map_or(1, |it| it.replicas.len());
+    let missing: Vec<_> = membership.voters.union(&membership.voters_outgoing).filter(|voter| !runs(**voter)).collect();
+    if missing.is_empty() && membership.voters.len() >= factor {
+        return Ok(());
+    }
+    let explanation = format!("all nodes are ready, but group {group} has {membership:?}, and {missing:?} do not run");
+    Err(Failure::new("ready_keeps_majority", explanation))
+}
