@@ -3,6 +3,7 @@
 #   kubectl apply -f deploy/kubernetes/kauri.yaml
 #   kubectl exec kauri-0 -- kauri user add bob
 # Clients in the cluster connect to kauri-0.kauri:9092,kauri-1.kauri:9092,kauri-2.kauri:9092.
+# Begin an update only while all pods are ready: a StatefulSet does not consult the PodDisruptionBudget.
 # To grow: set KAURI_JOIN below once the cluster has formed, and raise `replicas`. To shrink: run `kauri node remove` for the
 # highest ids, and lower `replicas` when it has finished. See docs/elasticity.md.
 apiVersion: v1
@@ -56,7 +57,9 @@ metadata:
 spec:
   serviceName: kauri
   replicas: 3
+  # One pod alone never gets ready, so all must start at once. Updates still go pod by pod.
   podManagementPolicy: Parallel
+  minReadySeconds: 10
   selector:
     matchLabels: {app: kauri}
   template:
@@ -104,14 +107,18 @@ spec:
           startupProbe:
             # A start reads the write-ahead log.
             httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:
             httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
             periodSeconds: 10
             failureThreshold: 6
           readinessProbe:
+            # Fails until the replicas are in sync, which can take hours on an empty volume. Never use it for liveness.
             httpGet: {path: /readyz, port: metrics}
+            timeoutSeconds: 5
             periodSeconds: 2
           resources:
             requests: {cpu: "1", memory: 2Gi}
