@@ -18,6 +18,7 @@ mod elastic;
 mod first_records;
 mod follower_fetch;
 mod groups;
+mod health;
 mod hibernation;
 mod hostile;
 mod liveness;

@@ -118,6 +118,31 @@ fn verify(world: &World, node: NodeId) {
 }
 
 #[test]
+fn a_move_does_not_drop_the_last_intact_copy() {
+    for target in [&[1, 2][..], &[1, 2, 4]] {
+        let mut world = written(|config| {
+            unwatched(config);
+            config.balance = kauri_core::config::BalanceMode::Off;
+        });
+        world.join(NodeId(4));
+        world.run_until_formed();
+        if target.contains(&4) {
+            world.move_to(target);
+            world.catch("the learner has the batch", |world| {
+                logs(world, NodeId(4)).get(1).is_some_and(|it| it.1 > 1000)
+            });
+        }
+        target.iter().for_each(|node| world.flip(NodeId(*node), 1, 1000));
+        if !target.contains(&4) {
+            world.move_to(target);
+        }
+        world.run_until_on(target);
+        target.iter().for_each(|node| verify(&world, NodeId(*node)));
+        assert_eq!(world.read_patiently(), 0);
+    }
+}
+
+#[test]
 fn a_reader_waits_until_what_it_reads_is_repaired() {
     let mut world = written(unwatched);
     let leader = world.run_until_led(GROUP);

@@ -1,4 +1,4 @@
-//! What `kauri doctor` says of a cluster that is well, lacks a node, and lacks a majority.
+//! What `kauri doctor` says of a cluster that is well, lacks a node, lacks a majority, and has lost it for good.
 
 use std::{
     process::{Command, Output},
@@ -35,6 +35,14 @@ pub(super) fn run(_: Extent) {
     cluster.nodes.iter_mut().for_each(crate::cluster::Node::start);
     cluster.wait_until_ready();
     said(&cluster, 0, "3 partitions on 3 nodes can be written");
+
+    cluster.nodes[1..].iter_mut().for_each(crate::cluster::Node::kill);
+    for node in &mut cluster.nodes[1..] {
+        std::fs::remove_dir_all(&node.data_directory).expect("the node has a directory");
+        node.start();
+    }
+    let text = said(&cluster, 1, "majority-lost: orders-0, orders-1, orders-2");
+    assert!(text.contains("run `kauri recover`"), "{text}");
 }
 
 /// Waits until it says this: nodes are found to be down after a moment. Then its exit code must be right.
