@@ -63,6 +63,10 @@ impl Doctor {
         let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
         let mut seen = self.look(&admin, &nodes).await?;
         let until = Instant::now() + ELECTION;
+        if seen.nodes.values().any(|node| matches!(node, NodeSeen::OutOfReach { .. })) {
+            // The others responded before that timeout, and may not have noticed the failure yet.
+            seen = self.look(&admin, &nodes).await?.after(&seen);
+        }
         while seen.findings().iter().any(|finding| finding.cause.stops()) && Instant::now() < until {
             sleep(LOOK_PAUSE).await;
             seen = self.look(&admin, &nodes).await?.after(&seen);

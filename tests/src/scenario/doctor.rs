@@ -19,6 +19,11 @@ pub(super) fn run(_: Extent) {
     Client::new(&cluster.bootstrap(), PATIENCE).create_topic("orders", 3, 3);
     said(&cluster, 0, "3 partitions on 3 nodes can be written");
 
+    cluster.nodes[1..].iter().for_each(crate::cluster::Node::pause);
+    assert_eq!(examine(&cluster).status.code(), Some(1), "a leader has not noticed yet that its followers hang");
+    cluster.nodes[1..].iter().for_each(crate::cluster::Node::resume);
+    said(&cluster, 0, "3 partitions on 3 nodes can be written");
+
     cluster.nodes[0].kill();
     let text = said(&cluster, 0, "not-in-sync: orders-0, orders-1, orders-2");
     assert!(text.contains("the replicas on the nodes 1 are down or behind"), "{text}");
