@@ -293,6 +293,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         racks: _,
     } = plan.configuration;
     let mut configuration = NodeConfig::new(node_id(index), peers, advertised, 0);
+    configuration.newest_level = kauri_core::ids::FeatureLevel::ARTIFICIAL;
     configuration.rack = plan.configuration.rack_of(index);
     configuration.auto_create_topics = false;
     configuration.security = security.then(security::configuration);

@@ -1,6 +1,7 @@
 //! Two builds in one cluster: which one each machine runs, and what must hold while the feature level rises.
 //!
-//! The old build is this one with `newest_level` at the first level. The properties:
+//! The old build is this one with `newest_level` at the first level, and the new build knows the artificial level.
+//! The properties:
 //!
 //! - `level_known_by_all`: every member's last registration knows the cluster's feature level.
 //! - `level_saved_first`: the identity file names a level before the node writes its WAL at that level.
@@ -69,7 +70,7 @@ impl<C: Core> World<C> {
             _ => None,
         });
         let last = installs.filter(|(at, _)| *at <= now && Some(*at) > machine.refused_at).last();
-        let level = if last.is_some_and(|(_, is_old)| is_old) { FeatureLevel::FIRST } else { FeatureLevel::NEWEST };
+        let level = if last.is_some_and(|(_, is_old)| is_old) { FeatureLevel::FIRST } else { FeatureLevel::ARTIFICIAL };
         let before = std::mem::replace(&mut self.nodes[index].configuration.newest_level, level);
         self.bites.add_if(before != level, Bite::BuildChanged);
         (machine.level, machine.saved_level) = Default::default();

@@ -71,20 +71,15 @@ pub struct FeatureLevel(pub u8);
 impl FeatureLevel {
     /// The level of a group before its first command.
     pub const FIRST: Self = Self(1);
-    /// A node can name the node that replaces it.
-    pub const SUCCESSORS: Self = Self(2);
-    /// Topics, consumer groups and transactional ids name the user who created them.
-    pub const OWNERS: Self = Self(3);
-    /// Nodes report their traffic, and partitions move for it.
-    pub const TRAFFIC: Self = Self(4);
-    /// A maintenance keeps a cordon or a removal, and a partition regains the replicas that a removal took.
-    pub const INTENTS: Self = Self(5);
-    /// The highest level that this build reads and writes.
-    pub const NEWEST: Self = Self::INTENTS;
+    /// The highest level that a node offers by default. Only a release adds a level.
+    pub const NEWEST: Self = Self::FIRST;
+    /// Stands for the level of the next release in tests of upgrades. It has the formats of [`Self::NEWEST`], and a node
+    /// offers it only if its configuration says so.
+    pub const ARTIFICIAL: Self = Self(Self::NEWEST.0 + 1);
 
     /// The level with this number, if this build supports it.
     pub fn supported(number: u8) -> Option<Self> {
-        (Self::FIRST.0..=Self::NEWEST.0).contains(&number).then_some(Self(number))
+        (Self::FIRST.0..=Self::ARTIFICIAL.0).contains(&number).then_some(Self(number))
     }
 }
 
@@ -111,15 +106,13 @@ impl UserId {
         Self(codec::hash(name.as_bytes()))
     }
 
-    /// Writes an owner in an image. Levels before [`FeatureLevel::OWNERS`] have none.
-    pub fn encode_owner(owner: Option<Self>, level: FeatureLevel, out: &mut Vec<u8>) {
-        if level >= FeatureLevel::OWNERS {
-            out.put_option(owner, |owner, out| out.put_u64(owner.0));
-        }
+    /// Writes the owner of a resource, or the sender of a command.
+    pub fn encode_owner(owner: Option<Self>, out: &mut Vec<u8>) {
+        out.put_option(owner, |owner, out| out.put_u64(owner.0));
     }
 
-    pub fn decode_owner(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Option<Self>, CodecError> {
-        if level >= FeatureLevel::OWNERS { from.option(|from| from.u64().map(Self)) } else { Ok(None) }
+    pub fn decode_owner(from: &mut Decoder<'_>) -> Result<Option<Self>, CodecError> {
+        from.option(|from| from.u64().map(Self))
     }
 }
 

@@ -163,7 +163,7 @@ pub trait StateMachine: Default {
 
     fn restore_image(image: &[u8]) -> Result<Self, ImageError> {
         let mut from = Decoder::new(image);
-        let level = from.version("an image", FeatureLevel::NEWEST.0).map(FeatureLevel);
+        let level = from.version("an image", FeatureLevel::ARTIFICIAL.0).map(FeatureLevel);
         let state = level.and_then(|level| Self::decode(&mut from, level));
         state.and_then(|state| from.finish().map(|()| state)).map_err(|error| match error {
             CodecError::Version { found, .. } => ImageError::Version(found.into()),
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_newer_level_is_named_whatever_follows() {
-        let newer = FeatureLevel::NEWEST.0 + 1;
+        let newer = FeatureLevel::ARTIFICIAL.0 + 1;
         assert_eq!(CommandHeader::decode(&[newer, 0]), Err(HeaderError::Level(newer)));
     }
 

@@ -226,7 +226,7 @@ fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<M
         TOPIC => {
             let topic = broker.image().topic_by_name(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
             changes.retain(|change| !is_deletion(change) || topic_config::find(&change.name).is_some());
-            let command = AlterTopicConfigs { topic: topic.id, replaces, changes, user: broker.owner(&context.client) };
+            let command = AlterTopicConfigs { topic: topic.id, replaces, changes, user: context.client.owner() };
             command.outcome(&topic.configs)?;
             Ok(MetadataCommand::AlterTopicConfigs(command))
         }

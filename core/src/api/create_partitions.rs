@@ -149,7 +149,7 @@ fn plan(
         let nodes = |ids: Vec<i32>| ids.into_iter().map(NodeId).collect();
         assignments.into_iter().map(|assignment| nodes(assignment.broker_ids)).collect()
     });
-    broker.plan_partitions(placer, &topic, asked.count, nodes, broker.owner(&context.client))
+    broker.plan_partitions(placer, &topic, asked.count, nodes, context.client.owner())
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {

@@ -133,8 +133,7 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                     }
                 }
                 let placer = placer.get_or_insert_with(|| Placer::new(broker.image()));
-                let command =
-                    broker.plan_topic(placer, &topic.name, &demand, configs, broker.owner(&context.client))?;
+                let command = broker.plan_topic(placer, &topic.name, &demand, configs, context.client.owner())?;
                 let checked = broker.check_topic(&command);
                 // A user beyond its share costs the controller nothing. After a deletion on another node it may have to ask again.
                 if request.validate_only

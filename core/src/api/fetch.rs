@@ -307,7 +307,7 @@ impl Pending {
         self.routes.clear();
         self.aborted = AbortedTransactions::default();
         self.held_bytes = 0;
-        let (user, mut last_topic) = (broker.owner(&context.client), None);
+        let (user, mut last_topic) = (context.client.owner(), None);
         for (part, target) in self.targets.iter_mut().enumerate() {
             // In every evaluation, so that a revocation holds for a fetch that waits.
             let authorized = match &last_topic {
@@ -477,8 +477,7 @@ impl Pending {
             }
             if answer.error_code == ErrorCode::NotLeaderOrFollower
                 && let (Some(rack), Ok(group)) = (&self.rack, target.group(broker.image()))
-                && let Some(leader) =
-                    broker.send_back(now, position(broker.owner(&context.client), group, &target), rack)
+                && let Some(leader) = broker.send_back(now, position(context.client.owner(), group, &target), rack)
             {
                 answer.preferred_read_replica = leader.0;
             }

@@ -68,7 +68,7 @@ pub(super) fn submit(
     action: Action,
     part: u32,
 ) {
-    let command = GroupCommand { group: group.clone(), user: broker.owner(&context.client), action };
+    let command = GroupCommand { group: group.clone(), user: context.client.owner(), action };
     broker.submit::<GroupsState>(partition, &command, Waiter { request: context.id, part });
 }
 
@@ -80,7 +80,7 @@ pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName)
 /// Whether the groups of a partition, or those of this one's owner, are so large that it gets no new members and offsets.
 pub(super) fn is_full(broker: &Broker, context: &RequestContext, partition: GroupId, group: &GroupName) -> bool {
     let groups = broker.coordinator::<GroupsState>(partition);
-    groups.is_some_and(|groups| groups.is_full(group, broker.owner(&context.client)))
+    groups.is_some_and(|groups| groups.is_full(group, context.client.owner()))
 }
 
 pub(super) fn timers(broker: &mut Broker, partition: GroupId) -> Option<&mut Timers> {

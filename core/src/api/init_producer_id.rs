@@ -108,7 +108,7 @@ pub(super) fn start(
             let epoch = if rare!(FewEpochsLeft) { LAST_EPOCH.0 - 3 } else { 0 };
             match spare.map(|spare| ProducerIdentity::new(spare.0, epoch)) {
                 Ok(spare) => {
-                    let user = broker.owner(&context.client);
+                    let user = context.client.owner();
                     submit(broker, now, context, (id, Action::Init { expected, timeout_ms, spare, user }))
                 }
                 Err(error) => finish(context, Err(error)),

@@ -90,7 +90,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
             let placer = placer.as_mut().expect("there is one if a topic is missing");
             let partitions = broker.config.default_partitions.unsigned_abs() as usize;
             if charge_mutations(broker, now, context, partitions, &mut 0).is_ok()
-                && broker.create_default_topic(now, placer, name, broker.owner(&context.client), waiter).is_ok()
+                && broker.create_default_topic(now, placer, name, context.client.owner(), waiter).is_ok()
             {
                 open.insert(part);
             }

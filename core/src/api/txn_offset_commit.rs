@@ -91,7 +91,7 @@ fn commit(
         now,
         id,
         (partition, producer),
-        (broker.owner(&context.client), group, commit),
+        (context.client.owner(), group, commit),
         Waiter { request: context.id, part: 0 },
     );
     Ok(())

@@ -7,13 +7,7 @@
 use slog::info;
 
 use super::Broker;
-use crate::{
-    ids::{FeatureLevel, UserId},
-    io::Exit,
-    metadata::Refusal,
-    security::ADMIN,
-    session::Client,
-};
+use crate::{ids::FeatureLevel, io::Exit, metadata::Refusal};
 
 impl Broker {
     /// The cluster has finalized this level, as the metadata or a frame shows. False if this node has to end for that.
@@ -31,12 +25,6 @@ impl Broker {
             self.peers.raise_level(level);
         }
         true
-    }
-
-    /// The user as commands and messages name it: nobody while the cluster may have nodes that cannot read that.
-    /// Nor the administrator, who may exceed what users share.
-    pub(crate) fn owner(&self, client: &Client) -> Option<UserId> {
-        client.user_id().filter(|_| self.image.level() >= FeatureLevel::OWNERS && client.user() != ADMIN)
     }
 
     pub(super) fn entry_level(&self) -> FeatureLevel {

@@ -223,7 +223,7 @@ mod tests {
             (MachineKind::PARTITION, partition.kind(), partition.into_data()),
         ];
         commands.extend(REGISTRY.iter().map(|known| (known.kind, ENTRY_KIND, Batch::default().encode())));
-        let newer = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
+        let newer = FeatureLevel(FeatureLevel::ARTIFICIAL.0 + 1);
         for (machine, kind, data) in commands {
             let mut state = State::restore(machine, &State::empty(machine).unwrap().image()).unwrap();
             assert_eq!(state.level(), FeatureLevel::FIRST);

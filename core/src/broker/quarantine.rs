@@ -428,7 +428,7 @@ impl Broker {
     pub fn propose_newer(&mut self, id: GroupId) {
         use crate::{command::CommandHeader, ids::FeatureLevel};
         let group = &mut self.replicas.get_mut(&id).expect("the group is on this node").group;
-        let (level, origin) = (FeatureLevel(FeatureLevel::NEWEST.0 + 1), group.replica());
+        let (level, origin) = (FeatureLevel(FeatureLevel::ARTIFICIAL.0 + 1), group.replica());
         let header = CommandHeader { kind: 200, level, origin, ..CommandHeader::default() };
         group.propose(vec![(header.encode(), Bytes::from_static(b"newer"))]).expect("this replica leads");
         self.schedule.mark(id);

@@ -12,7 +12,7 @@ use slog::warn;
 use super::Broker;
 use crate::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, GroupId, NodeId},
+    ids::{GroupId, NodeId},
     metadata::{Node, balancer::Traffic},
     replication::peer::ControlKind,
     time::{Monotonic, Now},
@@ -120,7 +120,7 @@ impl Broker {
     /// Called periodically.
     pub(super) fn measure_traffic(&mut self, now: Now) {
         // An older build knows neither the report nor the moves that follow from it.
-        let controller = self.metadata_leader().filter(|_| self.image.level() >= FeatureLevel::TRAFFIC);
+        let controller = self.metadata_leader();
         let meter = &mut self.traffic_meter;
         if controller == Some(self.config.node) {
             meter.window.advance(now.monotonic, self.config.traffic_window);

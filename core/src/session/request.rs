@@ -8,7 +8,7 @@ use kauri_protocol::{api::ApiKey, wire::Reader};
 use super::Login;
 use crate::{
     ids::{RequestId, UserId},
-    security::ANONYMOUS,
+    security::{ADMIN, ANONYMOUS},
     time::Monotonic,
 };
 
@@ -57,6 +57,11 @@ impl Client {
     /// `None` without a login.
     pub fn user_id(&self) -> Option<UserId> {
         self.login.session.as_ref().map(|session| UserId::of(&session.user))
+    }
+
+    /// The user whose share a request takes. `None` without a login, and for the administrator, who may exceed the shares.
+    pub fn owner(&self) -> Option<UserId> {
+        self.user_id().filter(|_| self.user() != ADMIN)
     }
 }
 

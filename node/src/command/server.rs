@@ -87,7 +87,7 @@ pub(super) struct Server {
     /// No partition moves to relieve a node with less traffic [default: 10485760]
     #[arg(long, value_name = "BYTES")]
     traffic_floor_bytes_per_second: Option<String>,
-    /// Behave as a build that knows no higher feature level, to try an upgrade [default: the newest of this build]
+    /// The highest feature level to offer; 2 is artificial, to rehearse an upgrade on a test cluster [default: 1]
     #[arg(long, value_name = "LEVEL")]
     newest_feature_level: Option<String>,
     /// The most that this node fetches for all moves together [default: it adapts to the disk]

@@ -3,18 +3,18 @@
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        AlterNodesRequest, ApiVersionsRequest, UpdateFeaturesRequest,
+        ApiVersionsRequest, UpdateFeaturesRequest,
         update_features::{FeatureUpdateKey, KAURI_VERSION, TRANSACTION_VERSION},
     },
 };
 
-use super::{reassignments::nodes_request, world::World};
+use super::world::World;
 use kauri_core::{
     ids::{FeatureLevel, NodeId},
     io::Exit,
 };
 
-const NEW: i16 = FeatureLevel::NEWEST.0 as i16;
+const NEW: i16 = FeatureLevel::ARTIFICIAL.0 as i16;
 
 impl World {
     /// Three nodes of the old build, with a topic.
@@ -85,9 +85,6 @@ fn the_old_build_returns_until_the_level_is_finalized_and_then_changes_nothing()
     assert!(world.image().upgraded_at().is_some());
     assert_eq!(world.update_feature(KAURI_VERSION, NEW, true), ErrorCode::None);
     assert_eq!(world.level(), 1);
-    let replacement = AlterNodesRequest { successor_id: 4, ..nodes_request(&[3], "leaving") };
-    let connection = world.connect(NodeId(1));
-    assert_eq!(world.call(connection, &replacement, 1).error_code, ErrorCode::PolicyViolation);
 
     world.install(2, true);
     assert_eq!((world.finalize(), world.image().upgraded_at()), (ErrorCode::InvalidUpdateVersion, None));

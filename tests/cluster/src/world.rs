@@ -164,8 +164,8 @@ impl World {
         config.join = self.nodes.keys().filter(|_| joins).map(address).collect();
         config.preferred_leader_after = Duration::from_secs(2);
         config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
-        if self.nodes[&node].has_old_build {
-            config.newest_level = kauri_core::ids::FeatureLevel::FIRST;
+        if !self.nodes[&node].has_old_build {
+            config.newest_level = kauri_core::ids::FeatureLevel::ARTIFICIAL;
         }
         (self.change_config)(&mut config);
         config

@@ -73,7 +73,7 @@ fn spread_traffic() {
     println!("traffic of each node in KiB/s: {before:?} with even counts, {after:?} after balancing");
 }
 
-/// The old build is this one with `newest_feature_level = 1`; `tests/soak operations` uses a real one.
+/// The new build is this one with the artificial feature level 2.
 fn upgrade_and_replace() {
     let mut cluster = Cluster::start_with(3, "newest_feature_level = 1");
     kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
@@ -86,7 +86,6 @@ fn upgrade_and_replace() {
     };
     (1..=3).for_each(|id| install(&mut cluster, id, "2"));
     assert!(kauri(&cluster, "upgrade status", 0).contains("every node knows level 2"));
-    assert!(kauri(&cluster, "node replace 3 --with 4", 3).contains("kauri upgrade finalize"));
     install(&mut cluster, 2, "1");
     assert!(kauri(&cluster, "upgrade status", 0).contains("upgrade node 2"));
     assert!(kauri(&cluster, "upgrade finalize", 3).contains("node 2"));
@@ -103,7 +102,7 @@ fn upgrade_and_replace() {
     let replacement = spawn(&cluster, "node replace 2 --with 4");
     until("a successor", PATIENCE, || balance(&cluster).nodes[&2].successor);
     cluster.nodes.retain(|node| node.id != 2);
-    cluster.join_unchecked("");
+    cluster.join_unchecked("newest_feature_level = 2");
     finish(replacement, "node replace 2 --with 4", 0);
     assert!(balance(&cluster).nodes.keys().eq(&[1, 3, 4]));
     println!("a node that is down was replaced");

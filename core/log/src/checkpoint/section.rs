@@ -533,7 +533,7 @@ mod tests {
         }
         let longer = Bytes::from([&bytes[..], &[0]].concat());
         assert_eq!(GroupSection::decode(&longer), Err(SectionError::Trailing));
-        let level = FeatureLevel::NEWEST.0 + 1;
+        let level = FeatureLevel::ARTIFICIAL.0 + 1;
         let newer = Bytes::from([&[level], &bytes[1..]].concat());
         assert_eq!(GroupSection::decode(&newer), Err(SectionError::Version(level)));
     }

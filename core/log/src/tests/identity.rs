@@ -25,7 +25,8 @@ struct Start {
 
 impl Start {
     fn new(node: NodeId, number: u64, operations_left: u64) -> Self {
-        let keeper = IdentityKeeper::start(node, FeatureLevel::NEWEST, &mut Stream::new(1, node, "identity", number));
+        let keeper =
+            IdentityKeeper::start(node, FeatureLevel::ARTIFICIAL, &mut Stream::new(1, node, "identity", number));
         Self { keeper, ids: OperationIds::default(), operations_left }
     }
 
@@ -218,6 +219,6 @@ fn the_format_is_what_it_was() {
     assert_eq!(identity.encode(), file, "the format of version 7 never changes");
     assert_eq!(Identity::decode(&file.into()).unwrap(), identity);
 
-    let newer = Identity { level: FeatureLevel(FeatureLevel::NEWEST.0 + 1), ..identity };
+    let newer = Identity { level: FeatureLevel(FeatureLevel::ARTIFICIAL.0 + 1), ..identity };
     assert!(matches!(Identity::decode(&newer.encode()), Err(Exit::Refused(why)) if why.contains("a newer build")));
 }

@@ -30,9 +30,9 @@ pub struct Node {
     /// Whether the metadata group believes that the node runs.
     pub up: bool,
     pub intent: NodeIntent,
-    /// It is cordoned or leaving, and in maintenance as well. From [`FeatureLevel::INTENTS`] on.
+    /// It is cordoned or leaving, and in maintenance as well.
     pub is_also_in_maintenance: bool,
-    /// The node that gets its replicas when it leaves; perhaps no member yet. From [`FeatureLevel::SUCCESSORS`] on.
+    /// The node that gets its replicas when it leaves; perhaps no member yet.
     pub successor: Option<NodeId>,
 }
 
@@ -164,10 +164,10 @@ impl Node {
         }
     }
 
-    /// From [`FeatureLevel::INTENTS`] on, only [`NodeIntent::Active`] ends another intent. Before, each replaces the last one.
-    pub(super) fn add_intent(&mut self, new: NodeIntent, level: FeatureLevel) {
+    /// Only [`NodeIntent::Active`] ends another intent.
+    pub(super) fn add_intent(&mut self, new: NodeIntent) {
         use NodeIntent::{Active, Cordoned, Leaving, Maintenance};
-        if new == Active || level < FeatureLevel::INTENTS {
+        if new == Active {
             (self.intent, self.is_also_in_maintenance, self.successor) = (new, false, None);
             return;
         }
@@ -206,7 +206,7 @@ impl Node {
         self.registration.as_ref()?.rack.as_deref()
     }
 
-    pub fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_i32(self.id.0);
         out.put_bool(self.voter);
         out.put_uuid(self.directory.0);
@@ -221,15 +221,11 @@ impl Node {
         if let Some(registration) = &self.registration {
             registration.encode(out);
         }
-        if level >= FeatureLevel::SUCCESSORS {
-            out.put_option(self.successor, |successor, out| out.put_i32(successor.0));
-        }
-        if level >= FeatureLevel::INTENTS {
-            out.put_bool(self.is_also_in_maintenance);
-        }
+        out.put_option(self.successor, |successor, out| out.put_i32(successor.0));
+        out.put_bool(self.is_also_in_maintenance);
     }
 
-    pub fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let id = NodeId(from.i32()?);
         let voter = from.bool()?;
         let directory = DirectoryId(from.uuid()?);
@@ -238,9 +234,8 @@ impl Node {
         let up = from.bool()?;
         let intent = NodeIntent::decode(from)?;
         let registration = if from.bool()? { Some(Registration::decode(from)?) } else { None };
-        let successor =
-            if level >= FeatureLevel::SUCCESSORS { from.option(|from| from.i32().map(NodeId))? } else { None };
-        let is_also_in_maintenance = level >= FeatureLevel::INTENTS && from.bool()?;
+        let successor = from.option(|from| from.i32().map(NodeId))?;
+        let is_also_in_maintenance = from.bool()?;
         Ok(Self {
             id,
             voter,

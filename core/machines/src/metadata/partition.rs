@@ -30,8 +30,7 @@ pub struct Partition {
     pub moved_for_disk: Option<Wall>,
     /// When the balancer last moved it for traffic, and the node that this relieved.
     pub moved_for_traffic: Option<(Wall, NodeId)>,
-    /// Its replication factor before a removal of nodes lowered it. It counts until an operator reassigns the partition. From
-    /// [`kauri_base::ids::FeatureLevel::INTENTS`] on.
+    /// Its replication factor before a removal of nodes lowered it. It counts until an operator reassigns the partition.
     pub factor_before_removal: Option<u8>,
 }
 
@@ -73,9 +72,9 @@ pub enum MoveCause {
     Replicas = 7,
     /// Nodes have different numbers of preferred leaders. No data moves.
     Leaders = 8,
-    /// A node has much more traffic than others. From [`kauri_base::ids::FeatureLevel::TRAFFIC`] on.
+    /// A node has much more traffic than others.
     Traffic = 9,
-    /// It regains replicas that a removal took. From [`kauri_base::ids::FeatureLevel::INTENTS`] on.
+    /// It regains replicas that a removal took.
     Restore = 10,
 }
 
@@ -231,7 +230,6 @@ impl Partition {
         out.put_u64(self.assignment.0);
         out.put_u64(self.settled.0);
         out.put_bool(self.is_pinned);
-        // A state has the second and the third bit only from the feature levels of their fields on.
         out.put_u8(
             u8::from(self.moved_for_disk.is_some())
                 | u8::from(self.moved_for_traffic.is_some()) << 1

@@ -139,8 +139,6 @@ pub enum Refusal {
     LevelCannotFall(FeatureLevel),
     #[error("node {node} last started with a build that does not know feature level {level}: upgrade it, or remove it")]
     NodeLacksLevel { node: NodeId, level: FeatureLevel },
-    #[error("this needs feature level {0}: upgrade all nodes, and run `kauri upgrade finalize`")]
-    NeedsLevel(FeatureLevel),
     #[error("node {0} cannot be the successor: choose another node, which replaces no other one")]
     InvalidSuccessor(NodeId),
     #[error(
@@ -202,9 +200,7 @@ impl Refusal {
             // Admin clients retry after this one.
             Self::OutdatedPlan => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
-            Self::NeedsLevel(_) | Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::ShareFull => {
-                ErrorCode::PolicyViolation
-            }
+            Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::ShareFull => ErrorCode::PolicyViolation,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -311,7 +307,6 @@ impl Refusal {
             Self::OutdatedPlan => out.put_u8(40),
             Self::UnknownLevel(level) => out.put(&[41, level.0]),
             Self::LevelCannotFall(level) => out.put(&[42, level.0]),
-            Self::NeedsLevel(level) => out.put(&[44, level.0]),
             Self::InvalidSuccessor(node) => put_node(out, 45, *node),
             Self::ConfigsFull => out.put_u8(46),
             Self::ShareFull => out.put_u8(47),
@@ -387,7 +382,6 @@ impl Refusal {
             41 => Self::UnknownLevel(FeatureLevel(from.u8()?)),
             42 => Self::LevelCannotFall(FeatureLevel(from.u8()?)),
             43 => Self::NodeLacksLevel { node: NodeId(from.i32()?), level: FeatureLevel(from.u8()?) },
-            44 => Self::NeedsLevel(FeatureLevel(from.u8()?)),
             45 => Self::InvalidSuccessor(NodeId(from.i32()?)),
             46 => Self::ConfigsFull,
             47 => Self::ShareFull,
@@ -451,7 +445,6 @@ mod tests {
             Refusal::UnknownLevel(FeatureLevel(3)),
             Refusal::LevelCannotFall(FeatureLevel(2)),
             Refusal::NodeLacksLevel { node, level: FeatureLevel(2) },
-            Refusal::NeedsLevel(FeatureLevel(2)),
             Refusal::InvalidSuccessor(node),
             Refusal::ConfigsFull,
             Refusal::ShareFull,

@@ -283,7 +283,7 @@ impl StateMachine for MetadataState {
         }
         out.put_count(self.image.nodes.len());
         for node in self.image.nodes.values() {
-            node.encode(self.image.level, out);
+            node.encode(out);
         }
         out.put_u64(self.image.assignment.0);
         out.put_count(self.image.removed.len());
@@ -298,7 +298,7 @@ impl StateMachine for MetadataState {
         self.image.security.encode(out);
         out.put_count(self.image.topics.by_id.len());
         for topic in self.image.topics.by_id.values() {
-            topic.encode(self.image.level, out);
+            topic.encode(out);
         }
         out.put_count(self.image.deleted.0.len());
         for (first, last) in &self.image.deleted.0 {
@@ -314,7 +314,7 @@ impl StateMachine for MetadataState {
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let version = ImageVersion(from.u64()?);
         let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
-        let nodes = from.list(35, |from| Node::decode(from, level).map(|node| (node.id, Arc::new(node))))?;
+        let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
         let assignment = AssignmentNumber(from.u64()?);
         let removed = from.list(20, |from| Ok((DirectoryId(from.uuid()?), NodeId(from.i32()?))))?;
         let has_resized = from.bool()?;
@@ -325,7 +325,7 @@ impl StateMachine for MetadataState {
         let defaults = dynamic_configs.topic_defaults();
         let mut topics = Topics::default();
         for _ in 0..from.count(34)? {
-            let mut topic = Topic::decode(from, level)?;
+            let mut topic = Topic::decode(from)?;
             topic.configs.inherit(&defaults);
             let ascends = topic.partitions.is_sorted_by(|one, next| one.group < next.group);
             let taken = topics.by_id.contains_key(&topic.id)

@@ -7,7 +7,7 @@ use std::{borrow::Borrow, fmt, sync::Arc};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, ImageVersion, MachineKind, PartitionIndex, TopicId, UserId},
+    ids::{ImageVersion, MachineKind, PartitionIndex, TopicId, UserId},
     limits::TOPIC_NAME_BYTES_MAX,
 };
 
@@ -82,7 +82,7 @@ impl Topic {
         self.partitions.get(usize::try_from(index.0).ok()?)
     }
 
-    pub fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_uuid(self.id.0);
         out.put_text(self.name.as_str());
         out.put_u8(self.machine.0);
@@ -93,10 +93,10 @@ impl Topic {
         for partition in &self.partitions {
             partition.encode(out);
         }
-        UserId::encode_owner(self.owner, level, out);
+        UserId::encode_owner(self.owner, out);
     }
 
-    pub fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let id = TopicId(from.uuid()?);
         let name = TopicName::new(from.text()?).map_err(|_| CodecError::Value("a topic name"))?;
         let machine = MachineKind(from.u8()?);
@@ -104,7 +104,7 @@ impl Topic {
         let configs = TopicConfigs::decode(from)?;
         let has_default_factor = from.bool()?;
         let partitions = from.list(Partition::BYTES_MIN, Partition::decode)?;
-        let owner = UserId::decode_owner(from, level)?;
+        let owner = UserId::decode_owner(from)?;
         Ok(Self { id, name, machine, configs_version, configs, has_default_factor, partitions, owner })
     }
 }

@@ -73,8 +73,6 @@ pub struct PartitionState {
     aborted: AbortedIndex,
 }
 
-const COMMAND_VERSION: u8 = 1;
-
 mod kind {
     pub(super) const APPEND: u8 = 1;
     pub(super) const CONFIGURE: u8 = 2;
@@ -99,7 +97,7 @@ impl PartitionCommand {
 
     /// The payload of the entry. A batch stays the slice it is.
     pub fn into_data(self) -> Bytes {
-        let mut out = vec![COMMAND_VERSION];
+        let mut out = Vec::new();
         match self {
             Self::Append(batch) => return batch,
             Self::Configure { version, config } => {
@@ -136,7 +134,6 @@ impl PartitionCommand {
             return Ok(Self::Append(data.clone()));
         }
         let mut from = Decoder::new(data);
-        from.version("a partition command", COMMAND_VERSION)?;
         let command = match kind {
             kind::CONFIGURE => {
                 let version = ImageVersion(from.u64()?);

@@ -9,13 +9,13 @@
 //! - `intents_last`: no single command takes a node from a cordon or a removal to a weaker intent other than active.
 //! - `planned_within_disk`: the balancer sends no node more than its free space, by the reports that it has.
 //! - `balance_evens`: moves for the sake of replica counts make no topic less even.
-//! - `traffic_moves_once`: a partition moves for traffic at most once in six hours, and only at the feature level for that.
+//! - `traffic_moves_once`: a partition moves for traffic at most once in six hours.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::{
     broker::{Inspection, LoadInspection},
-    ids::{AssignmentNumber, FeatureLevel, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
+    ids::{AssignmentNumber, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
     metadata::{
         MetadataImage, MoveCause, NodeIntent, Partition, Topic,
         outage::{Facts, Outage},
@@ -67,7 +67,7 @@ impl Moves {
         for partition in new.partitions() {
             self.factors.entry(partition.group).or_default().insert(partition.assignment, partition.replicas.len());
             moves_to_active_nodes(&old, new, partition)?;
-            traffic_moves_once(&old, new, partition)?;
+            traffic_moves_once(&old, partition)?;
         }
         intents_last(&old, new)?;
         self.factors.retain(|group, _| !new.is_deleted(*group));
@@ -178,7 +178,7 @@ fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &P
 
 fn intents_last(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure> {
     use NodeIntent::{Cordoned, Leaving, Maintenance};
-    if old.level() < FeatureLevel::INTENTS || new.version().0 != old.version().0 + 1 {
+    if new.version().0 != old.version().0 + 1 {
         return Ok(());
     }
     let mut changes = new.nodes().filter_map(|node| Some((node.id, old.node(node.id)?.intent, node.intent)));
@@ -191,12 +191,11 @@ fn intents_last(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure>
     }
 }
 
-fn traffic_moves_once(old: &MetadataImage, new: &MetadataImage, partition: &Partition) -> Result<(), Failure> {
+fn traffic_moves_once(old: &MetadataImage, partition: &Partition) -> Result<(), Failure> {
     const PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
     let Some((at, _)) = partition.moved_for_traffic else { return Ok(()) };
     let when = match old.partition_of_group(partition.group).and_then(|before| before.moved_for_traffic) {
         Some((last, _)) if last != at && at.0 - last.0 < PAUSE_MS => format!("again after {} ms", at.0 - last.0),
-        _ if new.level() < FeatureLevel::TRAFFIC => format!("at feature level {}", new.level()),
         _ => return Ok(()),
     };
     Err(Failure::new("traffic_moves_once", format!("group {} moves for traffic {when}", partition.group)))

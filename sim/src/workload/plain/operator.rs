@@ -161,7 +161,7 @@ impl Operator {
             Operation::Cancel { of } => (of, None),
             Operation::Finalize => {
                 history.note(|| format!("operator: asks node {node} to finalize the feature level"));
-                let (feature, max_version_level) = (Str::from_static(KAURI_VERSION), FeatureLevel::NEWEST.0.into());
+                let (feature, max_version_level) = (Str::from_static(KAURI_VERSION), FeatureLevel::ARTIFICIAL.0.into());
                 let feature_updates = vec![FeatureUpdateKey { feature, max_version_level, ..Default::default() }];
                 let request = UpdateFeaturesRequest { feature_updates, ..Default::default() };
                 let version = version(&mut self.kafka.dice, UpdateFeaturesRequest::API);

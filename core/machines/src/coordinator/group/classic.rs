@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, PartitionIndex, UserId},
+    ids::{PartitionIndex, UserId},
     time::Wall,
 };
 
@@ -412,14 +412,14 @@ impl ClassicGroup {
         }
     }
 
-    pub(super) fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         self.encode_members(out);
         self.offsets.encode(out);
         out.put_i64(self.empty_since.0);
-        UserId::encode_owner(self.owner, level, out);
+        UserId::encode_owner(self.owner, out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let group = Self {
             phase: Phase::decode(from)?,
             generation: from.i32()?,
@@ -432,7 +432,7 @@ impl ClassicGroup {
                 .collect(),
             offsets: Offsets::decode(from)?,
             empty_since: Wall(from.i64()?),
-            owner: UserId::decode_owner(from, level)?,
+            owner: UserId::decode_owner(from)?,
         };
         group.check().map_err(CodecError::Value)?;
         Ok(group)

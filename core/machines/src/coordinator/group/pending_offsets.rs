@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, UserId},
+    ids::UserId,
     limits::{GROUPS_BYTES_MAX, OPEN_TRANSACTIONS_MAX, PRODUCER_ID_EXPIRATION},
     shares::Shares,
     time::Wall,
@@ -113,21 +113,21 @@ impl PendingOffsets {
         }
     }
 
-    pub(super) fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         self.transactions.encode(out, |sent, out| {
             out.put_count(sent.groups.len());
             for (name, offsets) in &sent.groups {
                 name.encode(out);
                 offsets.encode(out);
             }
-            UserId::encode_owner(sent.owner, level, out);
+            UserId::encode_owner(sent.owner, out);
         });
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let transactions = Transactions::decode(from, |from| {
             let groups = from.list(6, |from| Ok((GroupName::decode(from)?, Offsets::decode(from)?)))?;
-            Ok(Sent { groups: groups.into_iter().collect(), owner: UserId::decode_owner(from, level)? })
+            Ok(Sent { groups: groups.into_iter().collect(), owner: UserId::decode_owner(from)? })
         })?;
         Ok(Self {
             bytes: transactions.iter().map(|open| open.written.bytes()).sum(),

@@ -173,23 +173,22 @@ impl StateMachine for GroupsState {
         out.put_count(self.groups.len());
         for (name, group) in &self.groups {
             name.encode(out);
-            group.encode(self.level, out);
+            group.encode(out);
         }
         out.put_i64(self.time.0);
-        self.pending.encode(self.level, out);
+        self.pending.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let groups = from.list(2 + ClassicGroup::BYTES_MIN, |from| {
-            Ok((GroupName::decode(from)?, ClassicGroup::decode(from, level)?))
-        })?;
+        let groups =
+            from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
         let time = Wall(from.i64()?);
         let mut state = Self {
             level,
             groups: groups.into_iter().collect(),
             time,
             bytes: Shares::default(),
-            pending: PendingOffsets::decode(from, level)?,
+            pending: PendingOffsets::decode(from)?,
         };
         state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).collect();
         Ok(state)

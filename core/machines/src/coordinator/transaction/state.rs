@@ -170,13 +170,13 @@ impl StateMachine for TransactionsState {
         out.put_count(self.ids.len());
         for (id, known) in &self.ids {
             out.put_text(id);
-            known.encode(self.level, out);
+            known.encode(out);
         }
         out.put_i64(self.time.0);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let ids = from.list(62, |from| Ok((from.text()?.into(), Transaction::decode(from, level)?)))?;
+        let ids = from.list(62, |from| Ok((from.text()?.into(), Transaction::decode(from)?)))?;
         let mut state =
             Self { level, ids: ids.into_iter().collect(), time: Wall(from.i64()?), bytes: Shares::default() };
         state.bytes = state.ids.keys().map(|id| state.size_of(id)).collect();

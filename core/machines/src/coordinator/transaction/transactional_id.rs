@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, GroupId, LogIndex, ProducerEpoch, ProducerId, UserId},
+    ids::{GroupId, LogIndex, ProducerEpoch, ProducerId, UserId},
     time::Wall,
 };
 
@@ -259,7 +259,7 @@ impl Transaction {
         Reply::Producer(self.producer)
     }
 
-    pub(super) fn encode(&self, level: FeatureLevel, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         self.producer.encode(out);
         out.put_option(self.previous.as_ref(), ProducerIdentity::encode);
         out.put_u32(self.timeout_ms);
@@ -279,10 +279,10 @@ impl Transaction {
         out.put_i64(self.started.0);
         out.put_u64(self.changed.0.0);
         out.put_i64(self.changed.1.0);
-        UserId::encode_owner(self.owner, level, out);
+        UserId::encode_owner(self.owner, out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             producer: ProducerIdentity::decode(from)?,
             previous: from.option(ProducerIdentity::decode)?,
@@ -299,7 +299,7 @@ impl Transaction {
             participants: from.list(8, |from| from.u64().map(GroupId))?.into_iter().collect(),
             started: Wall(from.i64()?),
             changed: (LogIndex(from.u64()?), Wall(from.i64()?)),
-            owner: UserId::decode_owner(from, level)?,
+            owner: UserId::decode_owner(from)?,
         })
     }
 }

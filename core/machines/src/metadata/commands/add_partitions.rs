@@ -24,7 +24,7 @@ pub struct AddPartitions {
     pub partitions: Vec<Vec<NodeId>>,
     /// The client chose the nodes.
     pub are_pinned: bool,
-    /// Who asks, from [`kauri_base::ids::FeatureLevel::OWNERS`] on. The command has another kind then.
+    /// The user whose share of the metadata this takes.
     pub user: Option<UserId>,
 }
 
@@ -34,16 +34,16 @@ impl AddPartitions {
         out.put_u32(self.to);
         encode_nodes(&self.partitions, out);
         out.put_bool(self.are_pinned);
-        self.user.iter().for_each(|user| out.put_u64(user.0));
+        UserId::encode_owner(self.user, out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>, has_user: bool) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             topic: TopicId(from.uuid()?),
             to: from.u32()?,
             partitions: decode_nodes(from)?,
             are_pinned: from.bool()?,
-            user: if has_user { Some(UserId(from.u64()?)) } else { None },
+            user: UserId::decode_owner(from)?,
         })
     }
 

@@ -19,7 +19,7 @@ pub struct AlterTopicConfigs {
     /// Whatever is not among the changes gets its default.
     pub replaces: bool,
     pub changes: Vec<ConfigChange>,
-    /// Who asks, from [`kauri_base::ids::FeatureLevel::OWNERS`] on. The command has another kind then.
+    /// The user whose share of the metadata this takes.
     pub user: Option<UserId>,
 }
 
@@ -29,15 +29,15 @@ impl AlterTopicConfigs {
         out.put_bool(self.replaces);
         out.put_count(self.changes.len());
         self.changes.iter().for_each(|change| change.encode(out));
-        self.user.iter().for_each(|user| out.put_u64(user.0));
+        UserId::encode_owner(self.user, out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>, has_user: bool) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             topic: TopicId(from.uuid()?),
             replaces: from.bool()?,
             changes: from.list(5, ConfigChange::decode)?,
-            user: if has_user { Some(UserId(from.u64()?)) } else { None },
+            user: UserId::decode_owner(from)?,
         })
     }
 

@@ -29,7 +29,7 @@ pub struct CreateTopic {
     pub partitions: Vec<Vec<NodeId>>,
     pub chosen: Chosen,
     pub configs: Vec<(String, String)>,
-    /// From [`kauri_base::ids::FeatureLevel::OWNERS`] on. The command has another kind then.
+    /// The user whose share of the metadata this takes.
     pub owner: Option<UserId>,
 }
 
@@ -53,10 +53,10 @@ impl CreateTopic {
             out.put_text(name);
             out.put_text(value);
         }
-        self.owner.iter().for_each(|owner| out.put_u64(owner.0));
+        UserId::encode_owner(self.owner, out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>, has_owner: bool) -> Result<Self, CodecError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let name = from.text()?.to_owned();
         let topic = TopicId(from.uuid()?);
         let machine = MachineKind(from.u8()?);
@@ -64,7 +64,7 @@ impl CreateTopic {
         let chosen = [Chosen::Nothing, Chosen::Factor, Chosen::Nodes].get(usize::from(from.u8()?)).copied();
         let chosen = chosen.ok_or(CodecError::Value("the choice of replicas"))?;
         let configs = from.list(4, |from| Ok((from.text()?.to_owned(), from.text()?.to_owned())))?;
-        let owner = if has_owner { Some(UserId(from.u64()?)) } else { None };
+        let owner = UserId::decode_owner(from)?;
         Ok(Self { name, topic, machine, partitions, chosen, configs, owner })
     }
 

@@ -38,9 +38,8 @@ impl JoinNode {
         state.image.has_resized = true;
         let replaced = state.image.nodes().find(|other| other.successor == Some(node)).map(|other| other.id);
         if let Some(replaced) = replaced {
-            let level = state.image.level;
             state.change_node(replaced, version, |replaced| {
-                replaced.add_intent(NodeIntent::Leaving, level);
+                replaced.add_intent(NodeIntent::Leaving);
                 replaced.successor = Some(node);
             });
         }

@@ -1,7 +1,7 @@
 //! What can be done to the metadata: one file per command, with its fields, its encoding and what it does at apply.
 //!
 //! A command travels as a kind (in the header of its Raft entry) and bytes that start with a version. The kinds and
-//! bytes are on every node's disk: a change needs a new version, and a higher level where old nodes would err.
+//! bytes are on every node's disk: after a release, a change needs a new feature level.
 
 mod add_partitions;
 mod allocate_producer_ids;
@@ -110,8 +110,6 @@ pub struct MetadataResponse {
     pub result: Result<MetadataOutcome, Refusal>,
 }
 
-const VERSION: u8 = 1;
-
 mod kind {
     pub(super) const FORM_CLUSTER: u8 = 1;
     pub(super) const REGISTER_NODE: u8 = 2;
@@ -132,9 +130,6 @@ mod kind {
     pub(super) const REPORT_MOVES: u8 = 17;
     pub(super) const FINALIZE_LEVEL: u8 = 18;
     pub(super) const SET_SUCCESSOR: u8 = 19;
-    pub(super) const CREATE_OWNED_TOPIC: u8 = 20;
-    pub(super) const ALTER_OWNED_TOPIC_CONFIGS: u8 = 21;
-    pub(super) const ADD_OWNED_PARTITIONS: u8 = 22;
 }
 
 impl MetadataCommand {
@@ -143,17 +138,14 @@ impl MetadataCommand {
         match self {
             Self::FormCluster(_) => kind::FORM_CLUSTER,
             Self::RegisterNode(_) => kind::REGISTER_NODE,
-            Self::CreateTopic(CreateTopic { owner: None, .. }) => kind::CREATE_TOPIC,
-            Self::CreateTopic(_) => kind::CREATE_OWNED_TOPIC,
+            Self::CreateTopic(_) => kind::CREATE_TOPIC,
             Self::DeleteTopic(_) => kind::DELETE_TOPIC,
             Self::AllocateProducerIds(_) => kind::ALLOCATE_PRODUCER_IDS,
             Self::SetNodeLiveness(_) => kind::SET_NODE_LIVENESS,
             Self::ReplaceNode(_) => kind::REPLACE_NODE,
             Self::AlterBrokerConfigs(_) => kind::ALTER_BROKER_CONFIGS,
-            Self::AlterTopicConfigs(AlterTopicConfigs { user: None, .. }) => kind::ALTER_TOPIC_CONFIGS,
-            Self::AlterTopicConfigs(_) => kind::ALTER_OWNED_TOPIC_CONFIGS,
-            Self::AddPartitions(AddPartitions { user: None, .. }) => kind::ADD_PARTITIONS,
-            Self::AddPartitions(_) => kind::ADD_OWNED_PARTITIONS,
+            Self::AlterTopicConfigs(_) => kind::ALTER_TOPIC_CONFIGS,
+            Self::AddPartitions(_) => kind::ADD_PARTITIONS,
             Self::AlterSecurity(_) => kind::ALTER_SECURITY,
             Self::JoinNode(_) => kind::JOIN_NODE,
             Self::SetNodeIntent(_) => kind::SET_NODE_INTENT,
@@ -168,7 +160,7 @@ impl MetadataCommand {
 
     /// The payload of the entry.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
+        let mut out = Vec::new();
         match self {
             Self::FormCluster(command) => command.encode(&mut out),
             Self::RegisterNode(command) => command.encode(&mut out),
@@ -196,21 +188,17 @@ impl MetadataCommand {
     /// Reads what [`MetadataCommand::encode`] wrote, from the log or from a node that forwards a command.
     pub fn decode(kind: u8, data: &[u8]) -> Result<Self, CodecError> {
         let mut from = Decoder::new(data);
-        from.version("a metadata command", VERSION)?;
         let command = match kind {
             kind::FORM_CLUSTER => Self::FormCluster(FormCluster::decode(&mut from)?),
             kind::REGISTER_NODE => Self::RegisterNode(RegisterNode::decode(&mut from)?),
-            kind::CREATE_TOPIC => Self::CreateTopic(CreateTopic::decode(&mut from, false)?),
-            kind::CREATE_OWNED_TOPIC => Self::CreateTopic(CreateTopic::decode(&mut from, true)?),
+            kind::CREATE_TOPIC => Self::CreateTopic(CreateTopic::decode(&mut from)?),
             kind::DELETE_TOPIC => Self::DeleteTopic(DeleteTopic::decode(&mut from)?),
             kind::ALLOCATE_PRODUCER_IDS => Self::AllocateProducerIds(AllocateProducerIds::decode(&mut from)?),
             kind::SET_NODE_LIVENESS => Self::SetNodeLiveness(SetNodeLiveness::decode(&mut from)?),
             kind::REPLACE_NODE => Self::ReplaceNode(ReplaceNode::decode(&mut from)?),
             kind::ALTER_BROKER_CONFIGS => Self::AlterBrokerConfigs(AlterBrokerConfigs::decode(&mut from)?),
-            kind::ALTER_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from, false)?),
-            kind::ALTER_OWNED_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from, true)?),
-            kind::ADD_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from, false)?),
-            kind::ADD_OWNED_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from, true)?),
+            kind::ALTER_TOPIC_CONFIGS => Self::AlterTopicConfigs(AlterTopicConfigs::decode(&mut from)?),
+            kind::ADD_PARTITIONS => Self::AddPartitions(AddPartitions::decode(&mut from)?),
             kind::ALTER_SECURITY => Self::AlterSecurity(AlterSecurity::decode(&mut from)?),
             kind::JOIN_NODE => Self::JoinNode(JoinNode(RegisterNode::decode(&mut from)?)),
             kind::SET_NODE_INTENT => Self::SetNodeIntent(SetNodeIntent::decode(&mut from)?),
@@ -253,7 +241,7 @@ impl MetadataCommand {
 
 impl MetadataResponse {
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+        let mut out = Vec::new();
         out.put_u64(self.version.0);
         match &self.result {
             Err(refusal) => {
@@ -305,7 +293,6 @@ impl MetadataResponse {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
-        from.version("the answer to a metadata command", VERSION)?;
         let version = ImageVersion(from.u64()?);
         let result = match from.u8()? {
             0 => Err(Refusal::decode(&mut from)?),

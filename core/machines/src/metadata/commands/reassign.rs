@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{AssignmentNumber, FeatureLevel, GroupId, ImageVersion, NodeId},
+    ids::{AssignmentNumber, GroupId, ImageVersion, NodeId},
     limits::REPLICAS_MAX,
     time::Wall,
 };
@@ -138,7 +138,7 @@ impl Reassignment {
         if matches!(self.change, Change::To(_, MoveCause::Operator)) {
             partition.factor_before_removal = None;
         }
-        if cause == MoveCause::Removal && nodes.len() < before.len() && state.image.level >= FeatureLevel::INTENTS {
+        if cause == MoveCause::Removal && nodes.len() < before.len() {
             let factor = u8::try_from(before.len()).expect("a partition has few replicas");
             partition.factor_before_removal = partition.factor_before_removal.max(Some(factor));
         }

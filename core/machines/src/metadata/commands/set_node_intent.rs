@@ -59,12 +59,11 @@ impl SetNodeIntent {
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         self.check(&state.image)?;
-        let level = state.image.level;
         for node in self.nodes {
             // An undone removal gets its voters and replicas back by the rules for a cluster that grows.
             state.image.has_resized |= self.intent == NodeIntent::Leaving;
             state.change_node(node, version, |node| {
-                node.add_intent(self.intent, level);
+                node.add_intent(self.intent);
                 // A removal without a successor supersedes a replacement.
                 node.successor.take_if(|_| self.intent == NodeIntent::Leaving);
             });

@@ -2,7 +2,7 @@
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, ImageVersion, NodeId},
+    ids::{ImageVersion, NodeId},
 };
 
 use super::{MetadataOutcome, SetNodeIntent};
@@ -26,12 +26,8 @@ impl SetSuccessor {
         Ok(Self { node: NodeId(from.i32()?), successor: NodeId(from.i32()?) })
     }
 
-    /// To be called before it is proposed: a build of level 1 cannot decode this command.
     pub fn check(self, image: &MetadataImage) -> Result<(), Refusal> {
         let Self { node, successor } = self;
-        if image.level < FeatureLevel::SUCCESSORS {
-            return Err(Refusal::NeedsLevel(FeatureLevel::SUCCESSORS));
-        }
         image.node(node).ok_or(Refusal::UnknownNode(node))?;
         let is_taken = |other: &Node| other.id != node && other.successor == Some(successor);
         if successor.0 < 0 || successor == node || image.nodes().any(is_taken) {

@@ -31,7 +31,7 @@ fn check(command: MetadataCommand, kind: u8, golden: &[&[u8]]) {
     assert_eq!(MetadataCommand::decode(kind, &longer), Err(CodecError::Trailing(1)));
 }
 
-/// Logs on disk hold these bytes: a change of the format needs a new version.
+/// Logs on disk hold these bytes: after a release, a change needs a new feature level.
 #[test]
 fn golden_bytes() {
     let member =
@@ -39,7 +39,7 @@ fn golden_bytes() {
     check(
         MetadataCommand::FormCluster(FormCluster { cluster: ClusterId(Uuid([9; 16])), members: vec![member] }),
         1,
-        &[&[1], &[9; 16], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 1], &[7; 16], &[1]],
+        &[&[9; 16], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 1], &[7; 16], &[1]],
     );
     let registered = b"\0\0\0\x01\0\x09PLAINTEXT\0\x05kauri\x23\x84\0\x02r1\0\x03p:1";
     let registration = Registration::new(
@@ -55,7 +55,7 @@ fn golden_bytes() {
             registration: registration.clone(),
         }),
         2,
-        &[&[1], &[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 5, 2]],
+        &[&[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1, 2]],
     );
     check(
         MetadataCommand::ReplaceNode(ReplaceNode(RegisterNode {
@@ -64,7 +64,7 @@ fn golden_bytes() {
             registration,
         })),
         7,
-        &[&[1], &[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 5, 2]],
+        &[&[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1, 2]],
     );
     check(
         MetadataCommand::CreateTopic(CreateTopic {
@@ -78,7 +78,6 @@ fn golden_bytes() {
         }),
         3,
         &[
-            &[1],
             &[0, 1],
             b"t",
             &[5; 16],
@@ -93,22 +92,23 @@ fn golden_bytes() {
             b"retention.ms",
             &[0, 2],
             b"-1",
+            &[0],
         ],
     );
     check(
         MetadataCommand::DeleteTopic(DeleteTopic { topic: TopicId(Uuid([5; 16])), last_term: Term(7) }),
         4,
-        &[&[1], &[5; 16], &[0, 0, 0, 0, 0, 0, 0, 7]],
+        &[&[5; 16], &[0, 0, 0, 0, 0, 0, 0, 7]],
     );
     check(
         MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count: 1000 }),
         5,
-        &[&[1], &[0, 0, 0, 1], &[0, 0, 3, 0xe8]],
+        &[&[0, 0, 0, 1], &[0, 0, 3, 0xe8]],
     );
     check(
         MetadataCommand::SetNodeLiveness(SetNodeLiveness { node: NodeId(1), boot: BootNumber(3), up: false }),
         6,
-        &[&[1], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0]],
+        &[&[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0]],
     );
     let change = |operation| ConfigChange { name: "a".to_owned(), operation };
     let value = || "bc".to_owned();
@@ -126,7 +126,6 @@ fn golden_bytes() {
         }),
         8,
         &[
-            &[1],
             &[5; 16],
             &[1],
             &[0, 0, 0, 4],
@@ -134,6 +133,7 @@ fn golden_bytes() {
             &[0, 1, b'a', 1, 0, 0],
             &[0, 1, b'a', 2, 0, 2, b'b', b'c'],
             &[0, 1, b'a', 3, 0, 2, b'b', b'c'],
+            &[0],
         ],
     );
     check(
@@ -145,20 +145,20 @@ fn golden_bytes() {
             user: None,
         }),
         9,
-        &[&[1], &[5; 16], &[0, 0, 0, 3], &[0, 0, 0, 1], &[0, 0, 0, 2], &[0, 0, 0, 2], &[0, 0, 0, 1], &[1]],
+        &[&[5; 16], &[0, 0, 0, 3], &[0, 0, 0, 1], &[0, 0, 0, 2], &[0, 0, 0, 2], &[0, 0, 0, 1], &[1], &[0]],
     );
 }
 
 #[test]
 fn golden_bytes_of_nodes_and_moves() {
     let successor = SetSuccessor { node: NodeId(4), successor: NodeId(7) };
-    check(MetadataCommand::SetSuccessor(successor), 19, &[&[1, 0, 0, 0, 4, 0, 0, 0, 7]]);
-    check(MetadataCommand::FinalizeLevel(FinalizeLevel(kauri_base::ids::FeatureLevel(2))), 18, &[&[1, 2]]);
+    check(MetadataCommand::SetSuccessor(successor), 19, &[&[0, 0, 0, 4, 0, 0, 0, 7]]);
+    check(MetadataCommand::FinalizeLevel(FinalizeLevel(kauri_base::ids::FeatureLevel(2))), 18, &[&[2]]);
     let (one_node, group): (&[u8], &[u8]) = (&[0, 0, 0, 1, 0, 0, 0, 4], &[0, 0, 0, 0, 0, 0, 0, 7]);
     let intent = SetNodeIntent { nodes: vec![NodeId(4)], intent: NodeIntent::Leaving, lowers_replicas: true };
-    check(MetadataCommand::SetNodeIntent(intent), 13, &[&[1], one_node, &[3, 1]]);
-    check(MetadataCommand::SetVoters(SetVoters(vec![NodeId(4)])), 14, &[&[1], one_node]);
-    check(MetadataCommand::RemoveNode(RemoveNode(NodeId(4))), 15, &[&[1], &[0, 0, 0, 4]]);
+    check(MetadataCommand::SetNodeIntent(intent), 13, &[one_node, &[3, 1]]);
+    check(MetadataCommand::SetVoters(SetVoters(vec![NodeId(4)])), 14, &[one_node]);
+    check(MetadataCommand::RemoveNode(RemoveNode(NodeId(4))), 15, &[&[0, 0, 0, 4]]);
     let change = |change, planned_from| Reassignment { group: GroupId(7), change, planned_from };
     let partitions = vec![
         change(Change::To(vec![NodeId(4)], MoveCause::Disk), Some(AssignmentNumber(7))),
@@ -168,13 +168,13 @@ fn golden_bytes_of_nodes_and_moves() {
     check(
         MetadataCommand::Reassign(Reassign { at: Wall(7), partitions }),
         16,
-        &[&[1], group, &[0, 0, 0, 3], group, &[1], group, &[0], one_node, &[6], group, &[0, 1], group, &[0, 2]],
+        &[group, &[0, 0, 0, 3], group, &[1], group, &[0], one_node, &[6], group, &[0, 1], group, &[0, 2]],
     );
     let reports = [MoveReport::Reached(AssignmentNumber(7)), MoveReport::Spent(ReplicaId(7))];
     check(
         MetadataCommand::ReportMoves(ReportMoves(reports.map(|report| (GroupId(7), report)).into())),
         17,
-        &[&[1], &[0, 0, 0, 2], group, &[1], group, group, &[0], group],
+        &[&[0, 0, 0, 2], group, &[1], group, group, &[0], group],
     );
 }
 
@@ -205,10 +205,7 @@ fn every_answer_survives_the_way_between_nodes() {
 
 proptest! {
     #[test]
-    fn hostile_bytes_are_errors(kind: u8, mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        if let Some(version) = bytes.first_mut() {
-            *version = 1;
-        }
+    fn hostile_bytes_are_errors(kind: u8, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(command) = MetadataCommand::decode(kind, &bytes) {
             prop_assert_eq!(&command.encode()[..], &bytes[..], "what decodes has one encoding");
         }

@@ -442,7 +442,6 @@ fn topics_of_one_user(nodes: u8, topics: u8) {
     let mut replica = Replica::formed(3);
     let node = Arc::clone(&replica.state.image.nodes[&NodeId(1)]);
     Arc::make_mut(&mut replica.state.image.nodes).extend((4..=nodes).map(|id| (NodeId(id.into()), Arc::clone(&node))));
-    replica.state.image.level = FeatureLevel::OWNERS;
     let mut create_as = |user, number: u8| {
         let MetadataCommand::CreateTopic(command) = create(&format!("t{number}"), number, &[&[1][..]; 10_000]) else {
             unreachable!()
@@ -471,16 +470,14 @@ fn topics_of_one_user(nodes: u8, topics: u8) {
     assert_eq!((grow_as(1), grow_as(3)), (Err(Refusal::ShareFull), Ok(())), "it counts for whoever makes it larger");
 }
 
-/// The image is in checkpoints: a change of the format needs a new feature level.
+/// The image is in checkpoints: after a release, a change needs a new feature level.
 #[test]
 fn golden_images() {
-    golden_image(FeatureLevel::FIRST, &[], &[]);
-    golden_image(FeatureLevel::SUCCESSORS, &[0], &[]);
-    golden_image(FeatureLevel::OWNERS, &[0], &[0]);
-    golden_image(FeatureLevel::INTENTS, &[0, 0], &[0]);
+    golden_image(FeatureLevel::FIRST);
+    golden_image(FeatureLevel::ARTIFICIAL);
 }
 
-fn golden_image(level: FeatureLevel, intents: &[u8], owner: &[u8]) {
+fn golden_image(level: FeatureLevel) {
     let mut replica = Replica::formed(1);
     replica.apply(create("t", 5, &[&[1]])).unwrap();
     replica.apply(delete(5)).unwrap();
@@ -495,14 +492,14 @@ fn golden_image(level: FeatureLevel, intents: &[u8], owner: &[u8]) {
         &[level.0][..], &[0, 0, 0, 0, 0, 0, 0, 6], &[1], &[0xc1; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 1], &[1], &[9; 16], &[0, 0, 0, 1], &[1; 16], &[0, 0, 0, 0, 0, 0, 0, 4], &[1],
         &[0], &[1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 1], &[0, 9], b"PLAINTEXT", &[0, 5], b"node1", &[0x23, 0x84],
-        &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, level.0, 2], intents,
+        &[0, 0], &[0, 3], b"p:1", &[0; 4], &[0; 8], &[1, level.0, 2], &[0, 0],
         &[0, 0, 0, 0, 0, 0, 0, 6], &[0, 0, 0, 0], &[0], &[0],
         &[0, 0, 0, 0], &[2], &[0, 0, 0, 0],
         &[0, 0, 0, 1], &[6; 16], &[0, 1], b"u", &[1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0], &[0],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 0, 0, 0, 0, 21],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 1], &[9; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 1], &[1; 16],
-        &[1], &[0, 0, 0, 0, 0, 0, 0, 6], &[0; 8], &[0, 0, 0], owner,
+        &[1], &[0, 0, 0, 0, 0, 0, 0, 6], &[0; 8], &[0, 0, 0], &[0],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1],
         &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 0, 0, 0, 0, 7], &[0, 0, 0, 0, 0, 0, 0, 0], &[0, 0, 0, 0, 0, 0, 0, 21],
     ]

@@ -106,7 +106,7 @@ pub(super) fn identity(node: NodeId, boot: u64) -> Identity {
         boot: BootNumber(boot),
         directory: DirectoryId(Uuid([node.0 as u8; 16])),
         cluster: Some(CLUSTER),
-        newest_level: kauri_base::ids::FeatureLevel::NEWEST,
+        newest_level: kauri_base::ids::FeatureLevel::ARTIFICIAL,
         configuration: 42,
         advertised: Endpoint { host: format!("node-{node}"), port: 9092 },
         rack: None,

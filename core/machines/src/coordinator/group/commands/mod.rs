@@ -1,7 +1,7 @@
 //! What can be done to groups: one file per command, with its fields, its encoding and what it does at apply.
 //!
 //! All commands that reach a coordinator in one turn are one entry, each with the request it answers. Their kinds and
-//! bytes are on every node's disk: a change needs a new version, and a higher level where old nodes would err.
+//! bytes are on every node's disk: after a release, a change needs a new feature level.
 
 mod commit_offsets;
 mod complete_join;
@@ -44,7 +44,7 @@ use crate::{coordinator::batch::Command, participant::Marker};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCommand {
     pub group: GroupName,
-    /// Who sent it, from [`kauri_base::ids::FeatureLevel::OWNERS`] on.
+    /// The user who sent it.
     pub user: Option<UserId>,
     pub action: Action,
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{FeatureLevel, GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term, UserId},
+    ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term, UserId},
     time::Wall,
 };
 use kauri_replication::command::{CommandHeader, Entry, StateMachine, WaiterToken};
@@ -30,7 +30,7 @@ struct Coordinator {
     index: u64,
     /// By token, which is the index of the entry that asked.
     answers: BTreeMap<u64, GroupResponse>,
-    /// Who sends the commands. With a user they have the newest level.
+    /// Who sends the commands.
     user: Option<UserId>,
 }
 
@@ -46,7 +46,6 @@ impl Coordinator {
         let mut batch = Batch::default();
         batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), user: self.user, action });
         let header = CommandHeader {
-            level: self.user.map_or(FeatureLevel::FIRST, |_| FeatureLevel::OWNERS),
             kind: ENTRY_KIND,
             origin: ReplicaId(1),
             token: WaiterToken::NONE,
@@ -68,8 +67,7 @@ impl Coordinator {
         assert_eq!(GroupsState::restore_image(&image).as_ref(), Ok(&self.state));
         // Beside the groups it holds a version, their number, a time and two empty lists of transactions.
         // A group without an owner takes one byte to say so.
-        let unowned =
-            self.state.iter().filter(|(_, group)| self.state.level() >= FeatureLevel::OWNERS && group.owner.is_none());
+        let unowned = self.state.iter().filter(|(_, group)| group.owner.is_none());
         assert_eq!(self.state.bytes(), image.len() - 21 - unowned.count());
         self.index
     }
