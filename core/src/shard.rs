@@ -103,6 +103,7 @@ impl Shard {
             | Input::LinkWritten { .. }
             | Input::LinkDown { .. }
             | Input::Verified { .. }
+            | Input::JobDone { .. }
             | Input::DiskSpace(_)
             | Input::Shutdown => match &mut self.phase {
                 Phase::Running(broker) => return broker.handle(now, input),

@@ -117,6 +117,7 @@ impl Digest {
             Input::Disk { operation, result } => self.numbers([19, operation.0, u64::from(result.is_ok())]),
             Input::Verified { request, .. } => self.numbers([21, request.connection.0, request.sequence]),
             Input::Shutdown => self.number(20),
+            Input::JobDone { job, .. } => self.numbers([22, job.0]),
             Input::DiskSpace(space) => self.number(space.free_bytes),
         }
     }

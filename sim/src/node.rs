@@ -78,6 +78,7 @@ pub(crate) struct Node<C> {
     dice: Dice,
     crashes: Dice,
     verifications: Dice,
+    jobs: Dice,
     pub(crate) process: Option<Process<C>>,
     /// Processes started so far.
     pub(crate) starts: u32,
@@ -100,6 +101,7 @@ pub(crate) struct Process<C> {
     pub(crate) connections: BTreeMap<ConnectionId, Socket>,
     /// Results of verifications that have not ended yet.
     pub(crate) verified: BTreeMap<RequestId, Verified>,
+    pub(crate) jobs: BTreeMap<OperationId, kauri_core::io::Job>,
     pub(crate) told_errors: ToldErrors,
     /// The operation whose failure ends it.
     pub(crate) fatal: Option<OperationId>,
@@ -137,6 +139,7 @@ impl<C> Node<C> {
             dice: Dice::new(plan.seed, "turns", index, 0),
             crashes: Dice::new(plan.seed, "crashes", index, 0),
             verifications: Dice::new(plan.seed, "verifications", index, 0),
+            jobs: Dice::new(plan.seed, "jobs", index, 0),
             process: None,
             starts: 0,
             view: NodeView::default(),
@@ -170,6 +173,7 @@ impl<C> Node<C> {
             links: BTreeMap::new(),
             connections: BTreeMap::new(),
             verified: BTreeMap::new(),
+            jobs: BTreeMap::new(),
             told_errors: ToldErrors::default(),
             fatal: None,
             next_accepted_link: FIRST_ACCEPTED_LINK,
@@ -199,6 +203,11 @@ impl<C> Node<C> {
     /// How long the next verification of a password takes.
     pub(crate) fn verification_time(&mut self) -> Span {
         self.verifications.heavy_tail(Span::milliseconds(1), Span::seconds(1)) * self.slow_factor
+    }
+
+    /// How long the next job of the core takes.
+    pub(crate) fn job_time(&mut self) -> Span {
+        self.jobs.heavy_tail(Span::microseconds(100), Span::milliseconds(500)) * self.slow_factor
     }
 
     /// What a turn with that many inputs costs.
@@ -326,6 +335,15 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     configuration.offsets_retention_check = std::time::Duration::from_secs(2);
     configuration.retention_check = std::time::Duration::from_secs(1);
     configuration.compaction_check = std::time::Duration::from_secs(1);
+    // The nodes of a run differ, so that passes with and without a scratch file must leave the same bytes.
+    let mut dice = Dice::new(plan.seed, "background", index, 0);
+    configuration.resources.compaction_threads = 1 + dice.below(2) as usize;
+    if dice.below(3) == 0 {
+        configuration.resources.compaction_key_bytes = 512 << dice.below(3);
+    }
+    if dice.below(2) == 0 {
+        configuration.resources.segment_index_bytes = 0;
+    }
     configuration.producer_id_expiration_check = std::time::Duration::from_secs(1);
     if let Some(after) = producers_expire {
         configuration.producer_id_expiration = std::time::Duration::from_nanos(after.0);

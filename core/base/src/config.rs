@@ -77,6 +77,8 @@ pub struct NodeConfig {
     pub newest_level: FeatureLevel,
     /// Bytes per second that this node fetches for all moves together (Kafka's follower.replication.throttled.rate).
     pub move_bytes_per_second: Option<u64>,
+    /// The most that this node sends for all moves together.
+    pub move_serving_bytes_per_second: Option<u64>,
     /// Where clients are told to connect to.
     pub advertised: Endpoint,
     /// Kafka's broker.rack.
@@ -118,6 +120,8 @@ pub struct NodeConfig {
     pub transaction_max_timeout: Duration,
     /// How often leaders look for what is to be compacted (Kafka's log.cleaner.backoff.ms).
     pub compaction_check: Duration,
+    /// The most that all passes together read and write.
+    pub compaction_bytes_per_second: Option<u64>,
     /// How long the preferred leader of a partition must have been able to lead until it does again.
     pub preferred_leader_after: Duration,
     /// Size of one WAL file.
@@ -221,6 +225,7 @@ impl NodeConfig {
             capacity: None,
             newest_level: FeatureLevel::NEWEST,
             move_bytes_per_second: None,
+            move_serving_bytes_per_second: None,
             advertised,
             rack: None,
             directory: String::new(),
@@ -242,6 +247,7 @@ impl NodeConfig {
             producer_id_expiration: limits::PRODUCER_ID_EXPIRATION,
             producer_id_expiration_check: limits::PRODUCER_ID_EXPIRATION_CHECK,
             compaction_check: limits::COMPACTION_CHECK,
+            compaction_bytes_per_second: None,
             preferred_leader_after: limits::PREFERRED_LEADER_AFTER,
             wal_file_bytes: limits::WAL_FILE_BYTES,
             wal_budget_bytes: limits::WAL_BUDGET_BYTES,

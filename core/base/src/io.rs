@@ -8,7 +8,7 @@
 //! Order is kept per stream only: the bytes of one connection or link, and the operations in [`Effects::wal`]. Every
 //! other dependency waits in the core for a completion, so a driver may run [`Effects::disk`] in any order.
 
-use core::net::IpAddr;
+use core::{any::Any, fmt, net::IpAddr};
 
 use bytes::Bytes;
 
@@ -51,6 +51,8 @@ pub enum Input {
     /// The size of the file system that holds the data directory. A driver reports it every few seconds; without it, the
     /// balancer counts replicas only.
     DiskSpace(DiskSpace),
+    /// One of [`Effects::jobs`] ended.
+    JobDone { job: OperationId, output: JobOutput },
 
     /// Hand over leaderships, then ask for [`Exit::Stopped`].
     Shutdown,
@@ -79,6 +81,8 @@ pub struct Effects {
     pub wal: Vec<DiskOperation>,
     /// All other disk operations: any order, any concurrency.
     pub disk: Vec<DiskOperation>,
+    /// Any order, any concurrency.
+    pub jobs: Vec<Job>,
     pub client_sends: Vec<ClientSend>,
     /// Bytes of frames the driver may deliver in addition for a connection.
     pub client_credits: Vec<(ConnectionId, usize)>,
@@ -104,6 +108,7 @@ impl Effects {
     pub fn is_empty(&self) -> bool {
         self.wal.is_empty()
             && self.disk.is_empty()
+            && self.jobs.is_empty()
             && self.client_sends.is_empty()
             && self.client_credits.is_empty()
             && self.client_closes.is_empty()
@@ -147,6 +152,32 @@ pub struct PeerDial {
 pub struct DiskOperation {
     pub id: OperationId,
     pub action: DiskAction,
+}
+
+/// A pure computation that is too slow for the core's thread. It owns all that it uses.
+pub struct Job {
+    pub id: OperationId,
+    work: Box<dyn FnOnce() -> JobOutput + Send>,
+}
+
+/// What a [`Job`] returns. Only the part of the core that made the job knows the type.
+pub type JobOutput = Box<dyn Any + Send + Sync>;
+
+impl Job {
+    pub fn new<T: Any + Send + Sync>(id: OperationId, work: impl FnOnce() -> T + Send + 'static) -> Self {
+        Self { id, work: Box::new(move || Box::new(work())) }
+    }
+
+    /// Computes the input that the driver hands to the core.
+    pub fn run(self) -> Input {
+        Input::JobDone { job: self.id, output: (self.work)() }
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "job {}", self.id.0)
+    }
 }
 
 /// Hands out the ids of disk operations. A shard owns one and lends it to whoever asks the disk for something.

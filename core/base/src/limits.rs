@@ -417,25 +417,12 @@ pub const FETCH_SESSION_PARTITIONS_MAX: usize = 200_000;
 /// Bytes of their topics' names, once for each partition: an answer that names every partition of a session holds them.
 pub const FETCH_SESSION_NAME_BYTES_MAX: usize = 16 << 20;
 
-/// Keys that a pass of compaction remembers; what has more takes several.
-pub const COMPACTION_KEYS_BYTES_MAX: usize = 64 << 20;
 /// Uncompressed records of one batch that compaction looks into; a larger one stays as it is.
 pub const COMPACTION_RECORDS_BYTES_MAX: usize = 64 << 20;
-/// Uncompressed records that compaction looks at in one turn, unless one batch has more.
-pub const COMPACTION_STEP_BYTES: usize = 2 << 20;
-/// What compaction reads at once, and writes.
-pub const COMPACTION_READ_BYTES: usize = 256 << 10;
-pub const COMPACTION_WRITE_BYTES: usize = 1 << 20;
-/// Bytes per second that a shard reads to compact: each costs time in which nobody else is served.
-pub const COMPACTION_RATE: u64 = 16 << 20;
 /// Default of the time between two looks for what is to be compacted (Kafka: log.cleaner.backoff.ms).
 pub const COMPACTION_CHECK: Duration = Duration::from_secs(15);
-/// Pause after a pass that found damage, or no room.
-pub const COMPACTION_PAUSE: Duration = Duration::from_secs(5);
 /// A compacted file that another replica copies stays for so long after it was asked for last.
 pub const COMPACTED_OFFER: Duration = Duration::from_secs(30);
-/// The longest pause after passes that came to nothing.
-pub const COMPACTION_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Compactions of a partition that are remembered to know since when a tombstone can be seen alone.
 pub const COMPACTIONS_MAX: usize = 8;
 
@@ -503,8 +490,6 @@ pub const SEGMENT_REPAIR_CHUNKS_MAX: usize = 4;
 pub const SEGMENT_REPAIR_RESPONSE_BYTES_MAX: usize = SEGMENT_REPAIR_CHUNKS_MAX * SEGMENT_CHUNK_BYTES;
 /// Reads from the disk for other replicas' repairs under way.
 pub const SEGMENT_REPAIR_READS_MAX: usize = 4;
-/// Bytes per second that a shard fetches to repair segments.
-pub const SEGMENT_REPAIR_RATE: u64 = 16 << 20;
 /// A question of a repair without an answer for this long goes to another replica.
 pub const SEGMENT_REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for a question after whatever can be read: a disk may take seconds for each sector that it cannot read.

@@ -86,6 +86,10 @@ sites! {
         SegmentsTrimmed = "segments-trimmed",
         /// A compacted file takes the place of the segments before its end.
         LogCompacted = "log-compacted",
+        /// A compaction pass reads keys back from its scratch file.
+        CompactionSpilled = "compaction-spilled",
+        /// The index of a closed segment is dropped from memory.
+        IndexEvicted = "index-evicted",
         /// A replica copies what others compacted.
         CompactedCopied = "compacted-copied",
         /// A replica missed what others let go of meanwhile.

@@ -45,6 +45,8 @@ pub struct Resources {
     pub segment_index_bytes: usize,
     /// Keys that compaction remembers (Kafka's log.cleaner.dedupe.buffer.size).
     pub compaction_key_bytes: usize,
+    /// Partitions that are compacted at a time (Kafka's log.cleaner.threads).
+    pub compaction_threads: usize,
     /// The base rate of background work that has no setting of its own, such as repair.
     pub background_bytes_per_second: u64,
     /// Files that stay open between disk operations.
@@ -79,6 +81,7 @@ impl Resources {
             tail_bytes: clamp(memory / 16, 0, 256 * MIB),
             segment_index_bytes: memory / 32,
             compaction_key_bytes: memory / 8,
+            compaction_threads: clamp(machine.cores / 2, 1, 8),
             background_bytes_per_second: (clamp(machine.cores, 2, 16) * 8 * MIB) as u64,
             idle_files: clamp(machine.open_files / 32, 32, 4096),
             // One thread runs the core, and more than these cannot keep it busier.

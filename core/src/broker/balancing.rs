@@ -179,8 +179,8 @@ impl Balancing {
 impl Broker {
     /// Called periodically.
     pub(super) fn balance(&mut self, now: Now) {
-        self.transfers.move_budget.adapt(now.monotonic, self.wal.times());
-        self.transfers.serving_budget.adapt(now.monotonic, self.wal.times());
+        self.transfers.moves.fetching.adapt(now.monotonic, self.wal.times());
+        self.transfers.moves.serving.adapt(now.monotonic, self.wal.times());
         self.report_load(now);
         for node in self.image.nodes().map(|node| node.id).filter(|node| self.is_full(*node)).collect::<Vec<_>>() {
             let (first, last) = self.balancing.full.entry(node).or_insert((now.monotonic, now.monotonic));
@@ -417,8 +417,8 @@ impl Broker {
         }
         let oldest = moves.iter().filter_map(|status| status.running_for).max().unwrap_or_default();
         let left: f64 = moves.iter().fold(0.0, |sum, status| sum + status.bytes_left as f64);
-        let budget = &self.transfers.move_budget;
-        let rate = budget.rate(self.config.move_bytes_per_second);
+        let budget = &self.transfers.moves.fetching;
+        let rate = budget.rate();
         families.extend([
             by_cause,
             Family::single(
@@ -443,7 +443,7 @@ impl Broker {
                 Counter,
                 "kauri_move_served_bytes_total",
                 "Bytes that this node has sent for moves.",
-                self.transfers.serving_budget.total_bytes as f64,
+                self.transfers.moves.serving.total_bytes as f64,
             ),
             Family::single(
                 Gauge,

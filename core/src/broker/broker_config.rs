@@ -30,7 +30,7 @@ pub struct BrokerKey {
     pub documentation: &'static str,
 }
 
-use DescribedType::{Boolean, Int, List, Long, String as Text};
+use DescribedType::{Boolean, Double, Int, List, Long, String as Text};
 
 /// Set by a key of the node's configuration.
 const fn set(
@@ -71,12 +71,14 @@ pub static TABLE: &[BrokerKey] = &[
     set("group.max.size", Int, "group_max_size", |node| node.group_members_max.to_string(), "Members that a group may have."),
     set("group.min.session.timeout.ms", Int, "group_min_session_timeout_ms", |node| node.group_session_min.as_millis().to_string(), "The shortest session that a member may ask for."),
     fixed("inter.broker.protocol.version", Text, |_| "3.9-IV0".into(), "Has no effect. Tools such as Kafka UI take it for the version of Kafka, and hide features without it."),
-    fixed("leader.replication.throttled.rate", Long, |_| i64::MAX.to_string(), "Has no effect: the node that receives a replica limits the rate."),
+    fixed("leader.replication.throttled.rate", Long, |_| i64::MAX.to_string(), "Bytes per second that this node sends for all moves together."),
     set("log.cleaner.backoff.ms", Long, "compaction_check_interval_ms", |node| node.compaction_check.as_millis().to_string(), "How often partitions are looked at for what is to be compacted."),
-    fixed("log.cleaner.dedupe.buffer.size", Long, |_| limits::COMPACTION_KEYS_BYTES_MAX.to_string(), "Keys that one pass of compaction remembers; what has more takes several."),
+    fixed("log.cleaner.dedupe.buffer.size", Long, |node| node.resources.compaction_key_bytes.to_string(), "Memory for the keys of all compaction passes together. Further keys go to a scratch file."),
     fixed("log.cleaner.enable", Boolean, |_| "true".into(), "Topics are compacted that say so."),
-    fixed("log.cleaner.io.max.bytes.per.second", Text, |_| limits::COMPACTION_RATE.to_string(), "What is read to compact."),
-    fixed("log.cleaner.threads", Int, |_| "1".into(), "One partition is compacted at a time."),
+    fixed("log.cleaner.io.buffer.load.factor", Double, |_| "0.75".into(), "Has no effect."),
+    fixed("log.cleaner.io.buffer.size", Int, |_| "4194304".into(), "Has no effect."),
+    fixed("log.cleaner.io.max.bytes.per.second", Double, |_| format!("{:E}", f64::MAX), "Bytes per second that all compaction passes together read and write."),
+    fixed("log.cleaner.threads", Int, |node| node.resources.compaction_threads.to_string(), "Partitions that are compacted at a time."),
     set("log.dir", Text, "data_dir", |node| node.directory.clone(), "Where the data of this node lie."),
     set("log.retention.check.interval.ms", Long, "retention_check_interval_ms", |node| node.retention_check.as_millis().to_string(), "How often partitions are looked at for records that their topics no longer keep."),
     fixed("log.retention.hours", Int, |_| "168".into(), "How long records are kept unless log.retention.ms or the topic says otherwise."),

@@ -26,7 +26,7 @@ use crate::{
     log::{
         checkpoint::{CheckpointDone, ImageFile, MachineImage, PlacedEntry, Reader, WalPosition, Writer, WrittenFile},
         record::{EntryFile, EntryLocation, WalRecord},
-        segment::fewest_to_write,
+        segment::{ScrubPosition, fewest_to_write},
         wal::WalKey,
     },
     replication::group::{GroupStart, SectionParts},
@@ -53,6 +53,7 @@ const KEPT_FOR_LAGGING_MEMBERS: u32 = 700;
 #[derive(Debug)]
 pub(crate) struct CheckpointStart {
     pub(crate) key: WalKey,
+    pub(crate) scrub: ScrubPosition,
     /// Oldest first.
     pub(crate) kept: Vec<Kept>,
     pub(crate) next: CheckpointNumber,
@@ -81,6 +82,8 @@ pub(crate) struct Kept {
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     key: WalKey,
+    /// What the next one records of the scrubber.
+    pub(super) scrub: ScrubPosition,
     kept: Vec<Kept>,
     next: CheckpointNumber,
     stage: Stage,
@@ -88,7 +91,7 @@ pub(super) struct Checkpoints {
     wanted: bool,
     /// The first one of this start was taken, or given up.
     has_begun: bool,
-    /// Something was appended to the WAL since the last one began.
+    /// Something was appended to the WAL, or the scrubber has come far, since the last one began.
     pub(super) changed: bool,
     /// When and where in the WAL the last one began.
     last_at: Monotonic,
@@ -138,9 +141,10 @@ struct Capture {
 
 impl Checkpoints {
     pub(super) fn new(now: Now, start: CheckpointStart) -> Self {
-        let CheckpointStart { key, kept, next, images, held } = start;
+        let CheckpointStart { key, scrub, kept, next, images, held } = start;
         Self {
             key,
+            scrub,
             kept,
             next,
             stage: Stage::Idle,
@@ -387,7 +391,7 @@ impl Broker {
         checkpoints.last_position = position;
         debug!(self.logger, "a checkpoint begins"; "number" => number.0, "from" => from.write.0);
         Capture {
-            writer: Writer::new(checkpoints.key, number, from),
+            writer: Writer::new(checkpoints.key, number, from, checkpoints.scrub),
             reached: None,
             entries: BTreeMap::new(),
             images: BTreeMap::new(),

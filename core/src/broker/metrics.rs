@@ -235,6 +235,27 @@ impl Broker {
     }
 
     fn measure_storage(&self, now: Now, families: &mut Vec<Family>) {
+        let logs = self.replicas.values().filter_map(Replica::partition).map(|partition| &partition.log);
+        families.extend([
+            Family::single(
+                Gauge,
+                "kauri_compaction_backlog_bytes",
+                "Bytes of segments on this node that are due for compaction and not compacted yet.",
+                super::logs::compaction_backlog(&self.replicas, &self.image, self.wall(now)) as f64,
+            ),
+            Family::single(
+                Gauge,
+                "kauri_segment_index_bytes",
+                "Memory that the indexes and checksums of segments take.",
+                logs.map(|log| log.index_bytes()).sum::<usize>() as f64,
+            ),
+            Family::single(
+                Counter,
+                "kauri_scrubbed_bytes_total",
+                "Bytes that the scrubber has read to find damage.",
+                self.logs.counts().scrub.bytes as f64,
+            ),
+        ]);
         let mut writes = Family::new(
             Histogram,
             "kauri_wal_write_seconds",

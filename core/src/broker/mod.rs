@@ -286,7 +286,7 @@ impl Broker {
             early_votes: EarlyVotes::default(),
             backpressure,
             waits: Waits::default(),
-            logs: PartitionLogs::new(now.monotonic, &config, &replicas, writer, removed, stream("scrub")),
+            logs: PartitionLogs::new(now.monotonic, &config, &replicas, writer, removed, stream("compaction")),
             last_read_token: 0,
             creations: Creations::new(destroyed),
             leftovers: Leftovers::default(),
@@ -332,6 +332,7 @@ impl Broker {
             static_config: config.clone(),
             config,
         };
+        broker.transfers.moves.configure(&broker.config);
         broker.start_repairs();
         broker.take_up_holds(now);
         broker.start_campaigns(now);
@@ -356,6 +357,7 @@ impl Broker {
                     return Urgency::CanWait;
                 }
             }
+            Input::JobDone { job, output } => self.with_logs(|logs, host| logs.job_done(host, now, job, output)),
             Input::Shutdown => self.begin_shutdown(now),
             Input::DiskSpace(space) => {
                 self.balancing.set_disk(space);

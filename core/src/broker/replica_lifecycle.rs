@@ -35,10 +35,8 @@ impl Broker {
         let nodes = Some(image.staying_nodes().count()).filter(|nodes| *nodes > 0).unwrap_or(self.config.cluster_nodes);
         if image.dynamic_configs() != self.image.dynamic_configs() || nodes != self.config.cluster_nodes {
             self.static_config.cluster_nodes = nodes;
-            let before = std::mem::replace(&mut self.config, image.dynamic_configs().applied_to(&self.static_config));
-            if before.move_bytes_per_second != self.config.move_bytes_per_second {
-                self.transfers.move_budget.forgive();
-            }
+            self.config = image.dynamic_configs().applied_to(&self.static_config);
+            self.transfers.moves.configure(&self.config);
             self.logs.reconfigure(now.monotonic, &self.config);
         }
         self.security.follow(self.image.security(), image.security());

@@ -25,6 +25,7 @@ impl Broker {
             peers: &mut self.peers,
             wal: &mut self.wal,
             checkpoints: &mut self.checkpoints,
+            moves: &mut self.transfers.moves,
             ids: &mut self.ids,
             image: &self.image,
             config: &self.config,

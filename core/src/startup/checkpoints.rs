@@ -322,6 +322,7 @@ impl Candidate {
         let held = others.filter(|number| kept.iter().all(|kept| kept.number != **number)).copied().collect();
         CheckpointStart {
             key: candidates.key,
+            scrub: self.checkpoint.as_ref().map(|checkpoint| checkpoint.scrub).unwrap_or_default(),
             next: CheckpointNumber(newest.0 + 1),
             images: candidates.images.clone(),
             held,

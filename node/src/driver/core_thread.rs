@@ -24,6 +24,7 @@ use super::{
     disk_threads::DiskQueues,
     event::{Event, Events},
     inbox::Inbox,
+    job_threads::JobThreads,
     links::{Link, LinkFrame},
     node::{NodeEnd, NodeState},
 };
@@ -32,6 +33,7 @@ use super::{
 pub(crate) struct World {
     pub(crate) events: Events,
     pub(crate) disk: DiskQueues,
+    pub(crate) jobs: JobThreads,
     /// Where links with peers are served.
     pub(crate) links_runtime: Handle,
     /// `None` without a cluster key.
@@ -127,6 +129,7 @@ impl World {
         match input {
             Input::ClientClosed { connection } => drop(self.clients.remove(connection)),
             Input::LinkDown { link } => drop(self.links.remove(link)),
+            Input::JobDone { .. } => self.jobs.ended(),
             Input::ClientConnected { .. }
             | Input::ClientFrame { .. }
             | Input::ClientWritten { .. }
@@ -187,6 +190,9 @@ impl World {
             if let Some(client) = self.clients.get(&connection) {
                 client.abort();
             }
+        }
+        for job in effects.jobs.drain(..) {
+            self.jobs.start(job, &self.events);
         }
         for dial in effects.peer_dials.drain(..) {
             let id = dial.link;

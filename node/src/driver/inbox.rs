@@ -82,6 +82,7 @@ impl Inbox {
                 | Input::LinkWritten { .. }
                 | Input::LinkDown { .. }
                 | Input::Disk { .. }
+                | Input::JobDone { .. }
                 | Input::DiskSpace(_)
                 | Input::Shutdown => false,
             },

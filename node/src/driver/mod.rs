@@ -23,6 +23,7 @@ mod disk_threads;
 mod event;
 mod exposition;
 mod inbox;
+mod job_threads;
 mod links;
 mod lost_page;
 mod monitor;

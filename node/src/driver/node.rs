@@ -30,6 +30,7 @@ use super::{
     disk_space,
     disk_threads::{self, Counts, Started},
     event::{Event, Events, tell},
+    job_threads::JobThreads,
     links,
     monitor::{self, Monitor},
     places::Places,
@@ -138,6 +139,7 @@ impl Node {
         let world = World {
             events: events.clone(),
             disk,
+            jobs: JobThreads::new(&name),
             links_runtime: links_runtime.handle().clone(),
             crypto,
             state: state.clone(),

@@ -62,6 +62,12 @@ pub(crate) enum Event {
         start: u32,
         request: RequestId,
     },
+    /// A job of the core ends.
+    JobDone {
+        node: usize,
+        start: u32,
+        job: kauri_core::ids::OperationId,
+    },
     /// A node starts again.
     Boot {
         node: usize,
@@ -266,6 +272,7 @@ impl<C: Core> World<C> {
                 }
             }
             Event::Verified { node, start, request } => self.verified(node, start, request),
+            Event::JobDone { node, start, job } => self.job_done(node, start, job)?,
             Event::Boot { node } => self.boot(node),
             Event::Client { client } => {
                 self.poll_client(client);

@@ -4,7 +4,7 @@
 //! follows from them, then every effect. Does not own what a disk does with an operation: [`super::operations`] does.
 
 use kauri_core::{
-    ids::RequestId,
+    ids::{OperationId, RequestId},
     io::{Effects, Exit, Input, Notice, Urgency},
     security::Verification,
 };
@@ -105,6 +105,16 @@ impl<C: Core> World<C> {
         let Some(process) = node.process.as_mut().filter(|_| node.starts == start) else { return };
         let result = process.verified.remove(&request).expect("a verification ends once");
         self.input(index, Input::Verified { request, result });
+    }
+
+    pub(super) fn job_done(&mut self, index: usize, start: u32, job: OperationId) -> Result<(), Failure> {
+        let node = &mut self.nodes[index];
+        let Some(process) = node.process.as_mut().filter(|_| node.starts == start) else { return Ok(()) };
+        let job = process.jobs.remove(&job).expect("a job ends once");
+        let failure = |message| Failure::new("panic", format!("node {index}: {message}")).at(self.schedule.now());
+        let input = panic::catch(|| job.run()).map_err(failure)?;
+        self.input(index, input);
+        Ok(())
     }
 
     pub(super) fn turn(&mut self, index: usize) -> Result<(), Failure> {
@@ -232,6 +242,11 @@ impl<C: Core> World<C> {
             let node = &mut self.nodes[index];
             node.process.as_mut().expect("runs").verified.insert(request, security::verify(&proof));
             self.schedule.after(node.verification_time(), Event::Verified { node: index, start: node.starts, request });
+        }
+        for job in effects.jobs.drain(..) {
+            let node = &mut self.nodes[index];
+            self.schedule.after(node.job_time(), Event::JobDone { node: index, start: node.starts, job: job.id });
+            node.process.as_mut().expect("runs").jobs.insert(job.id, job);
         }
         for dial in effects.peer_dials.drain(..) {
             let host = dial.address.rsplit_once(':').map_or(dial.address.as_str(), |(host, _)| host);

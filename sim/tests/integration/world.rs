@@ -183,7 +183,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. } => {}
             Input::Shutdown => self.out.exit = Some(Exit::Stopped),
-            Input::DiskSpace(_) => {}
+            Input::DiskSpace(_) | Input::JobDone { .. } => {}
         }
         Urgency::Now
     }

@@ -406,6 +406,9 @@ impl World {
                 self.input(id, Input::ClientWritten { connection: send.connection, bytes: bytes.len() });
             }
         }
+        for job in effects.jobs {
+            self.input(id, job.run());
+        }
         for Verification { request, proof } in effects.verifications {
             self.input(id, Input::Verified { request, result: super::logins::verify(proof) });
         }

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use bytes::{BufMut, Bytes};
 use kauri_base::ids::{CheckpointNumber, FileSequence, GroupId, ReplicaId, WriteNumber};
 
+use crate::segment::ScrubPosition;
 use crate::wal::WalKey;
 
 /// The version this build writes, and the only one it reads.
@@ -44,6 +45,7 @@ pub(crate) struct Header {
     pub(crate) number: CheckpointNumber,
     /// What of the WAL is needed beside this checkpoint.
     pub(crate) from: WalPosition,
+    pub(crate) scrub: ScrubPosition,
 }
 
 /// What the record in the WAL says about a checkpoint.
@@ -102,6 +104,8 @@ impl Header {
         out.put_u64_le(self.number.0);
         out.put_u64_le(self.from.file.0);
         out.put_u64_le(self.from.write.0);
+        out.put_u64_le(self.scrub.group.0);
+        out.put_i64_le(self.scrub.place);
         let crc = header_crc(&bytes);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -114,6 +118,7 @@ impl Header {
             key,
             number: CheckpointNumber(u64_at(bytes, 24)),
             from: WalPosition { file: FileSequence(u64_at(bytes, 32)), write: WriteNumber(u64_at(bytes, 40)) },
+            scrub: ScrubPosition { group: GroupId(u64_at(bytes, 48)), place: u64_at(bytes, 56).cast_signed() },
         })
     }
 }
@@ -294,7 +299,7 @@ mod tests {
     #[test]
     fn the_bytes_of_version_1_are_these_for_ever() {
         let eight = u64::to_le_bytes;
-        let header = Header { key: KEY, number: CheckpointNumber(2), from: FROM };
+        let header = Header { key: KEY, number: CheckpointNumber(2), from: FROM, scrub: ScrubPosition::default() };
         let golden = [
             &b"KauriCKP"[..],
             &[1, 0, 0, 0, 0x9c, 0x99, 0x01, 0x06],
@@ -332,7 +337,7 @@ mod tests {
 
     #[test]
     fn what_is_damaged_foreign_or_newer_is_refused() {
-        let header = Header { key: KEY, number: CheckpointNumber(2), from: FROM };
+        let header = Header { key: KEY, number: CheckpointNumber(2), from: FROM, scrub: ScrubPosition::default() };
         let bytes = header.encode();
         for at in 0..HEADER_BYTES {
             let mut damaged = bytes;

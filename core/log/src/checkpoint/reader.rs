@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     record::EntryFile,
+    segment::ScrubPosition,
     wal::WalKey,
     window::{Fetched, Window},
 };
@@ -32,6 +33,7 @@ use crate::{
 pub struct Checkpoint {
     /// What the record in the WAL that makes it count says.
     pub done: CheckpointDone,
+    pub scrub: ScrubPosition,
     pub sections: Vec<FoundSection>,
     pub destroyed: BTreeSet<(GroupId, ReplicaId)>,
 }
@@ -74,6 +76,7 @@ pub struct Reader {
     offset: u64,
     crc: u32,
     from: Option<WalPosition>,
+    scrub: ScrubPosition,
     frame: Option<FrameHeader>,
     sections: Vec<FoundSection>,
     closing: Option<Closing>,
@@ -93,6 +96,7 @@ impl Reader {
             offset: 0,
             crc: 0,
             from: None,
+            scrub: ScrubPosition::default(),
             frame: None,
             sections: Vec::new(),
             closing: None,
@@ -133,7 +137,8 @@ impl Reader {
                     true => Ok(header),
                     false => Err(FormatError::Foreign),
                 });
-                self.from = Some(header.map_err(|error| format_error(file, 0, error))?.from);
+                let header = header.map_err(|error| format_error(file, 0, error))?;
+                (self.from, self.scrub) = (Some(header.from), header.scrub);
             }
             let Some(frame) = self.frame else {
                 let Some(bytes) = self.take(file, FRAME_HEADER_BYTES)? else { return Ok(None) };
@@ -168,7 +173,12 @@ impl Reader {
         let closing = self.closing.clone().expect("looked at above");
         let from = self.from.expect("a header was read");
         let done = CheckpointDone { number: self.number, length: self.offset, crc: self.crc, from };
-        Ok(Some(Checkpoint { done, sections: std::mem::take(&mut self.sections), destroyed: closing.destroyed }))
+        Ok(Some(Checkpoint {
+            done,
+            scrub: self.scrub,
+            sections: std::mem::take(&mut self.sections),
+            destroyed: closing.destroyed,
+        }))
     }
 
     /// The next bytes of the file; `None`: waits for the disk.

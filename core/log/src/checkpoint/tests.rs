@@ -118,7 +118,7 @@ fn section(group: u64, payload: &Bytes) -> GroupSection {
 
 /// A checkpoint of three groups, the second with an image in a file of its own.
 fn written(disk: &mut Disk, large: &Bytes) -> (Writer, Vec<PlacedEntry>) {
-    let mut writer = Writer::new(KEY, NUMBER, FROM);
+    let mut writer = Writer::new(KEY, NUMBER, FROM, Default::default());
     let mut placed = Vec::new();
     for group in 1..=3 {
         assert!(writer.has_room());
@@ -164,7 +164,7 @@ fn what_was_written_is_read_and_its_entries_are_where_they_were_said_to_be() {
 fn an_image_is_written_in_slices() {
     let mut disk = Disk::default();
     let large = Bytes::from(vec![7; 5 * CHECKPOINT_READ_BYTES / 2]);
-    let mut writer = Writer::new(KEY, NUMBER, FROM);
+    let mut writer = Writer::new(KEY, NUMBER, FROM, Default::default());
     let image = writer.add_image(GroupId(2), large.clone());
     assert!(!writer.has_room(), "the section waits for it");
     let section = GroupSection { image: MachineImage::File(image), ..section(2, &Bytes::new()) };
@@ -206,7 +206,7 @@ fn a_full_disk_leaves_nothing_of_a_checkpoint() {
     let large = Bytes::from(vec![7; CHECKPOINT_SLICE_BYTES]);
     for room in [0, 100, CHECKPOINT_SLICE_BYTES, 3 * CHECKPOINT_SLICE_BYTES] {
         let mut disk = Disk { room: Some(room), ..Disk::default() };
-        let mut writer = Writer::new(KEY, NUMBER, FROM);
+        let mut writer = Writer::new(KEY, NUMBER, FROM, Default::default());
         for group in 1..=5 {
             if !writer.has_room() {
                 break;

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     record::{EntryFile, EntryLocation},
+    segment::ScrubPosition,
     wal::WalKey,
 };
 
@@ -69,7 +70,7 @@ struct UnderWay {
 }
 
 impl Writer {
-    pub fn new(key: WalKey, number: CheckpointNumber, from: WalPosition) -> Self {
+    pub fn new(key: WalKey, number: CheckpointNumber, from: WalPosition, scrub: ScrubPosition) -> Self {
         let mut writer = Self {
             key,
             number,
@@ -84,7 +85,7 @@ impl Writer {
             under_way: None,
             stage: Stage::Open,
         };
-        let header = Header { key, number, from }.encode();
+        let header = Header { key, number, from, scrub }.encode();
         writer.append(Bytes::copy_from_slice(&header));
         writer
     }

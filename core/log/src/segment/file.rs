@@ -42,7 +42,7 @@ pub(super) struct Segment {
     pub(super) first_timestamp: Option<i64>,
     /// Nothing is appended any more.
     pub(super) rolled: bool,
-    /// Checksums and index are here. If not, the segment is closed and its side file was not read yet.
+    /// Checksums and index are here. If not, the segment is closed and they are only in its side file.
     pub(super) known: bool,
     /// CRCs of full chunks: all that were appended in full, and all that are proven.
     crcs: Vec<u32>,
@@ -64,6 +64,8 @@ pub(super) struct Segment {
     pub(super) digest: Option<u32>,
     /// Plans for reads of it that were not given back.
     pub(super) reads: usize,
+    /// Sweeps for evictable indexes since its batches were read last.
+    pub(super) idle_sweeps: u32,
 }
 
 impl Segment {
@@ -90,6 +92,7 @@ impl Segment {
             discarded: Discarded::default(),
             digest: None,
             reads: 0,
+            idle_sweeps: 0,
         }
     }
 
@@ -180,6 +183,16 @@ impl Segment {
         self.known = true;
         self.discard(proof.discarded);
         self.lose(&lost, found.has_header);
+    }
+
+    /// The reverse of [`Segment::learn`].
+    pub(super) fn evict(&mut self) {
+        (self.known, self.crcs, self.index) = (false, Vec::new(), Index::default());
+    }
+
+    /// Memory that [`Segment::evict`] frees.
+    pub(super) fn index_bytes(&self) -> usize {
+        self.crcs.capacity() * size_of::<u32>() + self.index.bytes()
     }
 
     /// These entries of the side file are not there.

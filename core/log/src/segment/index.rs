@@ -34,6 +34,11 @@ pub(super) struct Entry {
 }
 
 impl Index {
+    /// Of memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.stretches.capacity() * size_of::<Stretch>()
+    }
+
     /// Notes a batch that was appended at `place` of the file of the segment with base offset `base`.
     pub(super) fn append(&mut self, base: Offset, offset: Offset, place: u64, max_timestamp: i64, is_control: bool) {
         let place = u32::try_from(place).expect("a segment is smaller than 4 GiB");

@@ -18,6 +18,7 @@ mod content;
 mod damage;
 mod damage_marks;
 mod discarded;
+mod eviction;
 mod file;
 mod flush_policy;
 mod image;
@@ -75,10 +76,13 @@ use self::{
 };
 pub use self::{
     chunks::{Care, ChunkPlan, ChunkRead, ServePlan, Serving},
-    compacted::{CompactedCheck, Compaction, Dirt, NotTheFile, Offer, PartPlan, PassStep},
+    compacted::{
+        CompactedCheck, Compaction, Dirt, NotTheFile, Offer, PartPlan, PassResult, PassSettings, PassStep, PassWork,
+    },
     content::Content,
     damage::{Damage, DamageKind, ReadError, RecoveryError},
     discarded::first_batch,
+    eviction::evict_indexes,
     flush_policy::{SyncPace, Unwritten, Writes, fewest_to_write, writes_due},
     image::{LogImage, LogImageError},
     read::ReadPlan,
@@ -86,7 +90,7 @@ pub use self::{
     removal::Removal,
     repair::{Look, Mended, Want},
     retention::Retention,
-    scrub::{ScrubCursor, ScrubPlan, Scrubbed, SegmentDigest},
+    scrub::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
     selection::Batches,
     snapshot_batches::AheadError,
     verify::SegmentCheck,
@@ -637,6 +641,7 @@ impl PartitionLog {
         match ReadPlan::new(&self.segments[segment], place, needed, from, goal) {
             Some(plan) => {
                 self.lend(segment);
+                self.segments[segment].idle_sweeps = 0;
                 ReadResult::NeedsDisk(plan)
             }
             None => ReadResult::Damaged,

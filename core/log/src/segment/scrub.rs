@@ -37,6 +37,14 @@ pub struct ScrubCursor {
     is_whole: bool,
 }
 
+/// Where the walk over all partitions goes on after a restart. Every value is valid, and the default is the beginning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubPosition {
+    pub group: GroupId,
+    /// The base offset of a segment, or the negated number of a chunk of the compacted file.
+    pub place: i64,
+}
+
 /// A read of the walk.
 #[derive(Debug)]
 #[must_use]
@@ -64,6 +72,16 @@ pub struct Scrubbed {
 }
 
 impl ScrubCursor {
+    /// Continues with the segment, or the chunk of the compacted file, at which a walk was.
+    pub fn at(ScrubPosition { place, .. }: ScrubPosition) -> Self {
+        let compacted_chunk = usize::try_from(place.saturating_neg()).unwrap_or(0);
+        Self { base: (place > 0).then_some(Offset(place)), compacted_chunk, ..Self::default() }
+    }
+
+    pub fn position(&self, group: GroupId) -> ScrubPosition {
+        ScrubPosition { group, place: self.base.map_or(-(self.compacted_chunk as i64), |base| base.0) }
+    }
+
     /// Whether the walk has finished all segments with records before this offset.
     pub fn has_passed(&self, offset: Offset) -> bool {
         self.base.is_some_and(|base| base >= offset)

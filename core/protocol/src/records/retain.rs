@@ -63,7 +63,7 @@ impl BatchView {
         if count == 0 {
             return Ok(Retained::Nothing);
         }
-        let records: Vec<u8> = kept.into_iter().flat_map(|place| body[place].iter().copied()).collect();
+        let records = kept.into_iter().map(|place| &body[place]).collect::<Vec<_>>().concat();
         let mut bytes = Vec::with_capacity(HEADER_BYTES + records.len());
         bytes.resize(HEADER_BYTES, 0);
         compression.compress(&records, &mut bytes)?;

@@ -355,6 +355,7 @@ impl Peers {
             | Input::ClientWritten { .. }
             | Input::ClientClosed { .. }
             | Input::Disk { .. }
+            | Input::JobDone { .. }
             | Input::DiskSpace(_)
             | Input::Shutdown => return None,
         }

@@ -15,4 +15,4 @@ pub mod message;
 pub mod receiver;
 pub mod sender;
 mod source_choice;
-mod throttle;
+pub mod throttle;

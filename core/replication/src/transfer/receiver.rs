@@ -145,7 +145,7 @@ impl Receiver {
             target,
             stage: Stage::Behind,
             open: None,
-            throttle: Throttle::new(),
+            throttle: Throttle::default(),
             choice: SourceChoice::new(now),
             answer_bytes_max: TRANSFER_RESPONSE_BYTES_MAX,
             pause_until: now,

@@ -15,8 +15,9 @@ const LOOK: Duration = Duration::from_secs(1);
 /// A gap that is closed within so long shrinks fast enough.
 const CLOSED_WITHIN: Duration = Duration::from_secs(60);
 
+/// See the module head.
 #[derive(Debug)]
-pub(super) struct Throttle {
+pub struct Throttle {
     /// Bytes per second.
     rate: u64,
     /// What was fetched so far is paid for from here on.
@@ -24,18 +25,20 @@ pub(super) struct Throttle {
     looked: Option<(Monotonic, u64)>,
 }
 
-impl Throttle {
-    pub(super) fn new() -> Self {
+impl Default for Throttle {
+    fn default() -> Self {
         Self { rate: TRANSFER_RATE_MIN, paid_at: Monotonic(0), looked: None }
     }
+}
 
+impl Throttle {
     /// When the next bytes may be fetched.
-    pub(super) fn ready_at(&self) -> Monotonic {
+    pub fn ready_at(&self) -> Monotonic {
         self.paid_at
     }
 
     /// So many bytes came; so many are still missing.
-    pub(super) fn fetched(&mut self, now: Monotonic, bytes: usize, gap: u64) {
+    pub fn fetched(&mut self, now: Monotonic, bytes: usize, gap: u64) {
         let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate);
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
         self.paid_at = self.paid_at.max(now) + cost;
@@ -63,7 +66,7 @@ mod tests {
     /// Fetches a MiB whenever that is allowed, while the leader's log grows by so many MiB per second; the seconds until
     /// the gap is closed.
     fn seconds(mut gap: u64, growth: u64) -> Option<u64> {
-        let mut throttle = Throttle::new();
+        let mut throttle = Throttle::default();
         let start = Monotonic(1);
         let mut now = start;
         let mut grown = 0;
@@ -100,7 +103,7 @@ mod tests {
 
     #[test]
     fn nothing_is_fetched_before_it_is_paid_for() {
-        let mut throttle = Throttle::new();
+        let mut throttle = Throttle::default();
         throttle.fetched(Monotonic(7), TRANSFER_RATE_MIN as usize, 1 << 40);
         assert_eq!(throttle.ready_at(), Monotonic(7) + Duration::from_secs(1));
     }

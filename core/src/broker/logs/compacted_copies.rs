@@ -14,16 +14,18 @@ use slog::{info, warn};
 
 use super::{Host, PartitionLogs};
 use crate::{
+    broker::transfer::is_moving,
     ids::{GroupId, NodeId, Offset, ReplicaId},
     io::{DiskError, DiskOutput},
     limits::{
-        COMPACTION_RATE, SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_PAUSE, TRANSFER_READS_MAX,
+        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_PAUSE, TRANSFER_READS_MAX,
         TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_TIMEOUT, TRANSFERS_MAX,
     },
     log::segment::{Offer, PartPlan},
     replication::{
         compacted::{Ask, PeerRequest, PeerResponse, Reply},
         peer::ControlKind,
+        transfer::throttle::Throttle,
     },
     time::{Monotonic, Now, earliest},
 };
@@ -60,6 +62,10 @@ struct Copy {
     unanswered: u32,
     /// Nothing is asked before.
     ask_at: Monotonic,
+    /// The same, while the budget of moves is spent. It is set anew in every turn, because the throttle may change.
+    throttled_until: Monotonic,
+    /// Paces a copy that restores redundancy.
+    throttle: Throttle,
     /// What came is on its way to the disk: nothing is to be done before something else happens.
     waits: bool,
     pause: Duration,
@@ -74,8 +80,18 @@ struct Asked {
 
 impl Copy {
     fn new(now: Monotonic) -> Self {
-        let (source, asked, tried) = Default::default();
-        Self { source, asked, tried, unanswered: 0, ask_at: now, waits: false, pause: SEGMENT_REPAIR_PAUSE_MIN }
+        let (source, asked, tried, throttle) = Default::default();
+        Self {
+            source,
+            asked,
+            tried,
+            throttle,
+            unanswered: 0,
+            ask_at: now,
+            throttled_until: now,
+            waits: false,
+            pause: SEGMENT_REPAIR_PAUSE_MIN,
+        }
     }
 
     /// Whoever was asked does not help.
@@ -110,7 +126,7 @@ impl CompactedCopies {
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let deadline = |copy: &Copy| match copy.asked {
             Some(asked) => Some(asked.until),
-            None => (!copy.waits).then_some(copy.ask_at),
+            None => (!copy.waits).then_some(copy.ask_at.max(copy.throttled_until)),
         };
         self.copies.values().map(deadline).fold(None, earliest)
     }
@@ -132,7 +148,9 @@ impl PartitionLogs {
     }
 
     fn advance_copy(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
+        let copies = self.compacted_copies.copies.len();
         let copy = self.compacted_copies.copies.get_mut(&group).expect("its key was just listed");
+        copy.throttled_until = Monotonic(0);
         if let Some(late) = copy.asked.take_if(|asked| now.monotonic >= asked.until) {
             copy.unanswered += 1;
             // What came so far is worth some patience.
@@ -144,19 +162,26 @@ impl PartitionLogs {
         if copy.asked.is_some() || now.monotonic < copy.ask_at {
             return;
         }
+        let is_move = host.replicas.get(&group).is_some_and(|own| is_moving(host.image, own, own.group.replica()));
         let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some((log, before)) = partition.and_then(|partition| {
             let before = partition.log.lacks_before()?;
             Some((&mut partition.log, before))
         }) else {
-            return self.end_copy(host, now, group);
+            return self.end_copy(host, group);
         };
         let ask = match copy.source {
             Some((source, offer)) if log.is_compacting() => {
                 // Otherwise it waits for the disk.
                 copy.waits = log.copied().is_none();
                 let Some(place) = log.copied() else { return };
-                let bytes_max = TRANSFER_RESPONSE_BYTES_MAX as u32;
+                let budget = &host.moves.fetching;
+                if is_move && budget.ready_at() > now.monotonic {
+                    copy.throttled_until = budget.ready_at();
+                    return;
+                }
+                let bytes_max =
+                    if is_move { budget.response_bytes(copies) } else { TRANSFER_RESPONSE_BYTES_MAX } as u32;
                 Some((source, Ask::Bytes { file: offer.number, place, bytes_max }))
             }
             // The file came to nothing: there may have been no room for it.
@@ -235,6 +260,7 @@ impl PartitionLogs {
         if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
             return;
         }
+        let is_move = is_moving(host.image, replica, answer.to);
         let sources = self.compacted_copies.copies.values().filter(|copy| copy.source.is_some()).count();
         let Some(copy) = self.compacted_copies.copies.get_mut(&group) else { return };
         let is_answer = |asked: &mut Asked| (asked.replica, asked.number) == (answer.from, answer.number);
@@ -261,8 +287,14 @@ impl PartitionLogs {
                 copy.ask_at = now.monotonic + TRANSFER_PAUSE;
             }
             Reply::Bytes(bytes) if copy.source.is_some() => {
-                let nanos = bytes.len() as u64 * 1_000_000_000 / COMPACTION_RATE;
-                copy.ask_at = now.monotonic + Duration::from_nanos(nanos);
+                if is_move {
+                    host.moves.fetching.spend(now.monotonic, bytes.len());
+                } else {
+                    let left =
+                        copy.source.zip(log.copied()).map_or(0, |((_, offer), place)| offer.file_bytes() - place);
+                    copy.throttle.fetched(now.monotonic, bytes.len(), left);
+                    copy.ask_at = copy.throttle.ready_at();
+                }
                 if log.copy(bytes).is_err() {
                     warn!(host.logger, "a copied file does not match the offer"; "group" => group.0,
                         "from" => from.0);
@@ -278,7 +310,7 @@ impl PartitionLogs {
     }
 
     /// The replica has everything now, or does not need it any more.
-    fn end_copy(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
+    fn end_copy(&mut self, host: &mut Host<'_>, group: GroupId) {
         let copy = self.compacted_copies.copies.remove(&group);
         let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some((source, offer)) = copy.and_then(|copy| copy.source) else { return };
@@ -291,7 +323,7 @@ impl PartitionLogs {
         info!(host.logger, "copied a compacted file from another replica"; "group" => group.0, "from" => source.0,
             "bytes" => offer.file_bytes());
         self.compacted_copies.done += 1;
-        self.compactions.reset_pause(now.monotonic);
+        self.compactions.reset_pause(group);
     }
 
     pub(super) fn heard_compacted_question(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) {
@@ -310,6 +342,8 @@ impl PartitionLogs {
         {
             return;
         }
+        let is_move = is_moving(host.image, replica, question.from);
+        let budget = &mut host.moves.serving;
         let Some(partition) = replica.partition_mut() else { return };
         let reply = match question.ask {
             Ask::Before(before) => match partition.log.offer(before) {
@@ -318,10 +352,14 @@ impl PartitionLogs {
                 Some(_) | None => Reply::Unavailable,
             },
             Ask::Bytes { .. } if self.compacted_copies.reads >= TRANSFER_READS_MAX => Reply::Busy,
+            Ask::Bytes { .. } if is_move && budget.refuses(now.monotonic) => Reply::Busy,
             Ask::Bytes { file, place, bytes_max } => {
-                let bytes_max = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
-                match partition.log.plan_offered(now.monotonic, file, place, bytes_max) {
+                let most = if is_move { budget.response_bytes(1) } else { TRANSFER_RESPONSE_BYTES_MAX };
+                match partition.log.plan_offered(now.monotonic, file, place, most.min(bytes_max as usize)) {
                     Some(plan) => {
+                        if is_move {
+                            budget.spend(now.monotonic, plan.bytes());
+                        }
                         self.compacted_copies.reads += 1;
                         return self.start_part_read(host, from, question, plan);
                     }

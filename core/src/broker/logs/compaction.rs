@@ -1,93 +1,193 @@
 //! Compacts the partitions of topics that keep the newest record of each key.
 //!
-//! The leader of a partition decides how far, now and then, by a command; each replica then goes over its own log, one of
-//! them at a time and a piece per turn, at a bounded rate. Invariant: nothing goes but what the command allows, and a leader
-//! decides the next one only when it has done the last. What a replica lacks is not its to compact: see
-//! [`super::compacted_copies`].
+//! The leader of a partition decides how far by a command, and each replica then runs a pass over its own log. Partitions
+//! get a thread in the order in which they became due. The computation runs in jobs, so it delays no request.
+//!
+//! Invariant: nothing goes but what the command allows, and a leader decides the next one only when it has done the last.
+//! A replica copies what it lacks instead of compacting it: see [`super::compacted_copies`].
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
-use slog::{debug, info};
+use slog::{debug, info, warn};
 
-use super::{Host, LogEvent, PartitionLogs};
+use super::{Host, LogEvent, PartitionLogs, work_queue::WorkQueue};
 use crate::{
-    broker::{Machine, Partition},
-    ids::{GroupId, Offset},
-    io::{DiskError, DiskOutput},
-    limits::{COMPACTION_PAUSE, COMPACTION_PAUSE_MAX, COMPACTION_RATE},
-    log::segment::{Compaction, Dirt, PassStep, ReadPlan, ReadResult},
-    metadata::TopicConfigs,
+    broker::{Machine, Partition, Replica},
+    config::NodeConfig,
+    ids::{GroupId, Offset, OperationId},
+    io::{DiskError, DiskOutput, Effects, Job, JobOutput},
+    log::segment::{Compaction, Dirt, PassResult, PassSettings, PassStep, PassWork, ReadPlan, ReadResult},
+    metadata::{MetadataImage, TopicConfigs},
     partition::PartitionCommand,
+    rng::Stream,
     time::{Monotonic, Now, Wall, earliest},
 };
 
+/// Of a partition whose pass met damage or a full disk.
+const PAUSES: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
+/// An unused throttle accumulates for this long, so that the time of a step does not lower the rate.
+const CREDIT: Duration = Duration::from_millis(100);
+
 #[derive(Debug)]
 pub(super) struct Compactions {
-    interval: Duration,
-    /// When partitions are looked at next.
+    threads: usize,
+    /// Bytes per second.
+    throttle: Option<u64>,
+    /// When partitions are checked next.
     look_at: Monotonic,
-    /// Replicas that are not compacted as far as they should be.
-    due: BTreeSet<GroupId>,
-    pass: Option<Pass>,
-    /// The next piece of work begins at this time at the earliest.
+    /// Replicas that are not compacted as far as they should be, and have no pass.
+    due: WorkQueue,
+    passes: BTreeMap<GroupId, Pass>,
+    /// Not handed to the driver yet.
+    jobs: Vec<Job>,
+    /// No pass begins before this time.
     begin_at: Monotonic,
-    /// After a pass that comes to nothing, as for want of room.
-    pause: Duration,
+    /// No step begins before this time.
+    step_at: Monotonic,
+    secrets: Stream,
     /// Passes that ended since the start.
     pub(super) done: u64,
 }
 
-/// A log that is gone over.
 #[derive(Debug)]
 struct Pass {
-    group: GroupId,
     target: Compaction,
     /// How far the log was compacted before.
     from: Offset,
-    /// A read of it is under way.
-    reading: bool,
-    /// What was written is on its way to the disk: nothing is to be done before something else happens.
-    waits: bool,
+    began: Monotonic,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Ready,
+    Reading,
+    Computing(OperationId),
+    /// For an operation of its files.
+    Waiting,
 }
 
 impl Compactions {
-    pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
-        let (due, pass, begin_at, pause, done) = (BTreeSet::new(), None, now, COMPACTION_PAUSE, 0);
-        Self { interval, look_at: now + interval, due, pass, begin_at, pause, done }
+    pub(super) fn new(now: Monotonic, config: &NodeConfig, secrets: Stream) -> Self {
+        Self {
+            threads: config.resources.compaction_threads,
+            throttle: config.compaction_bytes_per_second,
+            look_at: now + config.compaction_check,
+            due: WorkQueue::default(),
+            passes: BTreeMap::new(),
+            jobs: Vec::new(),
+            begin_at: now,
+            step_at: now,
+            secrets,
+            done: 0,
+        }
     }
 
-    pub(super) fn set_interval(&mut self, now: Monotonic, interval: Duration) {
-        self.interval = interval;
-        self.look_at = self.look_at.min(now + interval);
+    pub(super) fn reconfigure(&mut self, now: Monotonic, config: &NodeConfig) {
+        self.threads = config.resources.compaction_threads;
+        self.look_at = self.look_at.min(now + config.compaction_check);
+        if self.throttle != config.compaction_bytes_per_second {
+            (self.throttle, self.step_at) = (config.compaction_bytes_per_second, now);
+        }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
-        let works = match &self.pass {
-            Some(pass) => !pass.reading && !pass.waits,
-            None => !self.due.is_empty(),
-        };
-        earliest(Some(self.look_at), works.then_some(self.begin_at))
+        let begin = self.due.next_at().filter(|_| self.passes.len() < self.threads).map(|at| at.max(self.begin_at));
+        let step = self.passes.values().any(|pass| pass.state == State::Ready).then_some(self.step_at);
+        earliest(Some(self.look_at), earliest(begin, step))
+    }
+
+    pub(super) fn take_jobs(&mut self, effects: &mut Effects) {
+        effects.jobs.append(&mut self.jobs);
     }
 
     /// An operation of its files is over.
     pub(super) fn wake(&mut self, group: GroupId) {
-        if let Some(pass) = self.pass.as_mut().filter(|pass| pass.group == group) {
-            pass.waits = false;
+        if let Some(pass) = self.passes.get_mut(&group).filter(|pass| pass.state == State::Waiting) {
+            pass.state = State::Ready;
         }
     }
 
     /// A copy has replaced what passes failed at, so there is room and that damage is gone. The next pass must not wait for
     /// minutes: only a pass finds out that later damage can be replaced in the same way.
-    pub(super) fn reset_pause(&mut self, now: Monotonic) {
-        self.pause = COMPACTION_PAUSE;
-        self.begin_at = self.begin_at.min(now + COMPACTION_PAUSE);
+    pub(super) fn reset_pause(&mut self, group: GroupId) {
+        self.due.remove(group);
+        self.want(group);
     }
 
     /// The group is gone from this node.
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.due.remove(&group);
-        self.pass.take_if(|pass| pass.group == group);
+        self.due.remove(group);
+        self.passes.remove(&group);
     }
+
+    fn want(&mut self, group: GroupId) {
+        if !self.passes.contains_key(&group) {
+            self.due.push(group);
+        }
+    }
+
+    fn pass(&mut self, group: GroupId) -> &mut Pass {
+        self.passes.get_mut(&group).expect("a pass is under way")
+    }
+
+    fn begin_passes(&mut self, host: &mut Host<'_>, now: Monotonic) {
+        while self.passes.len() < self.threads
+            && let Some(group) = self.due.pop(now)
+        {
+            let Some(partition) = host.replicas.get_mut(&group).and_then(Replica::partition_mut) else { continue };
+            let Some(target) = wanted(partition) else { continue };
+            let settings = PassSettings {
+                memory_bytes: host.config.resources.compaction_key_bytes / self.threads,
+                // The disk may have room for a shorter pass without a scratch file.
+                may_spill: !self.due.has_failed(group),
+                secret: self.secrets.bytes16(),
+            };
+            let from = partition.log.compacted_until();
+            partition.log.begin_pass(target, settings);
+            self.passes.insert(group, Pass { target, from, began: now, state: State::Ready });
+        }
+    }
+
+    fn compute(&mut self, host: &mut Host<'_>, group: GroupId, work: PassWork) {
+        let id = host.ids.next_id();
+        self.pass(group).state = State::Computing(id);
+        self.jobs.push(Job::new(id, || work.run()));
+    }
+
+    fn end_pass(&mut self, host: &Host<'_>, now: Monotonic, group: GroupId) {
+        let pass = self.passes.remove(&group).expect("a pass is under way");
+        let log = &host.replicas[&group].partition().expect("only partitions have passes").log;
+        if log.compacted_until() > pass.from {
+            self.done += 1;
+            info!(host.logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
+                "of" => pass.target.until.0, "bytes" => log.kept_bytes(), "ms" => now.since(pass.began).as_millis() as u64);
+        } else if log.log_start() < pass.target.until {
+            warn!(host.logger, "a compaction pass met damage or a full disk: it will be repeated"; "group" => group.0);
+            return self.due.push_failed(group, now, PAUSES);
+        }
+        // The pass may have stopped short of its target, or a newer command may have come.
+        self.reset_pause(group);
+    }
+}
+
+/// The partition of a pass.
+fn partition_of<'a>(host: &'a mut Host<'_>, group: GroupId) -> &'a mut Partition {
+    host.replicas.get_mut(&group).and_then(Replica::partition_mut).expect("a group that goes is forgotten")
+}
+
+/// Bytes of segments that are due for compaction, whether their leader has decided it yet or not.
+pub(in crate::broker) fn compaction_backlog(
+    replicas: &BTreeMap<GroupId, Replica>,
+    image: &MetadataImage,
+    now: Wall,
+) -> u64 {
+    let of_replica = |(group, replica): (&GroupId, &Replica)| {
+        let (partition, (topic, _)) = (replica.partition()?, image.topic_of_group(*group)?);
+        let next = next_compaction(&topic.configs, partition, now);
+        Some(partition.log.uncompacted_bytes(next.unwrap_or(partition.state.compactions().newest()).until))
+    };
+    replicas.iter().filter_map(of_replica).sum()
 }
 
 /// How far the log of a replica is to be compacted, if it is not and can be.
@@ -107,23 +207,25 @@ impl PartitionLogs {
     /// Looks for what is to be compacted, and goes on with what is under way.
     pub(super) fn advance_compactions(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic >= self.compactions.look_at {
-            self.compactions.look_at = now.monotonic + self.compactions.interval;
+            self.compactions.look_at = now.monotonic + host.config.compaction_check;
             self.decide_compactions(host, now);
         }
-        if now.monotonic < self.compactions.begin_at {
-            return;
+        let (compactions, now) = (&mut self.compactions, now.monotonic);
+        if host.is_stopping {
+            compactions.step_at = now + *PAUSES.start();
         }
-        if host.is_stopping || self.compactions.pass.is_none() && (host.is_wal_full || self.segments_full) {
-            self.compactions.begin_at = now.monotonic + COMPACTION_PAUSE;
-            return;
-        }
-        match &self.compactions.pass {
-            Some(pass) if pass.reading => {}
-            Some(pass) => {
-                let group = pass.group;
-                self.go_on_with_pass(host, now, group);
+        if now >= compactions.begin_at {
+            if host.is_stopping || host.is_wal_full || self.segments_full {
+                compactions.begin_at = now + *PAUSES.start();
+            } else {
+                compactions.begin_passes(host, now);
             }
-            None => self.begin_pass(host, now),
+        }
+        if now >= compactions.step_at {
+            let ready = compactions.passes.iter().filter(|(_, pass)| pass.state == State::Ready);
+            for group in ready.map(|(group, _)| *group).collect::<Vec<_>>() {
+                self.begin_step(host, now, group);
+            }
         }
     }
 
@@ -138,8 +240,9 @@ impl PartitionLogs {
             if partition.log.lacks_before().is_some() {
                 self.compacted_copies.want(*id);
             } else if wanted(partition).is_some() {
-                self.compactions.due.insert(*id);
+                self.compactions.want(*id);
             } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
+                && !partition.log.is_compacting()
                 // The command says when it was decided, and that has to be true.
                 && let Some(next) = agreed.and_then(|now| next_compaction(&topic.configs, partition, now))
             {
@@ -157,62 +260,60 @@ impl PartitionLogs {
     pub(super) fn compaction_applied(&mut self, host: &mut Host<'_>, group: GroupId) {
         let partition = host.replicas.get(&group).and_then(|replica| replica.partition());
         if partition.is_some_and(|partition| wanted(partition).is_some()) {
-            self.compactions.due.insert(group);
+            self.compactions.want(group);
         }
     }
 
-    fn begin_pass(&mut self, host: &mut Host<'_>, now: Now) {
-        let Some(group) = self.compactions.due.pop_first() else { return };
-        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
-        let Some(partition) = partition else { return };
-        let Some(target) = wanted(partition) else { return };
-        let from = partition.log.compacted_until();
-        partition.log.begin_pass(target);
-        self.compactions.pass = Some(Pass { group, target, from, reading: false, waits: false });
-        self.go_on_with_pass(host, now, group);
-    }
-
-    fn go_on_with_pass(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
-        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
-        let partition = partition.expect("a group that goes is forgotten");
-        let target = self.compactions.pass.as_ref().map(|pass| pass.target.until);
-        if target <= Some(partition.log.log_start()) {
+    fn begin_step(&mut self, host: &mut Host<'_>, now: Monotonic, group: GroupId) {
+        let (pass, log) = (self.compactions.pass(group), &mut partition_of(host, group).log);
+        if pass.target.until <= log.log_start() {
             // Nothing is left of what was to be compacted.
-            partition.log.abandon_compaction();
-            self.writer.scheduler.wake(group);
+            log.abandon_compaction();
         }
-        match partition.log.advance_pass() {
-            PassStep::Read(result) => self.pass_read(host, now, group, result),
-            PassStep::Writes => self.set_pass(|pass| pass.waits = true),
-            PassStep::Over => self.end_pass(host, now, group),
+        match log.advance_pass() {
+            PassStep::Read(result) => self.pass_read(host, group, result),
+            PassStep::Compute(work) => self.compactions.compute(host, group, work),
+            PassStep::Waits => pass.state = State::Waiting,
+            PassStep::Over => self.compactions.end_pass(host, now, group),
         }
+        self.writer.scheduler.wake(group);
     }
 
-    fn set_pass(&mut self, change: impl FnOnce(&mut Pass)) {
-        change(self.compactions.pass.as_mut().expect("a pass is under way"));
-    }
-
-    fn pass_read(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, result: ReadResult) {
-        let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
-        let partition = partition.expect("the caller looked it up");
+    fn pass_read(&mut self, host: &mut Host<'_>, group: GroupId, result: ReadResult) {
+        let (pass, log) = (self.compactions.pass(group), &mut partition_of(host, group).log);
+        pass.state = State::Ready;
         let batches = match result {
             ReadResult::Ready(batches) => batches,
             ReadResult::Empty => Default::default(),
             ReadResult::NeedsDisk(plan) => {
-                self.set_pass(|pass| pass.reading = true);
+                pass.state = State::Reading;
                 return self.start_pass_read(host, group, plan);
             }
             ReadResult::OutOfRange | ReadResult::Damaged => {
-                let target = self.compactions.pass.as_ref().expect("a pass is under way").target;
-                partition.log.abandon_damaged_pass(target);
+                log.abandon_damaged_pass(pass.target);
                 self.damage_met(group);
                 self.compacted_copies.want(group);
                 return self.writer.scheduler.wake(group);
             }
         };
-        let bytes = partition.log.feed_pass(&batches) as u64;
-        let cost = Duration::from_nanos(bytes * 1_000_000_000 / COMPACTION_RATE);
-        self.compactions.begin_at = self.compactions.begin_at.max(now.monotonic) + cost;
+        if let Some(work) = log.feed_pass(batches) {
+            self.compactions.compute(host, group, work);
+        }
+    }
+
+    /// The computation of a step has ended.
+    pub(in crate::broker) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
+        let Compactions { passes, throttle, step_at, .. } = &mut self.compactions;
+        let Some((&group, pass)) = passes.iter_mut().find(|(_, pass)| pass.state == State::Computing(job)) else {
+            return;
+        };
+        let result: PassResult = *output.downcast().expect("the job was a step of this pass");
+        if let Some(rate) = *throttle {
+            let cost = Duration::from_nanos(result.disk_bytes() as u64 * 1_000_000_000 / rate);
+            *step_at = (now.monotonic - CREDIT).max(*step_at) + cost;
+        }
+        pass.state = State::Ready;
+        partition_of(host, group).log.complete_step(result);
         self.writer.scheduler.wake(group);
     }
 
@@ -220,7 +321,6 @@ impl PartitionLogs {
     pub(super) fn pass_read_ended(
         &mut self,
         host: &mut Host<'_>,
-        now: Now,
         group: GroupId,
         plan: ReadPlan,
         result: Result<DiskOutput, DiskError>,
@@ -236,43 +336,19 @@ impl PartitionLogs {
             }
         };
         // Of a replica that had the place of this one, nobody waits for it.
-        if let Some(pass) = self.compactions.pass.as_mut().filter(|pass| pass.group == group && pass.reading) {
-            pass.reading = false;
-            self.pass_read(host, now, group, result);
+        if self.compactions.passes.get(&group).is_some_and(|pass| pass.state == State::Reading) {
+            self.pass_read(host, group, result);
         } else if let ReadResult::NeedsDisk(plan) = result
             && let Some(partition) = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut())
         {
             partition.log.cancel_read(plan);
         }
     }
-
-    fn end_pass(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
-        let pass = self.compactions.pass.take().expect("a pass is under way");
-        let partition = host.replicas.get(&group).and_then(|replica| replica.partition());
-        let log = &partition.expect("the caller looked it up").log;
-        if log.compacted_until() > pass.from {
-            self.compactions.done += 1;
-            self.compactions.pause = COMPACTION_PAUSE;
-            info!(host.logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
-                "of" => pass.target.until.0, "bytes" => log.kept_bytes());
-        } else {
-            // There is no room for it, or something is damaged; or its records are deleted by now.
-            let pause = self.compactions.pause;
-            self.compactions.begin_at = self.compactions.begin_at.max(now.monotonic + pause);
-            self.compactions.pause = (2 * pause).min(COMPACTION_PAUSE_MAX);
-        }
-        if wanted(partition.expect("looked at above")).is_some() {
-            // It had more keys than one pass remembers, or it did not come to its end.
-            self.compactions.due.insert(group);
-        }
-        // What is compacted may leave the segments.
-        self.writer.scheduler.wake(group);
-    }
 }
 
 /// What the leader of a partition decides next, if it is worth while.
 fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> Option<Compaction> {
-    if !configs.compacts() || partition.log.is_compacting() {
+    if !configs.compacts() {
         return None;
     }
     let ago = |milliseconds: i64| now.0.saturating_sub(milliseconds);

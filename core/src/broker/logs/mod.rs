@@ -13,6 +13,7 @@ mod compacted_copies;
 mod compaction;
 mod flush_scheduler;
 mod frames;
+mod index_cache;
 mod opening;
 mod reads;
 mod removals;
@@ -21,6 +22,7 @@ mod scrub;
 mod segment_repair;
 mod small_segments;
 mod verification;
+mod work_queue;
 mod write_behind;
 mod writer;
 
@@ -29,17 +31,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use slog::Logger;
 
-pub(super) use self::removals::Removals;
 use self::{
     compacted_copies::CompactedCopies,
     compaction::Compactions,
     flush_scheduler::FlushScheduler,
     frames::Frames,
+    index_cache::IndexCache,
     reads::{Purpose, Reads},
     retention::{RetentionClock, Trims},
     scrub::Scrub,
     segment_repair::SegmentRepairs,
 };
+pub(super) use self::{compaction::compaction_backlog, removals::Removals};
 pub(crate) use self::{
     opening::OpeningLogs,
     writer::{HasLog, LogWriter},
@@ -49,7 +52,12 @@ pub use self::{
     scrub::ScrubCounts,
     segment_repair::RepairCounts,
 };
-use super::{Replica, checkpoint::Checkpoints, repair::AskedFor, transfer::PendingResponse};
+use super::{
+    Replica,
+    checkpoint::Checkpoints,
+    repair::AskedFor,
+    transfer::{MoveBudgets, PendingResponse},
+};
 use crate::{
     config::NodeConfig,
     ids::{GroupId, LogIndex, NodeId, OperationId, Waiter},
@@ -86,6 +94,7 @@ pub(super) struct PartitionLogs {
     compactions: Compactions,
     compacted_copies: CompactedCopies,
     scrub: Scrub,
+    indexes: IndexCache,
     segment_repairs: SegmentRepairs,
     verifications: verification::Verifications,
     removals: Removals,
@@ -98,6 +107,7 @@ pub(super) struct Host<'a> {
     pub(super) peers: &'a mut Peers,
     pub(super) wal: &'a mut Wal,
     pub(super) checkpoints: &'a mut Checkpoints,
+    pub(super) moves: &'a mut MoveBudgets,
     pub(super) ids: &'a mut OperationIds,
     pub(super) image: &'a MetadataImage,
     pub(super) config: &'a NodeConfig,
@@ -158,9 +168,10 @@ impl PartitionLogs {
             retention: RetentionClock::new(now, config.retention_check),
             trims: Trims::default(),
             small_segments: small_segments::SmallSegments::default(),
-            compactions: Compactions::new(now, config.compaction_check),
+            compactions: Compactions::new(now, config, random),
             compacted_copies: CompactedCopies::default(),
-            scrub: Scrub::new(now, config, random),
+            scrub: Scrub::new(now, config),
+            indexes: IndexCache::default(),
             segment_repairs: SegmentRepairs::new(damaged),
             verifications: verification::Verifications::default(),
             removals: Removals::new(removed),
@@ -212,6 +223,7 @@ impl PartitionLogs {
         self.advance_scrub(host, now);
         self.advance_compactions(host, now);
         self.advance_compacted_copies(host, now);
+        self.indexes.poll(host, now.monotonic, self.reads.take_side_file_bytes());
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
@@ -233,7 +245,7 @@ impl PartitionLogs {
 
     pub(super) fn reconfigure(&mut self, now: Monotonic, config: &NodeConfig) {
         self.retention.check_within(now, config.retention_check);
-        self.compactions.set_interval(now, config.compaction_check);
+        self.compactions.reconfigure(now, config);
     }
 
     /// The partition applied an entry.

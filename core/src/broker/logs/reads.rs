@@ -15,7 +15,7 @@ use super::{Host, LogEvent, PartitionLogs};
 use crate::{
     broker::{coalesced_reads::Run, repair::AskedFor, transfer::PendingResponse},
     ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit},
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, SegmentFile},
     limits::SEARCH_RECORDS_BYTES_MAX,
     log::{
         read::EntryRead,
@@ -82,6 +82,7 @@ pub(in crate::broker) struct Reads {
     /// Issued, not yet handed to the driver.
     start: Vec<DiskOperation>,
     fetch_bytes: usize,
+    side_file_bytes: usize,
     /// Reads of entries that are not complete.
     entries: BTreeMap<(GroupId, LogIndex), EntryBatch>,
 }
@@ -204,6 +205,11 @@ impl Reads {
         self.fetch_bytes
     }
 
+    /// Bytes of the reads of side files since the last call.
+    pub(super) fn take_side_file_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.side_file_bytes)
+    }
+
     /// Whether entries of a group's Raft log are being read.
     pub(in crate::broker) fn reads_entries_of(&self, group: GroupId) -> bool {
         self.entries.range((group, LogIndex(0))..=(group, LogIndex(u64::MAX))).next().is_some()
@@ -217,6 +223,9 @@ impl Reads {
     pub(super) fn start(&mut self, id: OperationId, action: DiskAction, purpose: Purpose) {
         if let Purpose::Fetch { plan, .. } = &purpose {
             self.fetch_bytes += plan.bytes();
+        }
+        if let DiskAction::Read { file: FileName::Segment { kind: SegmentFile::Checksums, .. }, length, .. } = action {
+            self.side_file_bytes += length;
         }
         self.open.insert(id, purpose);
         self.start.push(DiskOperation { id, action });
@@ -498,7 +507,7 @@ impl PartitionLogs {
                     None => self.chunks_of_removed(group, plan),
                 }
             }
-            Purpose::Compact { group, plan } => self.pass_read_ended(host, now, group, plan, result),
+            Purpose::Compact { group, plan } => self.pass_read_ended(host, group, plan, result),
             Purpose::Part { plan, node, question } => self.part_read_ended(host, node, &question, plan, result),
             Purpose::Scrub { group, plan } => {
                 if host.replicas.get(&group).is_some_and(|replica| replica.partition().is_some()) {

@@ -1,7 +1,7 @@
 //! Looking for damage before anybody meets it: a slow walk over the segments of all partitions, and the newest
 //! checkpoint with its images.
 //!
-//! One read at a time, at a rate that is configured, and none while clients, peers or the WAL keep the node busy. What is
+//! One read at a time, at a rate that is configured, and slower while the node is busy. Checkpoints keep the position. What is
 //! damaged is marked and repaired ([`super::segment_repair`]); of a damaged checkpoint a new one is taken at once. A closed
 //! segment that is whole has a digest, which the other members of its group are asked to confirm. Invariant: replicas
 //! that differ although each is whole are reported, and nothing is written because of it.
@@ -17,7 +17,7 @@ use slog::{debug, error};
 use super::{Host, PartitionLogs, segment_repair};
 use crate::{
     config::NodeConfig,
-    ids::{CheckpointNumber, GroupId, OperationId, ReplicaId},
+    ids::{CheckpointNumber, GroupId, Offset, OperationId, ReplicaId},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput},
     limits::{
         SCRUB_BUSY_PAUSE, SCRUB_FIRST_AFTER, SCRUB_READ_BYTES, SCRUB_WAL_QUEUED_BYTES_MAX,
@@ -25,15 +25,16 @@ use crate::{
     },
     log::{
         checkpoint::WrittenFile,
-        segment::{ScrubCursor, ScrubPlan, Scrubbed, SegmentDigest},
+        segment::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
     },
     replication::segment_repair::{Ask, PeerRequest, RangeAsk, Reply},
-    rng::Stream,
     time::{Monotonic, Now},
 };
 
 /// What was read may be paid for so much later: small reads then follow each other at once.
 const DEBT_MAX: Duration = Duration::from_millis(10);
+/// A node without writes takes a checkpoint for the position once the reads of so many seconds are not recorded.
+const UNRECORDED_SECONDS_MAX: u64 = 10;
 
 /// What was looked at since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,15 +59,17 @@ pub(super) struct Scrub {
     paid_at: Monotonic,
     /// The next read begins at this time.
     begin_at: Monotonic,
-    /// The groups before this one, with which the round began, come last.
-    before_first: Option<GroupId>,
-    /// The round ends before this group.
-    end: Option<GroupId>,
+    /// The round began where an earlier process stopped, so a whole one follows at once.
+    is_resumed: bool,
+    /// The partition that is walked, and where it ended when its walk began. It may grow faster than it is read.
+    end: Option<(GroupId, Offset)>,
+    /// The next read has waited once for clients and peers.
+    has_yielded: bool,
+    /// The bytes that were read when a checkpoint was last asked for.
+    recorded_bytes: u64,
     /// A read of a segment is under way.
     reading: bool,
     comparison: Option<Comparison>,
-    /// Where the first round begins.
-    random: Stream,
     pub(super) counts: ScrubCounts,
 }
 
@@ -102,7 +105,7 @@ struct Comparison {
 }
 
 impl Scrub {
-    pub(super) fn new(now: Monotonic, config: &NodeConfig, random: Stream) -> Self {
+    pub(super) fn new(now: Monotonic, config: &NodeConfig) -> Self {
         let (rate, interval) = (config.scrub_bytes_per_second, config.scrub_interval);
         Self {
             rate,
@@ -110,11 +113,12 @@ impl Scrub {
             stage: Stage::Resting,
             paid_at: now,
             begin_at: now + SCRUB_FIRST_AFTER.min(interval),
-            before_first: None,
+            is_resumed: false,
             end: None,
+            has_yielded: false,
+            recorded_bytes: 0,
             reading: false,
             comparison: None,
-            random,
             counts: ScrubCounts::default(),
         }
     }
@@ -152,22 +156,21 @@ impl PartitionLogs {
         if scrub.reading || scrub.rate == 0 || now.monotonic < scrub.begin_at {
             return;
         }
+        // A node may be busy for weeks, so each read waits only once.
         let is_busy = host.is_catching_up
             || host.wal.queued_bytes() > SCRUB_WAL_QUEUED_BYTES_MAX
             || self.tails_full
-            || self.reads.fetch_bytes() > 0
-            || host.is_stopping;
-        if is_busy {
+            || self.reads.fetch_bytes() > 0;
+        self.scrub.has_yielded = host.is_stopping || is_busy && !self.scrub.has_yielded;
+        if self.scrub.has_yielded {
             self.scrub.begin_at = now.monotonic + SCRUB_BUSY_PAUSE;
             return;
         }
         match std::mem::replace(&mut self.scrub.stage, Stage::Resting) {
             Stage::Resting => {
-                // Wherever the last process stopped: all groups get their turn, however often it starts.
-                let groups: Vec<GroupId> = host.replicas.keys().copied().collect();
-                let first = groups.get(self.scrub.random.below(groups.len().max(1) as u64) as usize).copied();
-                self.scrub.before_first = first;
-                self.walk(host, now, first.unwrap_or_default(), ScrubCursor::default());
+                let position = host.checkpoints.scrub;
+                self.scrub.is_resumed = position != ScrubPosition::default();
+                self.walk(host, now, position.group, ScrubCursor::at(position));
             }
             Stage::Segments(group, cursor) => self.walk(host, now, group, cursor),
             Stage::Checkpoint(walk) => self.read_checkpoint(host, now, walk),
@@ -178,22 +181,26 @@ impl PartitionLogs {
     fn walk(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, mut cursor: ScrubCursor) {
         let mut from = group;
         loop {
-            let end = self.scrub.end.unwrap_or(GroupId(u64::MAX));
-            let mut rest = host.replicas.range_mut(from..end.max(from));
-            let next = rest.find_map(|(id, replica)| Some((*id, replica.partition_mut()?)));
-            let Some((id, partition)) = next else {
-                let Some(first) = self.scrub.before_first.take() else {
-                    self.scrub.end = None;
+            let mut rest = host.replicas.range_mut(from..);
+            let Some((id, partition)) = rest.find_map(|(id, replica)| Some((*id, replica.partition_mut()?))) else {
+                (self.scrub.end, host.checkpoints.scrub) = (None, ScrubPosition::default());
+                if !std::mem::take(&mut self.scrub.is_resumed) {
                     return self.begin_checkpoint_walk(host, now);
-                };
-                self.scrub.end = Some(first);
-                from = GroupId(0);
-                continue;
+                }
+                return self.walk(host, now, GroupId(0), ScrubCursor::default());
             };
+            self.scrub.end.take_if(|(of, _)| *of != id);
+            let (_, end) = *self.scrub.end.get_or_insert((id, partition.log.next_offset()));
             if id != group {
                 cursor = ScrubCursor::default();
             }
-            if let Some(plan) = partition.log.scrub(&mut cursor) {
+            host.checkpoints.scrub = cursor.position(id);
+            if (self.scrub.counts.bytes - self.scrub.recorded_bytes) / self.scrub.rate >= UNRECORDED_SECONDS_MAX {
+                (self.scrub.recorded_bytes, host.checkpoints.changed) = (self.scrub.counts.bytes, true);
+            }
+            if !cursor.has_passed(end)
+                && let Some(plan) = partition.log.scrub(&mut cursor)
+            {
                 self.scrub.reading = true;
                 self.scrub.stage = Stage::Segments(id, cursor);
                 self.start_scrub(host, id, plan);

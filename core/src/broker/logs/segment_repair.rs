@@ -1,6 +1,7 @@
 //! Repairs damaged segments from other replicas, and serves their repair requests.
 //!
-//! A shard repairs one chunk at a time. It reads the chunk again, then asks one member after another for a verified copy.
+//! A shard repairs one chunk at a time, and damaged partitions take turns.
+//! It reads the chunk again, then asks one member after another for a verified copy.
 //! If none has one, it discards deleted records at the chunk's start, or assembles the chunk from the damaged copies.
 //!
 //! Invariant: it installs only what [`PartitionLog::mend`](crate::log::segment::PartitionLog::mend) accepts, and sends
@@ -14,12 +15,13 @@ use std::{
 use bytes::Bytes;
 use slog::{debug, error, info, warn};
 
-use super::{Host, PartitionLogs};
+use super::{Host, PartitionLogs, work_queue::WorkQueue};
 use crate::{
     broker::Replica,
+    config::NodeConfig,
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{
-        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_RATE, SEGMENT_REPAIR_READS_MAX,
+        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_READS_MAX,
         SEGMENT_REPAIR_RESPONSE_BYTES_MAX, SEGMENT_REPAIR_RESPONSE_TIMEOUT, SEGMENT_SALVAGE_TIMEOUT,
     },
     log::segment::{Care, ChunkRead, Look, Mended, ReadError, Serving, Want},
@@ -51,14 +53,14 @@ pub struct RepairCounts {
 
 #[derive(Debug, Default)]
 pub(super) struct SegmentRepairs {
-    /// Groups with damage that is not repaired yet.
-    damaged: BTreeSet<GroupId>,
+    /// Groups with damage that is not repaired yet, and the position at which each goes on. What cannot be repaired does not
+    /// hold up what lies behind it.
+    damaged: BTreeMap<GroupId, u64>,
+    /// The same groups.
+    queue: WorkQueue,
     job: Option<Job>,
-    /// Where to look for damage next, so that what cannot be repaired does not hold up what can.
-    cursor: Option<(GroupId, u64)>,
     /// Nothing is begun before.
     begin_at: Monotonic,
-    pause: Duration,
     last_number: u64,
     /// Answers to be sent.
     answers: Vec<(NodeId, PeerResponse)>,
@@ -138,17 +140,18 @@ impl SegmentRepairs {
     /// What a start found to be damaged.
     pub(super) fn new(damaged: BTreeSet<GroupId>) -> Self {
         let found = damaged.len() as u64;
-        Self {
-            damaged,
+        let mut repairs = Self {
             rescue_budget: RESCUED_BYTES_MAX,
             counts: RepairCounts { found, ..RepairCounts::default() },
             ..Self::default()
-        }
+        };
+        damaged.into_iter().for_each(|group| repairs.damage_met(group));
+        repairs
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         match &self.job {
-            None => (!self.damaged.is_empty()).then_some(self.begin_at),
+            None => self.queue.next_at().map(|at| at.max(self.begin_at)),
             Some(Job { stage: Stage::Fetching(fetching), .. }) => fetching.asked.map(|asked| asked.until),
             Some(Job {
                 stage: Stage::Looking | Stage::Salvaging(_) | Stage::Rescuing(_) | Stage::Mending(_), ..
@@ -158,12 +161,14 @@ impl SegmentRepairs {
 
     /// Somebody wanted what is known to be damaged, or may have found it so.
     pub(super) fn damage_met(&mut self, group: GroupId) {
-        self.damaged.insert(group);
+        self.damaged.entry(group).or_default();
+        self.queue.push(group);
     }
 
     /// The group is gone from this node.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.damaged.remove(&group);
+        self.queue.remove(group);
         self.job.take_if(|job| job.group == group);
     }
 
@@ -178,17 +183,16 @@ impl SegmentRepairs {
         self.damaged.len()
     }
 
-    /// Nobody could help: other damage comes first, after a while.
-    fn give_up(&mut self, now: Monotonic) {
+    /// Nobody could help: the group pauses, and others go on.
+    fn give_up(&mut self, now: Monotonic, group: GroupId) {
         self.job = None;
-        self.pause = (self.pause * 2).clamp(SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_PAUSE_MAX);
-        self.begin_at = self.begin_at.max(now + self.pause);
+        self.queue.push_failed(group, now, SEGMENT_REPAIR_PAUSE_MIN..=SEGMENT_REPAIR_PAUSE_MAX);
     }
 }
 
 /// The time that so many bytes may take.
-fn cost(bytes: usize) -> Duration {
-    Duration::from_nanos(bytes as u64 * 1_000_000_000 / SEGMENT_REPAIR_RATE)
+fn cost(config: &NodeConfig, bytes: usize) -> Duration {
+    Duration::from_nanos(bytes as u64 * 1_000_000_000 / config.resources.background_bytes_per_second)
 }
 
 impl PartitionLogs {
@@ -206,7 +210,7 @@ impl PartitionLogs {
 
     /// Whether the group's segments have damage that is not repaired yet.
     pub(in crate::broker) fn is_damaged(&self, group: GroupId) -> bool {
-        self.segment_repairs.damaged.contains(&group)
+        self.segment_repairs.damaged.contains_key(&group)
     }
 
     /// Replicas with damage that is not repaired yet, or without what others compacted.
@@ -229,7 +233,7 @@ impl PartitionLogs {
                 }
                 if log.is_some_and(|log| log.is_mending_without_room()) {
                     warn!(host.logger, "there is no room to repair a segment: it will be tried again"; "group" => group.0);
-                    return self.segment_repairs.give_up(now.monotonic);
+                    return self.segment_repairs.give_up(now.monotonic, group);
                 }
                 sometimes!(SegmentRepaired);
                 info!(host.logger, "damage of a segment is repaired"; "group" => group.0, "chunks" => chunks);
@@ -257,22 +261,16 @@ impl PartitionLogs {
 
     /// Looks at the next damage.
     fn begin_repair(&mut self, host: &mut Host<'_>, now: Monotonic) {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let (cursor, from) = self.segment_repairs.cursor.unwrap_or_default();
-        let damaged = &self.segment_repairs.damaged;
-        let here = damaged.contains(&cursor).then_some(cursor);
-        let next = here.or_else(|| damaged.range((Excluded(cursor), Unbounded)).next().copied());
-        let Some(group) = next.or_else(|| damaged.first().copied()) else { return };
-        let from = if group == cursor { from } else { 0 };
+        let Some(group) = self.segment_repairs.queue.pop(now) else { return };
+        self.segment_repairs.queue.push(group);
+        let from = self.segment_repairs.damaged[&group];
         let partition = host.replicas.get_mut(&group).and_then(|replica| replica.partition_mut());
         let Some(partition) = partition.filter(|partition| partition.log.is_damaged()) else {
-            self.segment_repairs.damaged.remove(&group);
-            return;
+            return self.segment_repairs.forget(group);
         };
         match partition.log.look_again(from) {
             Look::Chunks { plan, position, is_last } => {
-                // The next group's turn comes when this one was gone through.
-                self.segment_repairs.cursor = Some(if is_last { (GroupId(group.0 + 1), 0) } else { (group, position) });
+                self.segment_repairs.damaged.insert(group, if is_last { 0 } else { position });
                 self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
                 self.start_look(host, group, plan);
             }
@@ -281,15 +279,15 @@ impl PartitionLogs {
                 self.start_learn(host, group, plan);
             }
             Look::Rebuild(plan) => {
-                self.segment_repairs.begin_at = self.segment_repairs.begin_at.max(now) + cost(plan.bytes());
+                self.segment_repairs.begin_at =
+                    self.segment_repairs.begin_at.max(now) + cost(host.config, plan.bytes());
                 self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
                 self.start_rebuild(host, group, plan);
             }
             Look::Nothing => {
                 // What is known and was lost of side files is written with the next look at the logs.
                 self.writer.scheduler.wake(group);
-                self.segment_repairs.begin_at = now + SEGMENT_REPAIR_PAUSE_MIN;
-                self.segment_repairs.cursor = Some((GroupId(group.0 + 1), 0));
+                self.segment_repairs.queue.push_at(group, now + SEGMENT_REPAIR_PAUSE_MIN);
             }
         }
     }
@@ -343,7 +341,7 @@ impl PartitionLogs {
         }
         match entries {
             None => {}
-            Some(0) => self.segment_repairs.give_up(now.monotonic),
+            Some(0) => self.segment_repairs.give_up(now.monotonic, group),
             Some(entries) => {
                 sometimes!(ChecksumsRebuilt);
                 info!(host.logger, "rebuilt a damaged checksum file"; "group" => group.0,
@@ -366,7 +364,9 @@ impl PartitionLogs {
                 false,
             ) {
                 Mended::Accepted => self.mending(group),
-                Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => self.segment_repairs.give_up(now.monotonic),
+                Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => {
+                    self.segment_repairs.give_up(now.monotonic, group)
+                }
             };
         }
         let replica = &host.replicas[&group];
@@ -437,7 +437,7 @@ impl PartitionLogs {
         warn!(host.logger, "no replica could help to repair a segment"; "group" => group.0,
             "position" => fetching.want.position, "offsets" => offsets.map(|range| format!("{}..{}", range.start, range.end)));
         let want = fetching.want.clone();
-        self.segment_repairs.give_up(now.monotonic);
+        self.segment_repairs.give_up(now.monotonic, group);
         self.start_rescue(host, group, want);
     }
 
@@ -468,7 +468,8 @@ impl PartitionLogs {
         let job = self.segment_repairs.job.as_mut().expect("it is what this is for");
         let Stage::Fetching(fetching) = &job.stage else { unreachable!("the bytes were just fetched") };
         job.stage = Stage::Mending(fetching.want.chunks.len() as u64);
-        self.segment_repairs.pause = Duration::ZERO;
+        self.segment_repairs.queue.remove(group);
+        self.segment_repairs.damage_met(group);
         self.writer.scheduler.wake(group);
     }
 
@@ -544,7 +545,7 @@ impl PartitionLogs {
         }
         fetching.got.extend(slices);
         fetching.got_bytes += bytes;
-        self.segment_repairs.begin_at = self.segment_repairs.begin_at.max(now.monotonic) + cost(bytes);
+        self.segment_repairs.begin_at = self.segment_repairs.begin_at.max(now.monotonic) + cost(host.config, bytes);
         if fetching.got_bytes < fetching.want.bytes && bytes > 0 {
             // The rest is asked of the same one, who has it in its next segment.
             fetching.asked = None;

@@ -12,9 +12,8 @@ mod switch;
 
 use std::collections::BTreeMap;
 
-pub(super) use self::send::PendingResponse;
+pub(super) use self::{move_budget::MoveBudgets, receive::is_moving, send::PendingResponse};
 use self::{
-    move_budget::MoveBudget,
     queue::{Purpose, TransferQueue},
     switch::Switching,
 };
@@ -48,18 +47,16 @@ pub(super) struct Transfers {
     /// Switches since the start.
     pub(super) received: u64,
     last_snapshot: u64,
-    pub(super) move_budget: MoveBudget,
-    /// A receiver waits for that budget.
+    pub(super) moves: MoveBudgets,
+    /// A receiver waits for the budget of moves.
     is_throttled: bool,
-    /// For the moves that fetch from this node.
-    pub(super) serving_budget: MoveBudget,
 }
 
 impl Transfers {
     /// Of a group that is being switched nothing is due: what comes next is the record on the disk.
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let tended = self.receivers.iter().filter(|(group, _)| !self.switching.contains_key(group));
-        let budget = self.is_throttled.then(|| self.move_budget.ready_at());
+        let budget = self.is_throttled.then(|| self.moves.fetching.ready_at());
         tended.map(|(_, receiver)| receiver.next_deadline()).fold(budget, earliest)
     }
 
@@ -80,8 +77,8 @@ impl Transfers {
 
     /// This node has applied an entry that a client waits for, here or on the leader.
     pub(super) fn note_client_write(&mut self) {
-        self.move_budget.note_client_write();
-        self.serving_budget.note_client_write();
+        self.moves.fetching.note_client_write();
+        self.moves.serving.note_client_write();
     }
 
     /// The group is gone from this node.

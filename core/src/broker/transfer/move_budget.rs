@@ -7,7 +7,11 @@
 use std::time::Duration;
 
 use crate::{
-    limits::{MOVE_RATE_FIRST, MOVE_RATE_MIN, TRANSFER_RATE_MAX},
+    config::NodeConfig,
+    limits::{
+        MOVE_RATE_FIRST, MOVE_RATE_MIN, MOVE_RESPONSES_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_RATE_MAX,
+        TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_BYTES_MIN,
+    },
     metrics::Histogram,
     time::Monotonic,
 };
@@ -21,10 +25,26 @@ const DELAY_TO_GROW: Duration = Duration::from_millis(500);
 /// WAL writes count as slow from one and a half times their usual time plus this.
 const WRITE_SLACK: Duration = Duration::from_millis(5);
 
+/// Segments and compacted files count alike.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct MoveBudgets {
+    pub(in crate::broker) fetching: MoveBudget,
+    pub(in crate::broker) serving: MoveBudget,
+}
+
+impl MoveBudgets {
+    pub(in crate::broker) fn configure(&mut self, config: &NodeConfig) {
+        self.fetching.set_limit(config.move_bytes_per_second);
+        self.serving.set_limit(config.move_serving_bytes_per_second);
+    }
+}
+
 #[derive(Debug)]
 pub(in crate::broker) struct MoveBudget {
     /// Bytes per second.
     rate: u64,
+    /// The operator's, in bytes per second.
+    limit: Option<u64>,
     /// What was moved so far is paid for from here on.
     paid_at: Monotonic,
     window_start: Monotonic,
@@ -44,6 +64,7 @@ impl Default for MoveBudget {
         let (paid_at, window_start, window_bytes, window_delay, writes, usual_write, total_bytes) = Default::default();
         Self {
             rate: MOVE_RATE_FIRST,
+            limit: None,
             paid_at,
             window_start,
             window_bytes,
@@ -57,30 +78,44 @@ impl Default for MoveBudget {
 }
 
 impl MoveBudget {
-    pub(super) fn ready_at(&self) -> Monotonic {
+    pub(in crate::broker) fn ready_at(&self) -> Monotonic {
         self.paid_at
     }
 
-    /// `limit`: the operator's, in bytes per second.
-    pub(in crate::broker) fn rate(&self, limit: Option<u64>) -> u64 {
-        limit.map_or(self.rate, |limit| self.rate.min(limit).max(1))
+    /// Whether a request is refused as busy. Its sender pauses then, so the budget may be ahead by more than that pause.
+    pub(in crate::broker) fn refuses(&self, now: Monotonic) -> bool {
+        self.paid_at > now + 2 * TRANSFER_PAUSE
     }
 
-    pub(super) fn spend(&mut self, now: Monotonic, bytes: usize, limit: Option<u64>) {
-        let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate(limit));
+    /// Bytes per second.
+    pub(in crate::broker) fn rate(&self) -> u64 {
+        self.limit.map_or(self.rate, |limit| self.rate.min(limit).max(1))
+    }
+
+    /// The size of a response for each of so many moves. Together they take at most a second of the budget, because a
+    /// transfer times out if it pauses for long.
+    pub(in crate::broker) fn response_bytes(&self, moves: usize) -> usize {
+        let all = MOVE_RESPONSES_BYTES_MAX.min(usize::try_from(self.rate()).unwrap_or(usize::MAX));
+        (all / moves.max(1)).clamp(TRANSFER_RESPONSE_BYTES_MIN, TRANSFER_RESPONSE_BYTES_MAX)
+    }
+
+    pub(in crate::broker) fn spend(&mut self, now: Monotonic, bytes: usize) {
+        let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate());
         let delayed_until = self.paid_at.max(now);
         self.paid_at = self.paid_at.max(now - CREDIT)
             + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX).min(1 << 56));
-        if limit.is_none_or(|limit| self.rate < limit) {
+        if self.limit.is_none_or(|limit| self.rate < limit) {
             self.window_delay += self.paid_at.since(delayed_until);
         }
         self.window_bytes += bytes as u64;
         self.total_bytes += bytes as u64;
     }
 
-    /// The operator's limit has changed: what was fetched under the old one no longer delays anything.
-    pub(in crate::broker) fn forgive(&mut self) {
-        self.paid_at = Monotonic(0);
+    /// What was moved under another limit no longer delays anything.
+    fn set_limit(&mut self, limit: Option<u64>) {
+        if self.limit != limit {
+            (self.limit, self.paid_at) = (limit, Monotonic(0));
+        }
     }
 
     pub(super) fn note_client_write(&mut self) {
@@ -121,10 +156,11 @@ mod tests {
         write: Duration,
         limit: Option<u64>,
     ) -> u64 {
+        budget.set_limit(limit);
         let (mut now, before) = (budget.ready_at(), budget.total_bytes);
         let end = now + Duration::from_secs(seconds);
         while now < end {
-            budget.spend(now, MIB as usize, limit);
+            budget.spend(now, MIB as usize);
             writes.record(write);
             budget.note_client_write();
             budget.adapt(now, writes);
@@ -148,7 +184,7 @@ mod tests {
         budget.note_client_write();
         while budget.total_bytes < 10_000 * MIB {
             let now = budget.ready_at();
-            budget.spend(now, MIB as usize, None);
+            budget.spend(now, MIB as usize);
             writes.record(Duration::from_millis(50));
             budget.adapt(now, &writes);
         }
@@ -159,14 +195,14 @@ mod tests {
     fn round_trips_do_not_lower_the_rate_and_it_grows_no_further_than_moves_can_use() {
         // The round trips allow 50 MiB/s. At the step of 48 MiB/s the budget delays requests too little to grow.
         for (limit, expected) in [(Some(10 * MIB), 10), (None, 48)] {
-            let (mut budget, mut now) = (MoveBudget::default(), Monotonic(0));
+            let (mut budget, mut now) = (MoveBudget { limit, ..MoveBudget::default() }, Monotonic(0));
             while now.since(Monotonic(0)) < Duration::from_secs(1000) {
                 now = now.max(budget.ready_at()) + Duration::from_millis(20);
-                budget.spend(now, MIB as usize, limit);
+                budget.spend(now, MIB as usize);
                 budget.adapt(now, &Histogram::default());
             }
             assert_eq!((budget.total_bytes / MIB + 500) / 1000, expected);
-            assert!(budget.rate(None) <= expected * MIB + RATE_STEP);
+            assert!(budget.rate <= expected * MIB + RATE_STEP);
         }
     }
 

@@ -1,7 +1,7 @@
 //! The replicas of this node that wait for a snapshot transfer, and which of them starts next.
 //!
 //! Invariants: moves leave transfers free for replicas that restore redundancy, and other moves never keep all repairs and
-//! removals waiting. Does not start or pace a transfer.
+//! removals waiting. Transfers of one purpose start in the order of their arrival. Does not start or pace a transfer.
 
 use std::collections::BTreeMap;
 
@@ -22,31 +22,38 @@ pub(super) enum Purpose {
 
 #[derive(Debug, Default)]
 pub(super) struct TransferQueue {
-    /// The index of the announced snapshot.
-    waiting: BTreeMap<(Purpose, GroupId), LogIndex>,
+    /// By purpose and number of arrival: the group, and the index of the announced snapshot.
+    waiting: BTreeMap<(Purpose, u64), (GroupId, LogIndex)>,
+    places: BTreeMap<GroupId, (Purpose, u64)>,
+    arrivals: u64,
 }
 
 impl TransferQueue {
-    /// Replaces what the group has waited for.
+    /// Replaces what the group has waited for. It keeps its number of arrival.
     pub(super) fn push(&mut self, group: GroupId, purpose: Purpose, target: LogIndex) {
+        self.arrivals += 1;
+        // Everything else on this node depends on the metadata.
+        let new = if group == GroupId::METADATA { 0 } else { self.arrivals };
+        let place = (purpose, self.places.get(&group).map_or(new, |(_, arrival)| *arrival));
         self.remove(group);
-        self.waiting.insert((purpose, group), target);
+        self.places.insert(group, place);
+        self.waiting.insert(place, (group, target));
     }
 
     pub(super) fn remove(&mut self, group: GroupId) {
-        for purpose in [Purpose::Redundancy, Purpose::UrgentMove, Purpose::Move] {
-            self.waiting.remove(&(purpose, group));
+        if let Some(place) = self.places.remove(&group) {
+            self.waiting.remove(&place);
         }
     }
 
     pub(super) fn contains(&self, group: GroupId, purpose: Purpose) -> bool {
-        self.waiting.contains_key(&(purpose, group))
+        self.places.get(&group).is_some_and(|place| place.0 == purpose)
     }
 
     /// The next transfer, if it may start beside the `running` ones.
     pub(super) fn pop(&mut self, running: &[Purpose]) -> Option<(GroupId, LogIndex)> {
-        let first = self.waiting.first_entry().filter(|_| running.len() < TRANSFERS_MAX)?;
-        let (purpose, group) = *first.key();
+        let (&(purpose, _), &(group, target)) =
+            self.waiting.first_key_value().filter(|_| running.len() < TRANSFERS_MAX)?;
         let has_room = running.iter().filter(|it| **it != Purpose::Redundancy).count() < MOVE_TRANSFERS_MAX;
         let may_start = match purpose {
             Purpose::Redundancy => true,
@@ -54,7 +61,10 @@ impl TransferQueue {
             Purpose::UrgentMove => has_room || !running.contains(&Purpose::UrgentMove),
             Purpose::Move => has_room,
         };
-        may_start.then(|| (group, first.remove()))
+        may_start.then(|| {
+            self.remove(group);
+            (group, target)
+        })
     }
 }
 
@@ -77,6 +87,15 @@ mod tests {
     #[test]
     fn the_most_urgent_transfer_starts_first() {
         assert_eq!(started(vec![], &[Move, UrgentMove, Redundancy]), [Redundancy, UrgentMove, Move]);
+    }
+
+    #[test]
+    fn an_older_partition_does_not_overtake_one_that_waits() {
+        let mut queue = TransferQueue::default();
+        for group in [9, 5, 9] {
+            queue.push(GroupId(group), Redundancy, LogIndex(1));
+        }
+        assert_eq!(std::iter::from_fn(|| queue.pop(&[])).map(|(group, _)| group.0).collect::<Vec<_>>(), [9, 5]);
     }
 
     #[test]

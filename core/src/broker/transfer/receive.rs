@@ -8,7 +8,7 @@ use crate::{
     broker::{Broker, Replica},
     codec,
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
-    limits::{MOVE_RESPONSES_BYTES_MAX, SEGMENT_WRITE_BYTES_MAX},
+    limits::SEGMENT_WRITE_BYTES_MAX,
     log::segment::AheadError,
     metadata::MetadataImage,
     replication::{
@@ -92,7 +92,7 @@ impl Broker {
         let ids: Vec<GroupId> = self.transfers.receivers.keys().copied().collect();
         self.transfers.is_throttled = false;
         let moves = ids.iter().filter(|id| self.purpose_of(**id) != Purpose::Redundancy).count();
-        let response_bytes_max = MOVE_RESPONSES_BYTES_MAX / moves.max(1);
+        let response_bytes_max = self.transfers.moves.fetching.response_bytes(moves);
         for id in ids {
             let Some(replica) = self.replicas.get(&id) else {
                 self.transfers.receivers.remove(&id);
@@ -100,7 +100,7 @@ impl Broker {
             };
             let moving = is_moving_here(&self.image, replica)
                 .then(|| Move { follower: self.follower_for_move(replica), response_bytes_max });
-            let is_throttled = self.transfers.move_budget.ready_at() > now.monotonic && moving.is_some();
+            let is_throttled = self.transfers.moves.fetching.ready_at() > now.monotonic && moving.is_some();
             self.transfers.is_throttled |= is_throttled;
             let must_wait = is_throttled || self.logs.is_memory_full();
             let local = Local { moving, ..local(replica, self.source(now.monotonic, replica), must_wait) };
@@ -208,7 +208,7 @@ impl Broker {
             if is_from_follower {
                 sometimes!(MoveServedByFollower);
             }
-            self.transfers.move_budget.spend(now.monotonic, batches.len(), self.config.move_bytes_per_second);
+            self.transfers.moves.fetching.spend(now.monotonic, batches.len());
         }
         let appended = self.logs.appending(replica, |replica| {
             let partition = replica.partition_mut().expect("a group without segments asks for no batches");
@@ -238,7 +238,7 @@ fn is_moving_here(image: &MetadataImage, replica: &Replica) -> bool {
 }
 
 /// The same for any member of the replica's group.
-pub(super) fn is_moving(image: &MetadataImage, replica: &Replica, member: ReplicaId) -> bool {
+pub(in crate::broker) fn is_moving(image: &MetadataImage, replica: &Replica, member: ReplicaId) -> bool {
     !replica.group.membership().is_voter(member)
         && image.partition_of_group(replica.creation.group).is_some_and(|partition| partition.moving.is_some())
 }

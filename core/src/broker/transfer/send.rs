@@ -9,10 +9,7 @@ use super::{RESPONSE, receive::is_moving};
 use crate::{
     broker::{Broker, Replica},
     ids::{GroupId, NodeId, Offset, ReplicaId},
-    limits::{
-        TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_READS_MAX,
-        TRANSFER_RESPONSE_BYTES_MAX,
-    },
+    limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
     log::segment::{Read, ReadError, ReadResult},
     replication::{
         group::{SnapshotOutcome, SnapshotPosition},
@@ -171,10 +168,9 @@ impl Broker {
         Range { start: from, end: upper }: Range<Offset>,
         bytes_max: u32,
     ) -> Option<Reply> {
-        // A receiver that is refused pauses, so the budget may be ahead by more than that without a loss of speed.
-        if self.is_for_move(question.group, question.from)
-            && self.transfers.serving_budget.ready_at() > now + 2 * TRANSFER_PAUSE
-        {
+        let budget = Some(&self.transfers.moves.serving).filter(|_| self.is_for_move(question.group, question.from));
+        let bytes_max = budget.map_or(usize::MAX, |budget| budget.response_bytes(1)).min(bytes_max as usize);
+        if budget.is_some_and(|budget| budget.refuses(now)) {
             return Some(Reply::Refused(Refusal::Busy));
         }
         let busy = self.transfers.reads >= TRANSFER_READS_MAX;
@@ -185,7 +181,7 @@ impl Broker {
         if from >= upper {
             return Some(Reply::Batches { from, end, batches: Vec::new() });
         }
-        let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
+        let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max);
         let (begins, position) = partition.log.served_from();
         if from < begins && partition.log.lacks_before().is_some() {
             // Whoever asks may have what is lacking here.
@@ -268,7 +264,7 @@ impl Broker {
             if let Reply::Batches { batches, .. } = &answer.reply
                 && self.is_for_move(answer.group, answer.to)
             {
-                self.transfers.serving_budget.spend(now.monotonic, batches.iter().map(Bytes::len).sum(), None);
+                self.transfers.moves.serving.spend(now.monotonic, batches.iter().map(Bytes::len).sum());
             }
             let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
             let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();

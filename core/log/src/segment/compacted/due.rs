@@ -21,6 +21,13 @@ pub struct Dirt {
 }
 
 impl PartitionLog {
+    /// Bytes of the segments before `until` that are not compacted here.
+    pub fn uncompacted_bytes(&self, until: Offset) -> u64 {
+        let done = self.compacted.until().max(self.log_start);
+        let before = self.segments.iter().take_while(|segment| segment.base.max(done) < until);
+        before.filter(|segment| segment.next_offset > done).map(|segment| segment.bytes).sum()
+    }
+
     /// How far the log should be compacted now; nothing if that is not worth while.
     pub fn compaction_due(&self, dirt: Dirt) -> Option<Offset> {
         let compacted = self.compacted.until();

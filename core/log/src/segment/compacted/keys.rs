@@ -1,40 +1,84 @@
-//! The newest offset of every key in a stretch of a log.
+//! The newest offset of every key in a range of a log.
 //!
-//! Keys are kept whole: two of them are never taken for one, whatever somebody chose them to be. What that costs is
-//! counted, and whoever adds to it stops in time.
+//! A key is represented by its 128-bit SipHash under a secret that each pass draws anew. Producers therefore cannot choose
+//! keys that collide, and the chance of a collision among a billion keys is below 10^-20.
 
-use std::collections::BTreeMap;
+use std::fmt;
 
-/// What a key costs beside its bytes: its place in the tree and its allocation.
-const KEY_OVERHEAD_BYTES: usize = 64;
+use siphasher::sip128::SipHasher24;
 
-#[derive(Debug, Default)]
+/// Of an [`Entry`], in memory and in the scratch file.
+pub(super) const ENTRY_BYTES: usize = 24;
+
+pub(super) type Digest = [u64; 2];
+/// A record: its key and its offset.
+pub(super) type Entry = (Digest, i64);
+
+pub(super) fn digest(secret: &[u8; 16], key: &[u8]) -> Digest {
+    SipHasher24::new_with_key(secret).hash(key).as_u64().into()
+}
+
+/// How many keys a [`Keys`] holds in this much memory.
+pub(super) fn capacity(bytes: usize) -> usize {
+    (bytes / ENTRY_BYTES * 3 / 4).max(1)
+}
+
+/// A hash table with linear probing, at most three quarters full. `HashMap` would round its size up to a power of two.
+#[derive(Default)]
 pub(super) struct Keys {
-    newest: BTreeMap<Box<[u8]>, i64>,
-    bytes: usize,
+    /// The digest, and the offset plus one. A free slot is all zeros, so the system provides only the pages in use.
+    slots: Vec<[u64; 3]>,
+    len: usize,
 }
 
 impl Keys {
-    /// A record with this key is at `offset`.
-    pub(super) fn note(&mut self, key: &[u8], offset: i64) {
-        if let Some(newest) = self.newest.get_mut(key) {
-            *newest = offset.max(*newest);
+    /// Makes room for this many keys in total.
+    pub(super) fn reserve(&mut self, keys: usize) {
+        let slots = keys + keys / 3 + 1;
+        if slots <= self.slots.len() {
             return;
         }
-        self.bytes += key.len() + KEY_OVERHEAD_BYTES;
-        self.newest.insert(key.into(), offset);
+        for slot in std::mem::replace(&mut self.slots, vec![[0; 3]; slots]).into_iter().filter(|slot| slot[2] != 0) {
+            let place = self.place([slot[0], slot[1]]);
+            self.slots[place] = slot;
+        }
     }
 
-    pub(super) fn merge(&mut self, other: Self) {
-        other.newest.into_iter().for_each(|(key, offset)| self.note(&key, offset));
+    /// Notes a record that is newer than all that were noted. Returns the offset of the record that it replaces.
+    pub(super) fn note(&mut self, (digest, offset): Entry) -> Option<i64> {
+        if self.len + self.len / 3 + 1 >= self.slots.len() {
+            self.reserve(2 * self.len + 1);
+        }
+        let place = self.place(digest);
+        let before = std::mem::replace(&mut self.slots[place], [digest[0], digest[1], offset.cast_unsigned() + 1]);
+        self.len += usize::from(before[2] == 0);
+        before[2].checked_sub(1).map(u64::cast_signed)
     }
 
     /// Whether a later record has the same key.
-    pub(super) fn has_newer(&self, key: &[u8], offset: i64) -> bool {
-        self.newest.get(key).is_some_and(|newest| *newest > offset)
+    pub(super) fn has_newer(&self, (digest, offset): Entry) -> bool {
+        self.len > 0 && self.slots[self.place(digest)][2] > (offset + 1).cast_unsigned()
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The slot of the key, or the free one that it would get.
+    fn place(&self, digest: Digest) -> usize {
+        let mut place = ((u128::from(digest[0]) * self.slots.len() as u128) >> 64) as usize;
+        loop {
+            let [first, second, offset] = self.slots[place];
+            if offset == 0 || [first, second] == digest {
+                return place;
+            }
+            place = if place + 1 == self.slots.len() { 0 } else { place + 1 };
+        }
+    }
+}
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} keys", self.len)
     }
 }

@@ -17,6 +17,9 @@ mod opening;
 mod part;
 mod pass;
 mod reading;
+mod scratch;
+mod spill;
+mod steps;
 mod transactions;
 mod writer;
 
@@ -26,7 +29,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{Offset, OperationId},
     io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{COMPACTED_OFFER, COMPACTION_READ_BYTES},
+    limits::COMPACTED_OFFER,
     time::Monotonic,
 };
 
@@ -34,17 +37,20 @@ pub use self::{
     check::CompactedCheck,
     copy::{NotTheFile, Offer},
     due::Dirt,
+    pass::PassSettings,
     reading::PartPlan,
+    steps::{PassResult, PassStep, PassWork},
 };
 use self::{
     copy::Copy,
     format::{Chunk, Head},
     part::Part,
-    pass::Pass,
+    scratch::Scratch,
+    steps::Progress,
     writer::Writer,
 };
 pub(super) use self::{opening::Opening, part::Stretch};
-use super::{Batches, LogSettings, PartitionLog, Read, ReadResult, operations::Operations};
+use super::{LogSettings, PartitionLog, operations::Operations};
 
 /// How far a log is compacted: what is left follows from this and the log alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,25 +88,14 @@ pub(super) struct Compacted {
 #[derive(Debug)]
 struct Making {
     writer: Writer,
+    scratch: Scratch,
     source: Source,
 }
 
 #[derive(Debug)]
 enum Source {
-    Pass(Box<Pass>),
+    Pass(Progress),
     Copy(Box<Copy>),
-}
-
-/// What a pass needs to go on.
-#[derive(Debug)]
-#[must_use]
-pub enum PassStep {
-    /// These batches are to be given back with [`PartitionLog::feed_pass`]; or a plan is to be carried out first.
-    Read(ReadResult),
-    /// What it wrote is on its way to the disk.
-    Writes,
-    /// There is none: it is over, or was given up.
-    Over,
 }
 
 impl Compacted {
@@ -132,11 +127,13 @@ impl Compacted {
     }
 
     pub(super) fn in_flight(&self) -> bool {
-        !self.removals.is_empty() || self.making.as_ref().is_some_and(|making| making.writer.in_flight())
+        !self.removals.is_empty()
+            || self.making.as_ref().is_some_and(|making| making.writer.in_flight() || making.scratch.in_flight())
     }
 
     pub(super) fn owns(&self, id: OperationId) -> bool {
-        self.removals.holds(id) || self.making.as_ref().is_some_and(|making| making.writer.owns(id))
+        self.removals.holds(id)
+            || self.making.as_ref().is_some_and(|making| making.writer.owns(id) || making.scratch.owns(id))
     }
 
     /// An operation that is [owned](Self::owns) is over; [`Compacted::poll`] must follow.
@@ -145,9 +142,15 @@ impl Compacted {
             Some(removal) => removal.check(result).map(|_| ()),
             None => {
                 let making = self.making.as_mut().expect("the caller asked whose it is");
-                making.writer.handle(id, result)?;
+                if !making.scratch.owns(id) {
+                    making.writer.handle(id, result)?;
+                } else if !making.scratch.handle(id, result)? {
+                    making.writer.abandon();
+                }
                 if making.writer.is_durable() {
-                    let Making { writer, source } = self.making.take().expect("looked at above");
+                    let Making { writer, scratch, source } = self.making.take().expect("looked at above");
+                    assert!(!scratch.in_flight(), "a pass reads all that it has spilled before it ends");
+                    self.useless.extend(scratch.file());
                     let (head, chunks) = source.into_found().expect("a file that is closed is whole");
                     self.adopt(writer.file, head, &chunks);
                 }
@@ -159,7 +162,11 @@ impl Compacted {
     pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         if let Some(making) = &mut self.making {
             making.writer.poll(effects, ids);
-            if making.writer.is_over() {
+            if making.writer.is_open() {
+                making.scratch.poll(effects, ids);
+            }
+            if making.writer.is_over() && !making.scratch.in_flight() {
+                self.useless.extend(making.scratch.file());
                 self.useless.insert(making.writer.file);
                 self.making = None;
             }
@@ -201,10 +208,14 @@ impl Compacted {
 
     fn begin(&mut self, settings: &LogSettings, source: Source) {
         assert!(self.making.is_none(), "one file is made at a time");
-        self.last_number += 1;
-        let (group, replica, number) = (settings.group, settings.replica, self.last_number);
-        let file = FileName::Compacted { group, replica, number };
-        self.making = Some(Making { writer: Writer::new(file), source });
+        // The scratch file has the lower number, so a start that finds the finished file removes it.
+        let [scratch, file] = [1, 2].map(|step| FileName::Compacted {
+            group: settings.group,
+            replica: settings.replica,
+            number: self.last_number + step,
+        });
+        self.last_number += 2;
+        self.making = Some(Making { writer: Writer::new(file), scratch: Scratch::new(scratch), source });
     }
 
     /// What is being made is not wanted any more.
@@ -242,7 +253,8 @@ impl Compacted {
 impl Source {
     fn into_found(self) -> Option<(Head, Vec<Chunk>)> {
         match self {
-            Self::Pass(pass) => pass.into_found(),
+            Self::Pass(Progress::Finished(head, chunks)) => Some((head, chunks)),
+            Self::Pass(_) => None,
             Self::Copy(copy) => copy.into_found(),
         }
     }
@@ -262,33 +274,6 @@ impl PartitionLog {
     /// Whether a compacted file is being made.
     pub fn is_compacting(&self) -> bool {
         self.compacted.making.is_some()
-    }
-
-    /// Begins to compact. The state machine is behind `target.until`, and nothing is lacking.
-    pub fn begin_pass(&mut self, target: Compaction) {
-        let pass = Pass::new(self.settings.group, target, self.log_start, self.compacted.until());
-        self.compacted.begin(&self.settings, Source::Pass(Box::new(pass)));
-    }
-
-    /// Goes on with a pass: to be called until it says that it waits or is over, and when that has changed.
-    pub fn advance_pass(&mut self) -> PassStep {
-        let Some(Making { writer, source: Source::Pass(pass) }) = &self.compacted.making else { return PassStep::Over };
-        let Some((from, upper)) = pass.wants().filter(|_| writer.has_room()) else { return PassStep::Writes };
-        let from = from.max(self.log_start);
-        let read = Read { from, upper, max_bytes: COMPACTION_READ_BYTES, at_least_one: true };
-        PassStep::Read(self.read(read))
-    }
-
-    /// Gives a pass what was read for it; returns how many bytes of records it looked at.
-    pub fn feed_pass(&mut self, batches: &Batches) -> usize {
-        let log_start = self.log_start;
-        if let Some(Making { writer, source: Source::Pass(pass) }) = &mut self.compacted.making
-            && pass.wants().is_some()
-            && writer.has_room()
-        {
-            return pass.take(batches, log_start, writer);
-        }
-        0
     }
 
     /// Gives up what is being made.
@@ -364,14 +349,14 @@ impl PartitionLog {
     /// Where a copy goes on; `None` if there is none, or if it waits for the disk.
     pub fn copied(&self) -> Option<u64> {
         match &self.compacted.making {
-            Some(Making { writer, source: Source::Copy(copy) }) if writer.has_room() => Some(copy.taken()),
+            Some(Making { writer, source: Source::Copy(copy), .. }) if writer.has_room() => Some(copy.taken()),
             Some(_) | None => None,
         }
     }
 
     /// The next bytes of a copy.
     pub fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
-        let Some(Making { writer, source: Source::Copy(copy) }) = &mut self.compacted.making else { return Ok(()) };
+        let Some(Making { writer, source: Source::Copy(copy), .. }) = &mut self.compacted.making else { return Ok(()) };
         let taken = if writer.has_room() { copy.take(bytes, writer) } else { Ok(()) };
         taken.inspect_err(|_| writer.abandon())
     }

@@ -1,197 +1,308 @@
-//! Goes over a log and keeps the newest record of every key.
+//! Goes over a log and keeps the newest record of every key. Pure computation, which may run on any thread.
 //!
-//! First the keys of what was never compacted, then every batch from the start of the log on. Invariant: what stays
-//! follows from the log and the [`Compaction`] alone, whatever an earlier pass left and however much this one can
-//! remember: a record goes only if a later one of its key is below `until`, or if it deletes its key and lies before
-//! `tombstones`. Records without a key, and batches that cannot be looked into, stay as they are. Markers and the
-//! batches of aborted transactions go, and their keys replace nothing.
+//! A pass notes the keys of the records that were never compacted, and then rewrites the log from its start. If the keys do
+//! not fit into memory, it starts again with a [`Spill`].
+//!
+//! Invariant: what stays follows from the log and the [`Compaction`] alone, whatever an earlier pass left and however much
+//! memory this one has. A record goes only if a later one of its key is below `until`, or if it is a tombstone before
+//! `tombstones`. Records without a key and malformed batches stay. Markers and aborted batches go, and replace nothing.
 
 use bytes::Bytes;
-use kauri_base::{
-    ids::{GroupId, Offset},
-    limits::{COMPACTION_KEYS_BYTES_MAX, COMPACTION_RECORDS_BYTES_MAX, COMPACTION_STEP_BYTES},
-};
+use kauri_base::{ids::Offset, limits::COMPACTION_RECORDS_BYTES_MAX};
 use kauri_protocol::records::{BatchView, Batches as RecordBatches, Retained};
 
 use super::{
-    super::{Batches, batch::BatchHeader},
+    super::batch::BatchHeader,
     Compaction,
-    format::{self, Chunk, Head},
-    keys::Keys,
+    format::{Chunk, Head},
+    keys::{self, Entry, Keys},
+    spill::{Block, Spill},
     transactions::Transactions,
-    writer::{Chunks, Writer},
+    writer::Chunks,
 };
+
+/// A step waits for two turns of the event loop, so small reads would make a busy node compact slowly.
+const READ_BYTES_MAX: usize = 4 << 20;
+const READ_BYTES_MIN: usize = 32 << 10;
+/// A step ends after this many records, which bounds its output, or after this many uncompressed bytes.
+const STEP_RECORDS_MAX: usize = 1 << 19;
+const STEP_BYTES_MAX: usize = 64 << 20;
+
+/// What a pass may use.
+#[derive(Clone, Copy, Debug)]
+pub struct PassSettings {
+    /// For keys. A single batch may exceed it.
+    pub memory_bytes: usize,
+    /// Keys beyond that go to a scratch file. Otherwise the pass stops short of its target.
+    pub may_spill: bool,
+    /// Random bytes that no client knows.
+    pub secret: [u8; 16],
+}
 
 #[derive(Debug)]
 pub(super) struct Pass {
-    group: GroupId,
+    settings: PassSettings,
     target: Compaction,
+    /// Every key occurs once before this offset.
+    compacted: Offset,
+    /// The log start offset, which may advance during the pass.
+    start: Offset,
     stage: Stage,
+    /// Where the stage reads next.
+    from: Offset,
     keys: Keys,
-    transactions: Transactions,
-    /// A batch was kept that may hold anything: what deletes a key stays from there on.
+    spill: Option<Spill>,
+    /// `None` until the first transactional batch.
+    transactions: Option<Transactions>,
+    /// A malformed batch was kept. It may hold any key, so tombstones stay from there on.
     is_blind: bool,
     chunks: Chunks,
     end: Offset,
-    /// Of the file, when it is complete.
-    head: Option<Head>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// Looks at keys, from this offset on.
-    Noting(Offset),
-    /// Looks behind `until` for the markers of transactions that begin before it.
+    Noting,
+    /// Interrupts `Noting` at this offset, to find the results of all transactions that begin before `until`.
     Resolving(Offset),
-    Keeping(Offset),
+    /// Adds the records before `compacted` to the spill.
+    NotingCompacted,
+    /// The spill needs this block.
+    Loading(Block),
+    Keeping,
     Done,
 }
 
+/// The input of the next step.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Want {
+    Batches { from: Offset, upper: Offset, max_bytes: usize },
+    Block(Block),
+    Nothing,
+}
+
+/// The result of a step.
+#[derive(Debug, Default)]
+pub(super) struct Output {
+    /// For the compacted file. It is a copy, because a small slice would keep a whole read in memory.
+    pub(super) kept: Vec<u8>,
+    /// For the scratch file.
+    pub(super) spilled: Vec<Bytes>,
+    records: usize,
+    record_bytes: usize,
+}
+
 impl Pass {
-    /// Over a log from `start` on, of which everything before `compacted` has each key once.
-    pub(super) fn new(group: GroupId, target: Compaction, start: Offset, compacted: Offset) -> Self {
+    /// Over a log from `start` on, in which every key occurs once before `compacted`.
+    pub(super) fn new(settings: PassSettings, target: Compaction, start: Offset, compacted: Offset) -> Self {
         Self {
-            group,
+            settings,
             target,
-            stage: Stage::Noting(compacted.max(start)),
+            compacted,
+            start,
+            stage: Stage::Noting,
+            from: compacted.max(start),
             keys: Keys::default(),
-            transactions: Transactions::default(),
+            spill: None,
+            transactions: None,
             is_blind: false,
             chunks: Chunks::default(),
             end: Offset(0),
-            head: None,
         }
     }
 
-    /// What to read next: from here on, below there.
-    pub(super) fn wants(&self) -> Option<(Offset, Offset)> {
-        match self.stage {
-            Stage::Noting(from) | Stage::Keeping(from) => Some((from, self.target.until)),
-            Stage::Resolving(from) => Some((from, Offset(i64::MAX))),
-            Stage::Done => None,
-        }
-    }
-
-    /// Takes batches from where it asked; none if there are no more. Returns the bytes of records that it looked at, which may
-    /// be many more than came: then it leaves the rest for another time.
-    pub(super) fn take(&mut self, batches: &Batches, start: Offset, writer: &mut Writer) -> usize {
-        let mut cost = batches.bytes;
-        if matches!(self.stage, Stage::Noting(from) if from < start) {
-            // All that was noted is deleted by now, and the read may have skipped markers.
-            self.transactions = Transactions::default();
-        }
-        if batches.next_offset.is_none() {
-            self.next_stage(start, writer);
-            return cost;
-        }
-        let bytes = match batches.slices.as_slice() {
-            [one] => one.clone(),
-            many => Bytes::from(many.concat()),
+    pub(super) fn wants(&self) -> Want {
+        let upper = match self.stage {
+            Stage::Noting => self.target.until,
+            Stage::Resolving(_) => Offset(i64::MAX),
+            Stage::NotingCompacted => self.compacted,
+            Stage::Keeping => self.range_end().unwrap_or(self.target.until),
+            Stage::Loading(block) => return Want::Block(block),
+            Stage::Done => return Want::Nothing,
         };
+        Want::Batches {
+            from: self.from,
+            upper,
+            max_bytes: self.settings.memory_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX),
+        }
+    }
+
+    /// Takes what the pass wants: a verified block, or batches. No batches mean that there are no more.
+    pub(super) fn step(&mut self, input: Bytes, start: Offset) -> Output {
+        self.start = start;
+        if matches!(self.stage, Stage::Resolving(_)) && self.from < start {
+            // All that was seen is deleted by now, and the read may have skipped markers.
+            self.transactions = Some(Transactions::default());
+        }
+        let mut output = Output::default();
+        if matches!(self.stage, Stage::Loading(_)) {
+            self.load_range(&input);
+        } else if input.is_empty() {
+            self.end_stage();
+        } else {
+            self.take_batches(input, &mut output);
+        }
+        while matches!(self.wants(), Want::Batches { from, upper, .. } if from >= upper) {
+            self.end_stage();
+        }
+        output.spilled = self.spill.as_mut().map(Spill::take_unwritten).unwrap_or_default();
+        output
+    }
+
+    /// The head and index of the file, when the pass wants nothing more.
+    pub(super) fn finish(mut self) -> (Head, Vec<Chunk>) {
+        self.chunks.finish();
+        (Head { compaction: self.target, end: self.end, data_bytes: self.chunks.data_bytes }, self.chunks.finished)
+    }
+
+    fn take_batches(&mut self, bytes: Bytes, output: &mut Output) {
+        if matches!(self.stage, Stage::Keeping) {
+            output.kept.reserve(bytes.len());
+        }
+        let mut entries = Vec::new();
         for batch in RecordBatches::new(bytes) {
             let batch = batch.expect("a log returns whole batches");
-            match self.stage {
-                Stage::Noting(_) => {
-                    cost += self.note(&batch);
-                    if self.keys.bytes() + self.transactions.bytes() > COMPACTION_KEYS_BYTES_MAX {
-                        // The rest has its turn in another pass.
-                        self.target.until = Offset(batch.header().next_offset());
-                        self.next_stage(start, writer);
-                        return cost;
-                    }
+            self.from = Offset(batch.header().next_offset());
+            let wants_next = match self.stage {
+                Stage::Noting | Stage::NotingCompacted => self.note(&batch, &mut entries, output),
+                Stage::Resolving(_) => self.resolve(&batch),
+                Stage::Keeping => {
+                    self.keep(&batch, output);
+                    true
                 }
-                Stage::Resolving(_) => {
-                    if batch.header().attributes.is_control() {
-                        self.transactions.end(&batch, &mut self.keys);
-                    }
-                    if !self.transactions.has_open() {
-                        self.next_stage(start, writer);
-                        return cost;
-                    }
-                }
-                Stage::Keeping(_) => cost += self.keep(&batch, writer),
-                Stage::Done => unreachable!("nothing was asked for"),
-            }
-            if let Stage::Noting(from) | Stage::Resolving(from) | Stage::Keeping(from) = &mut self.stage {
-                *from = Offset(batch.header().next_offset());
-            }
-            if cost > COMPACTION_STEP_BYTES {
+                Stage::Loading(_) | Stage::Done => unreachable!("no batches were wanted"),
+            };
+            if !wants_next || output.records > STEP_RECORDS_MAX || output.record_bytes > STEP_BYTES_MAX {
                 break;
             }
         }
-        cost
+        output.kept.shrink_to_fit();
     }
 
-    /// What the file says that it made.
-    pub(super) fn into_found(self) -> Option<(Head, Vec<Chunk>)> {
-        self.head.map(|head| (head, self.chunks.finished))
-    }
-
-    fn next_stage(&mut self, start: Offset, writer: &mut Writer) {
-        self.stage = match self.stage {
-            Stage::Noting(_) if self.transactions.has_open() => Stage::Resolving(self.target.until),
-            Stage::Noting(_) | Stage::Resolving(_) => Stage::Keeping(start),
-            Stage::Keeping(_) | Stage::Done => {
-                self.chunks.finish();
-                let head = Head { compaction: self.target, end: self.end, data_bytes: self.chunks.data_bytes };
-                writer.close(format::encode(self.group, head, &self.chunks.finished));
-                self.head = Some(head);
-                Stage::Done
+    fn end_stage(&mut self) {
+        match self.stage {
+            Stage::Resolving(from) => (self.stage, self.from) = (Stage::Noting, from),
+            Stage::Noting if self.spill.is_some() => (self.stage, self.from) = (Stage::NotingCompacted, self.start),
+            Stage::Noting => (self.stage, self.from) = (Stage::Keeping, self.start),
+            Stage::NotingCompacted => {
+                self.from = self.start;
+                self.load_range(&[]);
             }
-        };
+            Stage::Keeping if self.range_end().is_some() => self.load_range(&[]),
+            // The memory is freed here, on the thread of the step.
+            Stage::Keeping => (self.stage, self.keys, self.spill) = (Stage::Done, Keys::default(), None),
+            Stage::Loading(_) | Stage::Done => unreachable!("no batches were wanted"),
+        }
     }
 
-    fn note(&mut self, batch: &BatchView) -> usize {
-        if batch.header().attributes.is_control() {
-            self.transactions.end(batch, &mut self.keys);
-            return 0;
+    fn range_end(&self) -> Option<Offset> {
+        self.spill.as_ref()?.range_end()
+    }
+
+    fn load_range(&mut self, read: &[u8]) {
+        let spill = self.spill.as_mut().expect("only a spill has ranges");
+        self.stage = spill.load_range(read).map_or(Stage::Keeping, Stage::Loading);
+    }
+
+    /// An upper bound of the records before `end` that were never compacted.
+    fn new_records(&self, end: Offset) -> usize {
+        usize::try_from((end.0 - self.compacted.max(self.start).0).max(0)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns whether the next batch is wanted.
+    fn resolve(&mut self, batch: &BatchView) -> bool {
+        let (header, transactions) = (batch.header(), self.transactions.get_or_insert_default());
+        if header.attributes.is_control() {
+            transactions.end(batch);
+        } else if header.attributes.is_transactional() && self.from <= self.target.until {
+            transactions.note(header);
+            if transactions.bytes() > self.settings.memory_bytes / 2 {
+                self.target.until = self.from;
+            }
         }
-        // What cannot be looked into stays; what was seen of it before is no reason to drop anything.
-        let (mut seen, mut bytes) = (Vec::new(), 0);
+        let wants_next = self.from < self.target.until || transactions.has_open();
+        if !wants_next {
+            self.end_stage();
+        }
+        wants_next
+    }
+
+    /// Returns whether the next batch is wanted. `entries` is only a buffer.
+    fn note(&mut self, batch: &BatchView, entries: &mut Vec<Entry>, output: &mut Output) -> bool {
+        let (header, base) = (batch.header(), Offset(batch.header().base_offset));
+        match &self.transactions {
+            _ if header.attributes.is_control() => return true,
+            None if header.attributes.is_transactional() && base >= self.compacted => {
+                (self.stage, self.from) = (Stage::Resolving(base), base);
+                self.transactions = Some(Transactions::default());
+                return false;
+            }
+            Some(transactions) if !transactions.is_committed(header) => return true,
+            Some(_) | None => {}
+        }
+        let PassSettings { memory_bytes, may_spill, secret } = self.settings;
+        entries.clear();
         let visited = batch.visit_keys(COMPACTION_RECORDS_BYTES_MAX, |record| {
-            bytes += record.bytes;
-            seen.extend(record.key.map(|key| (Box::<[u8]>::from(key), record.offset)));
+            output.record_bytes += record.bytes;
+            entries.extend(record.key.map(|key| (keys::digest(&secret, key), record.offset)));
         });
+        output.records += entries.len();
         if visited.is_err() {
-            seen.clear();
+            // Consumers cannot read this batch, so it replaces nothing.
+            return true;
         }
-        if batch.header().attributes.is_transactional() {
-            self.transactions.note(batch.header(), &seen);
+        if let Some(spill) = &mut self.spill {
+            spill.add(base.0, entries);
+            let has_room = self.new_records(self.from) < Spill::records_max(memory_bytes);
+            if !has_room {
+                self.target.until = self.from;
+            }
+            return has_room;
+        }
+        let (capacity, records) = (keys::capacity(memory_bytes), self.new_records(self.target.until));
+        if self.keys.len() == 0 || self.keys.len() + entries.len() <= capacity {
+            self.keys.reserve(capacity.min(records));
+            for entry in entries {
+                self.keys.note(*entry);
+            }
+            return true;
+        }
+        if may_spill {
+            (self.keys, self.from) = (Keys::default(), self.compacted.max(self.start));
+            self.spill = Some(Spill::new(memory_bytes, records, self.compacted));
         } else {
-            seen.into_iter().for_each(|(key, offset)| self.keys.note(&key, offset));
+            self.target.until = base;
         }
-        bytes
+        false
     }
 
-    fn keep(&mut self, batch: &BatchView, writer: &mut Writer) -> usize {
-        if batch.header().attributes.is_control() || self.transactions.is_aborted(batch.header()) {
-            return 0;
+    fn keep(&mut self, batch: &BatchView, output: &mut Output) {
+        let is_aborted = self.transactions.as_ref().is_some_and(|all| all.is_aborted(batch.header()));
+        if batch.header().attributes.is_control() || is_aborted {
+            return;
         }
         let tombstones = if self.is_blind { Offset(0) } else { self.target.tombstones };
-        let (keys, mut bytes) = (&self.keys, 0);
         let retained = batch.retain(COMPACTION_RECORDS_BYTES_MAX, |record| {
-            bytes += record.bytes;
+            output.record_bytes += record.bytes;
             let Some(key) = record.key else { return true };
-            if planted!(NewestOfKeyDropped) && !record.is_tombstone {
-                return !keys.has_newer(key, record.offset - 1);
-            }
-            let is_gone = record.is_tombstone && record.offset < tombstones.0;
-            !is_gone && !keys.has_newer(key, record.offset)
+            let offset = record.offset - i64::from(planted!(NewestOfKeyDropped) && !record.is_tombstone);
+            let is_replaced = match &mut self.spill {
+                Some(spill) => spill.is_replaced(offset),
+                None => self.keys.has_newer((keys::digest(&self.settings.secret, key), offset)),
+            };
+            let is_expired = record.is_tombstone && record.offset < tombstones.0;
+            !is_replaced && !is_expired
         });
-        let kept = match retained {
-            Ok(Retained::Nothing) => return bytes,
-            Ok(Retained::All) => batch.bytes().clone(),
+        let kept = match &retained {
+            Ok(Retained::Nothing) => return,
             Ok(Retained::Some(bytes)) => bytes,
-            Err(_) => {
-                self.is_blind = true;
-                batch.bytes().clone()
-            }
+            Ok(Retained::All) | Err(_) => batch.bytes(),
         };
-        let header = BatchHeader::read(&kept).ok().flatten().expect("a batch begins with its header");
+        self.is_blind |= retained.is_err();
+        let header = BatchHeader::read(kept).ok().flatten().expect("a batch begins with its header");
         self.chunks.begin_batch(header.base_offset, header.max_timestamp);
-        self.chunks.append(&kept);
+        self.chunks.append(kept);
         self.end = header.next_offset;
-        writer.append(kept);
-        bytes
+        output.kept.extend_from_slice(kept);
     }
 }

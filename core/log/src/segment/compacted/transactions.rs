@@ -1,51 +1,46 @@
 //! The transactions that a compaction pass meets. The pass reads their markers itself and needs no index.
 //!
-//! Invariant: the keys of a transaction count only once its commit marker was seen.
+//! Invariant: a transaction is open from its first batch until its marker, and only aborted ones are remembered afterwards.
 
 use std::collections::BTreeMap;
 
 use kauri_protocol::records::{BatchHeader, BatchView};
 
-use super::keys::Keys;
-
-/// What a transaction costs beside its keys.
-const TRANSACTION_BYTES: usize = 128;
+/// What a transaction takes in a map.
+const TRANSACTION_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Transactions {
-    /// By producer id: the first offset and the keys.
-    open: BTreeMap<i64, (i64, Keys)>,
+    /// By producer id: the first offset.
+    open: BTreeMap<i64, i64>,
     /// By producer id and marker offset: the first offset.
     aborted: BTreeMap<(i64, i64), i64>,
-    key_bytes: usize,
 }
 
 impl Transactions {
-    /// Holds the keys of a transactional batch back.
-    pub(super) fn note(&mut self, header: &BatchHeader, seen: &[(Box<[u8]>, i64)]) {
-        let (_, keys) = self.open.entry(header.producer.id).or_insert((header.base_offset, Keys::default()));
-        self.key_bytes -= keys.bytes();
-        seen.iter().for_each(|(key, offset)| keys.note(key, *offset));
-        self.key_bytes += keys.bytes();
+    /// Takes a transactional batch.
+    pub(super) fn note(&mut self, header: &BatchHeader) {
+        self.open.entry(header.producer.id).or_insert(header.base_offset);
     }
 
-    /// Takes a marker. The keys of a committed transaction move to `committed`.
-    pub(super) fn end(&mut self, marker: &BatchView, committed: &mut Keys) {
+    /// Takes a marker.
+    pub(super) fn end(&mut self, marker: &BatchView) {
         let header = marker.header();
-        let Some((first, keys)) = self.open.remove(&header.producer.id) else { return };
-        self.key_bytes -= keys.bytes();
+        let Some(first) = self.open.remove(&header.producer.id) else { return };
         let key = marker.records(usize::MAX).ok().and_then(|mut records| records.next()?.ok()?.key);
-        let is_commit = key.expect("the partition wrote this marker").ends_with(&[1]);
-        if is_commit || planted!(AbortedKeyCounts) {
-            committed.merge(keys);
-        }
-        if !is_commit {
+        if !key.expect("the partition wrote this marker").ends_with(&[1]) {
             self.aborted.insert((header.producer.id, header.base_offset), first);
         }
     }
 
     pub(super) fn has_open(&self) -> bool {
         !self.open.is_empty()
+    }
+
+    /// Whether the records of the batch replace earlier ones.
+    pub(super) fn is_committed(&self, header: &BatchHeader) -> bool {
+        let is_open = self.open.get(&header.producer.id).is_some_and(|first| *first <= header.base_offset);
+        !is_open && (!self.is_aborted(header) || planted!(AbortedKeyCounts))
     }
 
     pub(super) fn is_aborted(&self, header: &BatchHeader) -> bool {
@@ -55,6 +50,6 @@ impl Transactions {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.key_bytes + TRANSACTION_BYTES * (self.open.len() + self.aborted.len())
+        TRANSACTION_BYTES * (self.open.len() + self.aborted.len())
     }
 }

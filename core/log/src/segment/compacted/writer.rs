@@ -7,13 +7,16 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{Offset, OperationId},
     io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{COMPACTION_WRITE_BYTES, SEGMENT_CHUNK_BYTES},
+    limits::SEGMENT_CHUNK_BYTES,
 };
 
 use super::{
     super::operations::Operations,
     format::{Chunk, First},
 };
+
+/// Bytes that are gathered for one write.
+const WRITE_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -46,9 +49,15 @@ impl Writer {
         Self { file, written: 0, pending, pending_bytes: 0, end, stage: Stage::Open, operations }
     }
 
+    /// Whether it is neither closed nor abandoned.
+    pub(super) fn is_open(&self) -> bool {
+        self.stage == Stage::Open
+    }
+
     /// Whether more should come now.
     pub(super) fn has_room(&self) -> bool {
-        self.stage == Stage::Open && self.pending_bytes < COMPACTION_WRITE_BYTES
+        // Without a write in flight, the next poll takes all that is pending.
+        self.is_open() && (self.pending_bytes < WRITE_BYTES || !self.in_flight())
     }
 
     pub(super) fn append(&mut self, slice: Bytes) {
@@ -88,7 +97,7 @@ impl Writer {
             return;
         }
         match self.stage {
-            Stage::Open if self.pending_bytes < COMPACTION_WRITE_BYTES => {}
+            Stage::Open if self.pending_bytes < WRITE_BYTES => {}
             Stage::Open | Stage::Closed if self.pending_bytes > 0 => {
                 let (file, offset) = (self.file, self.written);
                 self.written += std::mem::take(&mut self.pending_bytes) as u64;

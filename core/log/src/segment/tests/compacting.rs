@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kauri_base::time::Monotonic;
-use kauri_protocol::records::{BatchBuilder, BatchView, Batches as RecordBatches, Producer};
+use kauri_protocol::records::{BatchBuilder, BatchKind, BatchView, Batches as RecordBatches, Producer};
 
 use super::{
     disk::{CRASHES, Crash},
@@ -23,6 +23,9 @@ struct Node {
     records: Vec<Seen>,
     decided: Compaction,
     starts: u64,
+    settings: PassSettings,
+    /// What all passes have read and written.
+    disk_bytes: usize,
 }
 
 fn applied_batch(base: Offset, records: &[(u64, Option<u64>)], compression: Compression) -> AppliedBatch {
@@ -31,12 +34,16 @@ fn applied_batch(base: Offset, records: &[(u64, Option<u64>)], compression: Comp
         let value = value.map(|value| [&value.to_le_bytes()[..], &[7; 60]].concat());
         builder.append(base.0 + 1, Some(&key.to_le_bytes()), value.as_deref(), &[]).unwrap();
     }
-    let view = BatchView::new(builder.build(Producer::default()).unwrap()).unwrap();
+    applied(base, builder, Producer::default())
+}
+
+fn applied(base: Offset, builder: BatchBuilder, producer: Producer) -> AppliedBatch {
+    let view = BatchView::new(builder.build(producer).unwrap()).unwrap();
     AppliedBatch {
         header: Bytes::copy_from_slice(&view.patch_header(base.0, 3, None)),
         body: view.body(),
         base_offset: base,
-        records: records.len() as u32,
+        records: view.header().record_count as u32,
         max_timestamp: view.header().max_timestamp,
         leader_epoch: LeaderEpoch(3),
         allocation_bytes: view.bytes().len(),
@@ -47,7 +54,10 @@ impl Node {
     fn new(seed: u64) -> Self {
         let world = World::new(SEGMENT_BYTES, seed);
         let (batches, records) = (Vec::new(), Vec::new());
-        Self { world, batches, records, decided: Compaction::default(), starts: seed << 20 }
+        // The keys fit into memory for every other seed.
+        let memory_bytes = if seed.is_multiple_of(2) { 1 << 20 } else { 256 };
+        let settings = PassSettings { memory_bytes, may_spill: true, secret: rng(seed).bytes16() };
+        Self { world, batches, records, decided: Compaction::default(), starts: seed << 20, settings, disk_bytes: 0 }
     }
 
     fn write(&mut self, batches: u64, keys: u64) {
@@ -78,15 +88,45 @@ impl Node {
         Some(self.decided)
     }
 
+    fn begin_pass(&mut self, target: Compaction) {
+        self.world.log.begin_pass(target, self.settings);
+    }
+
+    fn compute(&mut self, work: PassWork) {
+        let result = work.run();
+        self.disk_bytes += result.disk_bytes();
+        self.world.log.complete_step(result);
+        self.world.poll(0);
+    }
+
+    /// Returns the number of passes.
+    fn compact(&mut self, target: Compaction) -> usize {
+        let mut passes = 0;
+        while self.world.log.compacted_until() < target.until {
+            let before = self.world.log.compacted_until();
+            self.begin_pass(target);
+            assert!(self.pass(usize::MAX) && self.world.log.compacted_until() > before);
+            self.trim();
+            passes += 1;
+        }
+        passes
+    }
+
+    fn compacted_files(&self) -> Vec<FileName> {
+        self.world.disk.files().into_iter().filter(|file| matches!(file, FileName::Compacted { .. })).collect()
+    }
+
     /// Goes on with a pass for so many steps; returns whether it is over.
     fn pass(&mut self, steps: usize) -> bool {
         for _ in 0..steps {
             match self.world.log.advance_pass() {
                 PassStep::Read(result) => {
                     let batches = self.world.finish(result).expect("no damage");
-                    self.world.log.feed_pass(&batches.unwrap_or_default());
+                    let work = self.world.log.feed_pass(batches.unwrap_or_default()).expect("the pass goes on");
+                    self.compute(work);
                 }
-                PassStep::Writes => {
+                PassStep::Compute(work) => self.compute(work),
+                PassStep::Waits => {
                     self.world.poll(0);
                     self.world.step().expect("the disk works");
                 }
@@ -164,7 +204,7 @@ fn the_newest_record_of_each_key_stays_whatever_the_order_of_passes() {
                 node.world.flush();
             }
             let Some(target) = node.decide(round > 2) else { continue };
-            node.world.log.begin_pass(target);
+            node.begin_pass(target);
             assert!(node.pass(usize::MAX));
             assert_eq!(node.world.log.compacted_until(), target.until);
             assert_eq!(node.read(), node.expected(target), "seed {seed}, round {round}");
@@ -190,8 +230,8 @@ fn a_crash_at_any_moment_loses_nothing() {
             let checkpoint = (image(&mut node.world.log), node.batches.len());
             node.write(20, 12);
             let Some(target) = node.decide(true) else { continue };
-            node.world.log.begin_pass(target);
-            let steps = node.world.rng.below(40) as usize;
+            node.begin_pass(target);
+            let steps = node.world.rng.below(40 + seed % 2 * 300) as usize;
             if node.pass(steps) {
                 node.trim();
             }
@@ -204,6 +244,8 @@ fn a_crash_at_any_moment_loses_nothing() {
             }
             assert_eq!(node.world.log.compacted_until(), done.until, "seed {seed}");
             assert_eq!(node.read(), node.expected(done), "seed {seed}");
+            node.trim();
+            assert!(node.compacted_files().len() <= 1, "seed {seed}: no unfinished or scratch file stays");
         }
     }
 }
@@ -213,11 +255,11 @@ fn a_crash_at_any_moment_loses_nothing() {
 fn a_file_counts_after_a_start_only_when_it_is_durable() {
     let mut counted = 0;
     for steps in 0..60 {
-        let mut node = Node::new(steps);
+        let mut node = Node::new(2 * steps);
         node.write(40, 8);
         node.world.flush();
         let target = node.decide(false).unwrap();
-        node.world.log.begin_pass(target);
+        node.begin_pass(target);
         node.pass(steps as usize);
         let checkpoint = (image(&mut node.world.log), node.batches.len());
         node.restart(&checkpoint.0, checkpoint.1, Crash::Process);
@@ -241,14 +283,14 @@ fn nothing_may_be_left() {
     node.world.append_all(&node.batches);
     let until = node.world.log.segments.last().unwrap().base;
     let target = Compaction { until, tombstones: until };
-    node.world.log.begin_pass(target);
+    node.begin_pass(target);
     assert!(node.pass(usize::MAX));
     node.trim();
     assert_eq!(node.world.log.begins().0, until);
     assert_eq!(node.read(), node.expected(target));
 
     // And nothing of what was to be compacted, because it was deleted meanwhile.
-    node.world.log.begin_pass(Compaction { until: Offset(39), tombstones: Offset(0) });
+    node.begin_pass(Compaction { until: Offset(39), tombstones: Offset(0) });
     node.world.log.advance_log_start(Offset(40));
     assert!(node.pass(usize::MAX));
     node.trim();
@@ -260,7 +302,7 @@ fn records_are_found_by_their_time_among_gaps() {
     let mut node = Node::new(5);
     node.write(80, 10);
     let target = node.decide(false).unwrap();
-    node.world.log.begin_pass(target);
+    node.begin_pass(target);
     assert!(node.pass(usize::MAX));
     node.trim();
     let left = node.read();
@@ -286,7 +328,7 @@ fn another_replica_gets_a_copy_and_notices_what_is_not_one() {
     let mut node = Node::new(8);
     node.write(300, 200);
     let target = node.decide(false).unwrap();
-    node.world.log.begin_pass(target);
+    node.begin_pass(target);
     assert!(node.pass(usize::MAX));
     node.trim();
     let begins = node.world.log.begins();
@@ -339,7 +381,7 @@ fn damage_anywhere_in_a_file_is_noticed_by_a_walk_and_never_copied() {
         let mut node = Node::new(8);
         node.write(300, 200);
         let target = node.decide(false).unwrap();
-        node.world.log.begin_pass(target);
+        node.begin_pass(target);
         assert!(node.pass(usize::MAX));
         node.trim();
         let offer = node.world.log.offer(target.until).expect("it has everything");
@@ -389,4 +431,98 @@ fn the_batch_before_the_last_stable_offset_is_not_compacted() {
     let stable = due(Offset(i64::MAX)).expect("some segments are closed");
     assert!(due(stable) < Some(stable));
     assert_eq!(due(stable.plus(1)), Some(stable));
+}
+
+#[test]
+fn the_cost_is_linear_in_the_number_of_keys_that_do_not_fit_into_memory() {
+    let cost = |keys| {
+        let mut node = Node::new(1);
+        node.settings.memory_bytes = 2048;
+        for _ in 0..2 {
+            node.write(keys / 4, keys);
+            let target = node.decide(false).unwrap();
+            assert_eq!(node.compact(target), 1);
+            assert_eq!(node.read(), node.expected(target));
+        }
+        node.disk_bytes
+    };
+    let (few, many) = (cost(500), cost(4000));
+    assert!(many < 9 * few, "{few} bytes, and {many} for eight times as many keys");
+}
+
+#[test]
+fn only_committed_records_count_with_any_amount_of_memory() {
+    for seed in 0..60 {
+        let mut node = Node::new(seed);
+        node.settings.memory_bytes = [256, 1024, 1 << 20][seed as usize % 3];
+        node.settings.may_spill = seed % 2 == 0;
+        for _ in 0..2 {
+            let mut open: BTreeMap<i64, Vec<Seen>> = BTreeMap::new();
+            for step in (0..150).rev() {
+                // The last three steps end all transactions.
+                let id = if step < 3 { step } else { node.world.rng.below(3) as i64 };
+                let (base, draw) = (node.world.log.next_offset(), node.world.rng.below(80));
+                let (kind, key) = if step < 3 || draw < 20 {
+                    node.records.extend(open.remove(&id).filter(|_| draw % 2 == 1).unwrap_or_default());
+                    (BatchKind::TransactionMarker, vec![0, 0, 0, draw as u8 % 2])
+                } else {
+                    open.entry(id).or_default().push((base.0, draw.to_le_bytes().to_vec(), Some(0)));
+                    (BatchKind::Transactional, draw.to_le_bytes().to_vec())
+                };
+                let mut builder = BatchBuilder::with_kind(Compression::None, kind);
+                builder.append(1, Some(&key), Some(&[0; 8]), &[]).unwrap();
+                node.world.append(&applied(base, builder, Producer { id, epoch: 0, base_sequence: 0 }));
+            }
+            node.records.sort();
+            // The first target lies within transactions.
+            let first = node.decide(false).unwrap();
+            node.compact(first);
+            node.write(40, 30);
+            let target = node.decide(false).unwrap();
+            node.compact(target);
+            assert_eq!(node.read(), node.expected(target), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn retention_may_advance_during_a_pass() {
+    for seed in 0..100 {
+        let mut node = Node::new(seed);
+        node.write(30, 60);
+        let first = node.decide(false).unwrap();
+        node.compact(first);
+        node.write(40, 60);
+        let target = node.decide(false).unwrap();
+        node.begin_pass(target);
+        let steps = node.world.rng.below(10 + seed % 2 * seed * 2);
+        node.pass(steps as usize);
+        let start = node.world.rng.below(target.until.0 as u64) as i64;
+        node.world.log.advance_log_start(Offset(start));
+        node.trim();
+        assert!(node.pass(usize::MAX));
+        let [read, expected] = [node.read(), node.expected(target)]
+            .map(|records| records.into_iter().filter(|(offset, ..)| *offset >= start).collect::<Vec<_>>());
+        assert_eq!(read, expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_damaged_scratch_file_ends_the_pass_and_removes_no_record() {
+    let mut node = Node::new(1);
+    node.write(200, 100);
+    let target = node.decide(false).unwrap();
+    node.begin_pass(target);
+    while node.compacted_files().is_empty() {
+        node.pass(1);
+    }
+    node.trim();
+    let sync = DiskAction::Sync { file: node.compacted_files()[0] };
+    node.world.disk.issue([kauri_base::io::DiskOperation { id: node.world.ids.next_id(), action: sync }]);
+    node.world.disk.step(&mut node.world.rng).1.unwrap();
+    // The offset of the first entry.
+    node.world.disk.corrupt(node.compacted_files()[0], |bytes| bytes[16] ^= 1);
+    assert!(node.pass(usize::MAX));
+    node.trim();
+    assert_eq!((node.read(), node.compacted_files()), (node.records.clone(), Vec::new()));
 }

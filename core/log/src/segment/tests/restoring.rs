@@ -394,3 +394,23 @@ proptest! {
 fn image_of(world: &mut World) -> LogImage {
     image(&mut world.log)
 }
+
+#[test]
+fn the_least_recently_read_indexes_are_evicted_and_loaded_again() {
+    let batches = batches_of(&[50 * KIB; 60], 1);
+    let mut world = World::new(SEGMENT_BYTES, 1);
+    world.append_all(&batches);
+    world.flush();
+    world.log.release(0);
+    let before = image(&mut world.log);
+    evict_indexes([&mut world.log].into_iter(), usize::MAX);
+    let read = Read { max_bytes: 1, ..world.read_from(world.log.segments[1].base) };
+    world.read(read).expect("no damage");
+    let budget = world.log.segments[1].index_bytes();
+    evict_indexes([&mut world.log].into_iter(), budget);
+    let count = world.log.segments.len();
+    let in_memory = (0..count).filter(|number| world.log.segments[*number].index_bytes() > 0);
+    assert_eq!(in_memory.collect::<Vec<_>>(), [1, count - 1]);
+    assert!(count > 4 && image(&mut world.log) == before);
+    check_same(&mut world, &batches);
+}

@@ -1,0 +1,186 @@
+//! Finds the replaced records of a log whose keys do not fit into memory: a hash join through a scratch file.
+//!
+//! 1. The entries of all records are split by digest into buckets, each of which has few enough keys for memory.
+//! 2. Bucket by bucket, the offsets of replaced records are found and split by ranges of the log.
+//! 3. The offsets of one range at a time are loaded, while the pass rewrites that range.
+//!
+//! Every entry and offset is written and read at most once, so the cost is linear. Invariant: a record is named as replaced
+//! only if a later entry of its key was seen, and every block from the disk has passed its checksum.
+
+use std::collections::VecDeque;
+
+use bytes::{Buf, Bytes};
+use kauri_base::ids::Offset;
+
+use super::keys::{self, ENTRY_BYTES, Entry, Keys};
+
+/// More buckets would make their blocks too small for a disk.
+const BUCKETS_MAX: usize = 1024;
+/// Up to this many buckets are used although fewer would fit: a table of [`CACHED_KEYS`] stays in the processor's cache.
+const BUCKETS_FOR_SPEED: usize = 32;
+const CACHED_KEYS: usize = 1 << 16;
+const BLOCK_BYTES_MIN: usize = 64;
+const BLOCK_BYTES_MAX: usize = 1 << 20;
+
+/// A part of the scratch file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Block {
+    pub(super) offset: u64,
+    pub(super) length: usize,
+    pub(super) crc: u32,
+}
+
+/// Bytes that are read back in the order in which they were added.
+#[derive(Clone, Debug, Default)]
+struct Bucket {
+    blocks: VecDeque<Block>,
+    /// Follows the blocks, and stays in memory.
+    rest: Vec<u8>,
+}
+
+/// The end of the scratch file.
+#[derive(Debug, Default)]
+struct Blocks {
+    unwritten: Vec<Bytes>,
+    end: u64,
+}
+
+/// See the module head. It uses a quarter of its memory for each set of buckets, and half for a table or a range.
+#[derive(Debug)]
+pub(super) struct Spill {
+    memory_bytes: usize,
+    /// Records before this offset have distinct keys. They are added last, and need no place in the table.
+    compacted: Offset,
+    blocks: Blocks,
+    /// The buckets of entries that are not joined yet.
+    entries: VecDeque<Bucket>,
+    keys: Keys,
+    keys_per_bucket: usize,
+    /// The ranges that are not loaded yet: the base offset of the first batch, and the replaced offsets.
+    ranges: VecDeque<(i64, Bucket)>,
+    /// Entries since the last range began.
+    range_entries: usize,
+    /// Of the loaded range, the highest first.
+    replaced: Vec<i64>,
+}
+
+impl Bucket {
+    fn add(&mut self, bytes: &[u8], block_bytes: usize, blocks: &mut Blocks) {
+        if self.rest.len() + bytes.len() > block_bytes {
+            let full = std::mem::replace(&mut self.rest, Vec::with_capacity(block_bytes));
+            self.blocks.push_back(Block { offset: blocks.end, length: full.len(), crc: crc32c::crc32c(&full) });
+            blocks.end += full.len() as u64;
+            blocks.unwritten.push(full.into());
+        }
+        self.rest.extend_from_slice(bytes);
+    }
+}
+
+impl Spill {
+    /// How many records that were never compacted one join takes: two billion with 128 MiB.
+    pub(super) fn records_max(memory_bytes: usize) -> usize {
+        keys::capacity(memory_bytes / 2).saturating_mul(BUCKETS_MAX)
+    }
+
+    /// For at most `records` from `compacted` on, and any number before.
+    pub(super) fn new(memory_bytes: usize, records: usize, compacted: Offset) -> Self {
+        let records = records.clamp(1, Self::records_max(memory_bytes));
+        let needed = records.div_ceil(keys::capacity(memory_bytes / 2));
+        let buckets = needed.max((records / CACHED_KEYS).min(BUCKETS_FOR_SPEED));
+        Self {
+            memory_bytes,
+            compacted,
+            blocks: Blocks::default(),
+            entries: vec![Bucket::default(); buckets].into(),
+            keys: Keys::default(),
+            // Buckets differ a little in size.
+            keys_per_bucket: records / buckets * 33 / 32,
+            ranges: [(i64::MIN, Bucket::default())].into(),
+            range_entries: usize::MAX,
+            replaced: Vec::new(),
+        }
+    }
+
+    fn block_bytes(&self, buckets: usize) -> usize {
+        (self.memory_bytes / 4 / buckets).clamp(BLOCK_BYTES_MIN, BLOCK_BYTES_MAX)
+    }
+
+    /// Adds the entries of the batch with this base offset.
+    pub(super) fn add(&mut self, base_offset: i64, entries: &[Entry]) {
+        if self.range_entries >= self.memory_bytes / 2 / size_of::<i64>() {
+            let place = self.ranges.partition_point(|(start, _)| *start < base_offset);
+            self.ranges.insert(place, (base_offset, Bucket::default()));
+            self.range_entries = 0;
+        }
+        self.range_entries += entries.len();
+        let (buckets, block_bytes) = (self.entries.len() as u64, self.block_bytes(self.entries.len()));
+        for &([first, second], offset) in entries {
+            let bytes = [first, second, offset.cast_unsigned()].map(u64::to_le_bytes);
+            // The table uses the first half of the digest.
+            self.entries[(second % buckets) as usize].add(bytes.as_flattened(), block_bytes, &mut self.blocks);
+        }
+    }
+
+    /// The blocks to append to the scratch file.
+    pub(super) fn take_unwritten(&mut self) -> Vec<Bytes> {
+        std::mem::take(&mut self.blocks.unwritten)
+    }
+
+    /// Works towards the next range, after all entries were added. Returns the block that the next call needs as `read`, or
+    /// `None` when the range is loaded. The first call for a range has nothing as `read`.
+    pub(super) fn load_range(&mut self, read: &[u8]) -> Option<Block> {
+        if self.entries.is_empty() {
+            self.load(read);
+        } else {
+            self.join(read);
+        }
+        while let Some(bucket) = self.entries.front_mut() {
+            if let Some(block) = bucket.blocks.pop_front() {
+                return Some(block);
+            }
+            let rest = std::mem::take(&mut bucket.rest);
+            self.join(&rest);
+            self.entries.pop_front();
+            self.keys = Keys::default();
+        }
+        if let Some(block) = self.ranges[0].1.blocks.pop_front() {
+            return Some(block);
+        }
+        let (_, bucket) = self.ranges.pop_front().expect("it was looked at above");
+        self.load(&bucket.rest);
+        self.replaced.sort_unstable_by(|one, other| other.cmp(one));
+        None
+    }
+
+    fn join(&mut self, entries: &[u8]) {
+        self.keys.reserve(self.keys_per_bucket);
+        let block_bytes = self.block_bytes(self.ranges.len());
+        for mut bytes in entries.chunks_exact(ENTRY_BYTES) {
+            let entry @ (_, offset) = ([bytes.get_u64_le(), bytes.get_u64_le()], bytes.get_i64_le());
+            let replaced = if offset < self.compacted.0 {
+                self.keys.has_newer(entry).then_some(offset)
+            } else {
+                self.keys.note(entry)
+            };
+            if let Some(replaced) = replaced {
+                let range = self.ranges.partition_point(|(start, _)| *start <= replaced) - 1;
+                self.ranges[range].1.add(&replaced.to_le_bytes(), block_bytes, &mut self.blocks);
+            }
+        }
+    }
+
+    fn load(&mut self, offsets: &[u8]) {
+        self.replaced.extend(offsets.chunks_exact(size_of::<i64>()).map(|mut bytes| bytes.get_i64_le()));
+    }
+
+    /// Where the loaded range ends; `None` if it is the last.
+    pub(super) fn range_end(&self) -> Option<Offset> {
+        self.ranges.front().map(|(start, _)| Offset(*start))
+    }
+
+    /// Whether a later record has the same key. Offsets are asked for in rising order, within the loaded range.
+    pub(super) fn is_replaced(&mut self, offset: i64) -> bool {
+        while self.replaced.pop_if(|next| *next < offset).is_some() {}
+        self.replaced.last() == Some(&offset)
+    }
+}
