@@ -2,6 +2,7 @@
 
 mod access;
 mod administration;
+mod background;
 mod batches;
 mod checkpoints;
 mod client;
