@@ -1,4 +1,4 @@
-"""Three nodes of each system on free loopback ports, and what the operating system counts of them.
+"""Up to three nodes of each system on free loopback ports, and what the operating system counts of them.
 
 A cluster owns its processes and its temporary directory, and leaves neither behind. It runs no workload.
 """
@@ -40,23 +40,23 @@ def wait_until(what, condition):
 class Cluster:
     """Subclasses provide `prepare(node)`, which writes a node's configuration and returns its command."""
 
-    def __init__(self, name, program):
-        self.name, self.program = name, program
+    def __init__(self, name, program, nodes=NODES):
+        self.name, self.program, self.nodes = name, program, nodes
         self.processes = {}
 
     def __enter__(self):
         self.directory = pathlib.Path(tempfile.mkdtemp(prefix="race-"))
         sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(6)]
         addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
-        self.clients, self.peers = addresses[:3], addresses[3:]
+        self.clients, self.peers = addresses[: len(self.nodes)], addresses[3:]
         self.bootstrap = ",".join(self.clients)
         try:
-            self.commands = [self.prepare(node) for node in NODES]
+            self.commands = [self.prepare(node) for node in self.nodes]
             for one in sockets:
                 one.close()
-            for node in NODES:
+            for node in self.nodes:
                 self.start(node)
-            wait_until(f"{self.name} listens", lambda: all(self.listens(node) for node in NODES))
+            wait_until(f"{self.name} listens", lambda: all(self.listens(node) for node in self.nodes))
         except BaseException:
             self.__exit__()
             raise
@@ -122,7 +122,7 @@ class Cluster:
 
 class Kauri(Cluster):
     def prepare(self, node):
-        nodes = ",".join(f"{other + 1}={self.peers[other]}" for other in NODES)
+        nodes = ",".join(f"{other + 1}={self.peers[other]}" for other in self.nodes)
         flags = ["--node", str(node + 1), "--nodes", nodes, "--listen", self.clients[node]]
         return [self.program, "server", *flags, "--data-dir", self.directory / str(node)]
 
@@ -138,7 +138,7 @@ class Kafka(Cluster):
         settings = {
             "process.roles": "broker,controller",
             "node.id": node + 1,
-            "controller.quorum.voters": ",".join(f"{other + 1}@{self.peers[other]}" for other in NODES),
+            "controller.quorum.voters": ",".join(f"{other + 1}@{self.peers[other]}" for other in self.nodes),
             "listeners": f"PLAINTEXT://{self.clients[node]},CONTROLLER://{self.peers[node]}",
             "controller.listener.names": "CONTROLLER",
             "log.dirs": self.directory / str(node),
