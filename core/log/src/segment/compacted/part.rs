@@ -76,11 +76,12 @@ impl Part {
     }
 
     pub(super) fn stretches(&self) -> impl Iterator<Item = Stretch> + '_ {
-        let next = self.firsts.iter().skip(1).map(|(_, first)| first.offset).chain([self.head.compaction.until]);
-        self.firsts.iter().zip(next).map(|((number, first), next_offset)| Stretch {
+        let next = self.firsts.iter().skip(1).map(|next| (next.1.offset, place(*next)));
+        let next = next.chain([(self.head.compaction.until, self.head.data_bytes)]);
+        self.firsts.iter().zip(next).map(|(first, (next_offset, end))| Stretch {
             next_offset,
-            bytes: (self.head.data_bytes - *number as u64 * CHUNK).min(CHUNK),
-            max_timestamp: first.max_timestamp,
+            bytes: end - place(*first),
+            max_timestamp: first.1.max_timestamp,
         })
     }
 

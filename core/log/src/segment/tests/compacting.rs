@@ -486,6 +486,16 @@ fn only_committed_records_count_with_any_amount_of_memory() {
 }
 
 #[test]
+fn retention_counts_all_bytes_of_batches_that_are_larger_than_a_chunk() {
+    let mut node = Node::new(0);
+    node.world.append_all(&batches_of(&[200 * KIB; 4], 1));
+    let target = node.decide(false).unwrap();
+    node.compact(target);
+    let bytes: Vec<u64> = node.world.log.compacted.stretches().map(|stretch| stretch.bytes).collect();
+    assert_eq!(bytes, [200 << 10; 3]);
+}
+
+#[test]
 fn retention_may_advance_during_a_pass() {
     for seed in 0..100 {
         let mut node = Node::new(seed);
