@@ -110,10 +110,13 @@ impl Connection {
     pub fn version(&self, api: ApiKey) -> Option<i16> {
         let theirs = self.versions.as_ref()?.get(&api)?;
         let ours = api.api().supported;
-        // Later versions of these two have topic ids only, and the producer knows its topics by name.
+        // Later versions of these have topic ids only, and producers and groups know their topics by name.
         let newest = match api {
             ApiKey::Produce => 12,
             ApiKey::TxnOffsetCommit => 5,
+            ApiKey::OffsetCommit | ApiKey::OffsetFetch => 9,
+            // Later versions are for remote storage, and need a timeout for it.
+            ApiKey::ListOffsets => 9,
             _ => ours.max,
         };
         let version = newest.min(theirs.max);

@@ -312,7 +312,11 @@ pub(crate) fn commit_topics(offsets: &BTreeMap<Place, i64>) -> Vec<OffsetCommitR
             ..Default::default()
         });
     }
-    let topic = |(name, partitions): (&Str, _)| OffsetCommitRequestTopic { name: name.clone(), partitions };
+    let topic = |(name, partitions): (&Str, _)| OffsetCommitRequestTopic {
+        name: name.clone(),
+        partitions,
+        ..Default::default()
+    };
     topics.into_iter().map(topic).collect()
 }
 

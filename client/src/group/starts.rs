@@ -62,8 +62,11 @@ impl Starts {
         for (topic, partition) in wanted {
             topics.entry(topic).or_default().push(*partition);
         }
-        let topic =
-            |(name, partition_indexes): (&Str, _)| OffsetFetchRequestTopic { name: name.clone(), partition_indexes };
+        let topic = |(name, partition_indexes): (&Str, _)| OffsetFetchRequestTopic {
+            name: name.clone(),
+            partition_indexes,
+            ..Default::default()
+        };
         let topics = Some(topics.into_iter().map(topic).collect());
         let request = fetch_request(identity.group.clone(), topics, self.by_group);
         let request = OffsetFetchRequest { require_stable: self.require_stable, ..request };

@@ -17,15 +17,16 @@ macro_rules! with_api_table {
             // librdkafka silently turns compression off when 0 is missing (KAFKA-18659).
             Produce = 0, supported 3..=13, advertised from 0, flexible from 9,
                 produce::{ProduceRequest, ProduceResponse};
-            Fetch = 1, supported 4..=16, advertised from 4, flexible from 12,
+            // 17 and 18 add only tagged fields of Kafka's replicas, which are skipped like all unknown tags.
+            Fetch = 1, supported 4..=18, advertised from 4, flexible from 12,
                 fetch::{FetchRequest, FetchResponse};
-            ListOffsets = 2, supported 1..=9, advertised from 1, flexible from 6,
+            ListOffsets = 2, supported 1..=11, advertised from 1, flexible from 6,
                 list_offsets::{ListOffsetsRequest, ListOffsetsResponse};
             Metadata = 3, supported 0..=13, advertised from 0, flexible from 9,
                 metadata::{MetadataRequest, MetadataResponse};
-            OffsetCommit = 8, supported 2..=9, advertised from 2, flexible from 8,
+            OffsetCommit = 8, supported 2..=10, advertised from 2, flexible from 8,
                 offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
-            OffsetFetch = 9, supported 1..=9, advertised from 1, flexible from 6,
+            OffsetFetch = 9, supported 1..=10, advertised from 1, flexible from 6,
                 offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
             FindCoordinator = 10, supported 0..=6, advertised from 0, flexible from 3,
                 find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
@@ -63,7 +64,7 @@ macro_rules! with_api_table {
                 add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
             EndTxn = 26, supported 0..=5, advertised from 0, flexible from 3,
                 end_txn::{EndTxnRequest, EndTxnResponse};
-            WriteTxnMarkers = 27, supported 1..=1, advertised from 1, flexible from 1,
+            WriteTxnMarkers = 27, supported 1..=2, advertised from 1, flexible from 1,
                 write_txn_markers::{WriteTxnMarkersRequest, WriteTxnMarkersResponse};
             TxnOffsetCommit = 28, supported 0..=6, advertised from 0, flexible from 3,
                 txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
@@ -77,13 +78,13 @@ macro_rules! with_api_table {
                 describe_configs::{DescribeConfigsRequest, DescribeConfigsResponse};
             AlterConfigs = 33, supported 0..=2, advertised from 0, flexible from 2,
                 alter_configs::{AlterConfigsRequest, AlterConfigsResponse};
-            DescribeLogDirs = 35, supported 1..=4, advertised from 1, flexible from 2,
+            DescribeLogDirs = 35, supported 1..=5, advertised from 1, flexible from 2,
                 describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
             SaslAuthenticate = 36, supported 0..=2, advertised from 0, flexible from 2,
                 sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
             CreatePartitions = 37, supported 0..=3, advertised from 0, flexible from 2,
                 create_partitions::{CreatePartitionsRequest, CreatePartitionsResponse};
-            DeleteGroups = 42, supported 0..=2, advertised from 0, flexible from 2,
+            DeleteGroups = 42, supported 0..=3, advertised from 0, flexible from 2,
                 delete_groups::{DeleteGroupsRequest, DeleteGroupsResponse};
             ElectLeaders = 43, supported 0..=2, advertised from 0, flexible from 2,
                 elect_leaders::{ElectLeadersRequest, ElectLeadersResponse};
@@ -109,7 +110,7 @@ macro_rules! with_api_table {
                 describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse};
             UpdateFeatures = 57, supported 0..=2, advertised from 0, flexible from 0,
                 update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
-            DescribeCluster = 60, supported 0..=1, advertised from 0, flexible from 0,
+            DescribeCluster = 60, supported 0..=2, advertised from 0, flexible from 0,
                 describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
             DescribeProducers = 61, supported 0..=0, advertised from 0, flexible from 0,
                 describe_producers::{DescribeProducersRequest, DescribeProducersResponse};
@@ -194,7 +195,6 @@ static LACKING: &[(i16, &str)] = &[
     (53, "BeginQuorumEpoch"),
     (54, "EndQuorumEpoch"),
     (56, "AlterPartition"),
-    (57, "UpdateFeatures"),
     (58, "Envelope"),
     (59, "FetchSnapshot"),
     (62, "BrokerRegistration"),
@@ -223,6 +223,8 @@ static LACKING: &[(i16, &str)] = &[
     (90, "DescribeShareGroupOffsets"),
     (91, "AlterShareGroupOffsets"),
     (92, "DeleteShareGroupOffsets"),
+    (93, "StreamsGroupTopologyDescriptionUpdate"),
+    (94, "UnregisterController"),
 ];
 
 /// What Kafka calls the API of a key, whether Kauri speaks it or not.

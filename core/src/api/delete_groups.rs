@@ -36,7 +36,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
             }
             Err(error) => error,
         };
-        DeletableGroupResult { group_id, error_code }
+        DeletableGroupResult { group_id, error_code, error_message: None }
     });
     let response = DeleteGroupsResponse { results: results.collect(), ..Default::default() };
     respond_if_complete(context, Pending { response, open })

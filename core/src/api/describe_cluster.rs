@@ -1,5 +1,7 @@
 //! DescribeCluster: brokers and controller, for tools.
 
+use std::collections::BTreeSet;
+
 use kauri_protocol::{
     acl::CLUSTER_NAME,
     error::ErrorCode,
@@ -31,11 +33,17 @@ pub(super) fn start(
             },
         );
     }
-    let brokers = broker.listed_nodes().map(|(node, endpoint, rack)| DescribeClusterBroker {
-        broker_id: node.0,
-        host: Str::from(endpoint.host.as_str()),
-        port: i32::from(endpoint.port),
-        rack: rack.map(Str::from),
+    let listed: BTreeSet<_> = broker.listed_nodes().map(|(node, ..)| node).collect();
+    let brokers = broker.image().nodes().filter_map(|node| {
+        let endpoint = node.registration.as_ref()?.advertised(context.client.listener)?;
+        let is_fenced = !listed.contains(&node.id);
+        (!is_fenced || request.include_fenced_brokers).then(|| DescribeClusterBroker {
+            broker_id: node.id.0,
+            host: Str::from(endpoint.host.as_str()),
+            port: i32::from(endpoint.port),
+            rack: node.rack().map(Str::from),
+            is_fenced,
+        })
     });
     done(
         context,

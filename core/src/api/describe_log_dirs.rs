@@ -11,7 +11,7 @@ use kauri_protocol::{
 };
 
 use super::{Operation, Progress, RequestContext, access, done};
-use crate::{broker::Broker, time::Now};
+use crate::{broker::Broker, metadata::node::NodeIntent, time::Now};
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -45,6 +45,10 @@ pub(super) fn start(
         total_bytes: space.map_or(-1, |space| signed(space.total_bytes)),
         // Writes also fail for a quota, and before the driver's next report.
         usable_bytes: if broker.has_full_disk() { 0 } else { space.map_or(-1, |space| signed(space.free_bytes)) },
+        is_cordoned: broker
+            .image()
+            .node(broker.config.node)
+            .is_some_and(|node| matches!(node.intent, NodeIntent::Cordoned | NodeIntent::Leaving)),
         ..Default::default()
     };
     done(context, &DescribeLogDirsResponse { results: vec![result], ..Default::default() })

@@ -1,6 +1,10 @@
 //! What the APIs of groups have in common: names as clients send them, and reads that miss nothing.
 
-use kauri_protocol::{error::ErrorCode, wire::Str};
+use kauri_protocol::{
+    api::ApiKey,
+    error::ErrorCode,
+    wire::{Str, Uuid},
+};
 
 use super::RequestContext;
 use crate::{
@@ -16,7 +20,7 @@ use crate::{
             timers::Timers,
         },
     },
-    ids::{GroupId, Waiter},
+    ids::{GroupId, TopicId, Waiter},
     time::Now,
 };
 
@@ -103,4 +107,24 @@ pub(super) fn take_id_back(
     member: &MemberId,
 ) -> bool {
     timers(broker, partition).is_some_and(|timers| timers.take_back(now.monotonic, group, member))
+}
+
+/// The name of a topic that a request about offsets names, by its id in the newest versions (KIP-848, KIP-1319).
+pub(super) fn topic_name<'a>(
+    broker: &'a Broker,
+    context: &RequestContext,
+    name: &'a str,
+    id: Uuid,
+) -> Result<&'a str, ErrorCode> {
+    if !has_topic_ids(context) {
+        return Ok(name);
+    }
+    broker.image().topic(TopicId(id)).map(|topic| topic.name.as_str()).ok_or(ErrorCode::UnknownTopicId)
+}
+
+pub(super) fn has_topic_ids(context: &RequestContext) -> bool {
+    matches!(
+        (context.api, context.version),
+        (ApiKey::OffsetCommit | ApiKey::OffsetFetch, 10..) | (ApiKey::TxnOffsetCommit, 6..)
+    )
 }

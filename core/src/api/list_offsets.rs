@@ -11,8 +11,8 @@ use kauri_protocol::{
     messages::{
         ListOffsetsRequest, ListOffsetsResponse,
         list_offsets::{
-            EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP, LATEST_TIERED_TIMESTAMP, LATEST_TIMESTAMP,
-            ListOffsetsPartitionResponse, ListOffsetsTopicResponse, MAX_TIMESTAMP,
+            EARLIEST_LOCAL_TIMESTAMP, EARLIEST_PENDING_UPLOAD_TIMESTAMP, EARLIEST_TIMESTAMP, LATEST_TIERED_TIMESTAMP,
+            LATEST_TIMESTAMP, ListOffsetsPartitionResponse, ListOffsetsTopicResponse, MAX_TIMESTAMP,
         },
     },
     wire::Str,
@@ -28,7 +28,7 @@ use crate::{
     time::{Monotonic, Now, Wall},
 };
 
-/// The request names no time limit; this is the default of Kafka's clients for a request.
+/// The request's own timeout is only for remote storage. This is the default of Kafka's clients for a request.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// A new leader knows where its log ends after a moment. Not all clients ask again when they are told to.
 const SERVING_WAIT: Duration = Duration::from_secs(1);
@@ -213,7 +213,7 @@ impl Asked {
                 });
             }
             // There is no remote storage: no offset, as if nothing had been moved there yet.
-            LATEST_TIERED_TIMESTAMP => return self.close(part, |_| {}),
+            LATEST_TIERED_TIMESTAMP | EARLIEST_PENDING_UPLOAD_TIMESTAMP => return self.close(part, |_| {}),
             MAX_TIMESTAMP => TimeQuery::Max,
             timestamp => TimeQuery::AtLeast(Wall(timestamp)),
         };
@@ -253,7 +253,8 @@ fn check_timestamp(version: i16, timestamp: i64) -> Result<(), ErrorCode> {
         MAX_TIMESTAMP => 7,
         EARLIEST_LOCAL_TIMESTAMP => 8,
         LATEST_TIERED_TIMESTAMP => 9,
-        timestamp if timestamp < LATEST_TIERED_TIMESTAMP => return Err(ErrorCode::UnsupportedVersion),
+        EARLIEST_PENDING_UPLOAD_TIMESTAMP => 11,
+        ..EARLIEST_PENDING_UPLOAD_TIMESTAMP => return Err(ErrorCode::UnsupportedVersion),
         _ => 1,
     };
     if version >= since { Ok(()) } else { Err(ErrorCode::UnsupportedVersion) }

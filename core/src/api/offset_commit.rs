@@ -50,8 +50,10 @@ pub(super) fn positions(
 ) -> (Vec<OffsetCommitResponseTopic>, Positions) {
     let (mut results, mut topics) = (Vec::new(), Vec::new());
     for topic in sent {
-        let authorized = authorized.and_then(|()| access(broker, context).topic(Operation::Read, &topic.name));
-        let known = broker.image().topic_by_name(&topic.name).map(AsRef::as_ref);
+        let name = authorized.and_then(|()| groups::topic_name(broker, context, &topic.name, topic.topic_id));
+        let authorized = name.and_then(|name| access(broker, context).topic(Operation::Read, name));
+        let name = name.unwrap_or_default();
+        let known = broker.image().topic_by_name(name).map(AsRef::as_ref);
         let mut taken = Vec::new();
         let partitions = topic.partitions.iter().map(|partition| {
             let result = authorized.and_then(|()| position(known, partition)).map(|position| taken.push(position));
@@ -59,9 +61,9 @@ pub(super) fn positions(
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
         let partitions = partitions.collect();
-        results.push(OffsetCommitResponseTopic { name: topic.name.clone(), partitions });
+        results.push(OffsetCommitResponseTopic { name: topic.name.clone(), topic_id: topic.topic_id, partitions });
         if !taken.is_empty() {
-            topics.push((topic.name.as_str().into(), taken));
+            topics.push((name.into(), taken));
         }
     }
     (results, topics)

@@ -124,8 +124,9 @@ impl Asked {
         };
         let topics = self.request.topics.take().unwrap_or_default().into_iter();
         self.response.topics = topics
-            .map(|OffsetFetchRequestTopic { name, partition_indexes }| OffsetFetchResponseTopic {
+            .map(|OffsetFetchRequestTopic { name, topic_id, partition_indexes }| OffsetFetchResponseTopic {
                 name,
+                topic_id,
                 partitions: partition_indexes.into_iter().map(refuse).collect(),
             })
             .collect();
@@ -149,7 +150,15 @@ impl Asked {
             let mut all: Vec<OffsetFetchRequestTopic> = Vec::new();
             for (topic, partition) in committed.chain(unstable.iter().copied()).collect::<BTreeSet<_>>() {
                 if all.last().is_none_or(|last| last.name.as_str() != topic) {
-                    all.push(OffsetFetchRequestTopic { name: Str::from(topic), ..Default::default() });
+                    let id = broker.image().topic_by_name(topic).map(|known| known.id.0);
+                    if id.is_none() && groups::has_topic_ids(context) {
+                        continue;
+                    }
+                    all.push(OffsetFetchRequestTopic {
+                        name: Str::from(topic),
+                        topic_id: id.unwrap_or_default(),
+                        ..Default::default()
+                    });
                 }
                 all.last_mut().expect("it was just pushed").partition_indexes.push(partition.0);
             }
@@ -159,16 +168,18 @@ impl Asked {
         // Once each: an index costs four bytes, and its metadata may be long.
         let mut seen = BTreeSet::new();
         let describe = |mut asked: OffsetFetchRequestTopic| {
-            let name = asked.name.clone();
-            asked.partition_indexes.retain(|index| seen.insert((*index, name.clone())));
-            let authorized = access(broker, context).topic(Operation::Describe, &name);
+            let (sent, id) = (asked.name.clone(), asked.topic_id);
+            asked.partition_indexes.retain(|index| seen.insert((*index, id, sent.clone())));
+            let name = groups::topic_name(broker, context, &sent, id);
+            let authorized = name.and_then(|name| access(broker, context).topic(Operation::Describe, name));
+            let name = name.unwrap_or_default();
             describe(asked, |index| {
                 authorized?;
-                if unstable.contains(&(name.as_str(), index)) {
+                if unstable.contains(&(name, index)) {
                     return Err(ErrorCode::UnstableOffsetCommit);
                 }
-                let committed = offsets.and_then(|offsets| offsets.get(&name, index));
-                Ok(committed.filter(|committed| committed.is_current(broker.image(), &name, index)))
+                let committed = offsets.and_then(|offsets| offsets.get(name, index));
+                Ok(committed.filter(|committed| committed.is_current(broker.image(), name, index)))
             })
         };
         self.response.topics = topics.into_iter().map(describe).collect();
@@ -199,5 +210,5 @@ fn describe<'a>(
             },
         }
     });
-    OffsetFetchResponseTopic { name: asked.name, partitions: partitions.collect() }
+    OffsetFetchResponseTopic { name: asked.name, topic_id: asked.topic_id, partitions: partitions.collect() }
 }

@@ -14,7 +14,7 @@ use crate::{
     broker::Broker,
     codec::{self, Encode},
     coordinator::group::{commands::CommitOffsets, names::GroupName, offsets::Positions},
-    ids::{TopicId, Waiter},
+    ids::Waiter,
     participant::ProducerIdentity,
     time::Now,
 };
@@ -23,8 +23,6 @@ use crate::{
 const ABORTABLE_FROM: i16 = 4;
 /// The first version that adds the group to the transaction itself (KIP-890).
 const JOINS_TRANSACTION_FROM: i16 = 5;
-/// The first version that names topics by their ids (KIP-1319).
-const TOPIC_IDS_FROM: i16 = 6;
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -37,19 +35,14 @@ pub(super) fn start(
     let authorized = authorized.and_then(|()| access.group(Operation::Read, &request.group_id));
     let (mut results, mut positions) = (Vec::new(), Positions::new());
     for TxnOffsetCommitRequestTopic { name, topic_id, partitions } in std::mem::take(&mut request.topics) {
-        let name = match context.version >= TOPIC_IDS_FROM {
-            true => broker.image().topic(TopicId(topic_id)).map(|known| known.name.as_str().into()),
-            false => Some(name),
-        };
-        let found = authorized.and(name.as_ref().map(drop).ok_or(ErrorCode::UnknownTopicId));
         let partitions = partitions.into_iter().map(|sent| OffsetCommitRequestPartition {
             partition_index: sent.partition_index,
             committed_offset: sent.committed_offset,
             committed_leader_epoch: sent.committed_leader_epoch,
             committed_metadata: sent.committed_metadata,
         });
-        let topic = OffsetCommitRequestTopic { name: name.unwrap_or_default(), partitions: partitions.collect() };
-        let (checked, taken) = offset_commit::positions(broker, context, found, &[topic]);
+        let topic = OffsetCommitRequestTopic { name, topic_id, partitions: partitions.collect() };
+        let (checked, taken) = offset_commit::positions(broker, context, authorized, &[topic]);
         let result = |it: OffsetCommitResponseTopic| TxnOffsetCommitResponseTopic {
             name: it.name,
             topic_id,

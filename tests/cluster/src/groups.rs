@@ -113,7 +113,7 @@ fn beat(world: &mut World, alone: &Alone) -> ErrorCode {
 
 fn commit(world: &mut World, alone: &Alone, offset: i64) -> ErrorCode {
     let partition = OffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
-    let topic = OffsetCommitRequestTopic { name: Str::from(TOPIC), partitions: vec![partition] };
+    let topic = OffsetCommitRequestTopic { name: Str::from(TOPIC), partitions: vec![partition], ..Default::default() };
     let request = OffsetCommitRequest {
         group_id: NAME,
         generation_id_or_member_epoch: alone.generation,
@@ -125,7 +125,7 @@ fn commit(world: &mut World, alone: &Alone, offset: i64) -> ErrorCode {
 }
 
 fn committed(world: &mut World, connection: ConnectionId) -> i64 {
-    let topic = OffsetFetchRequestTopic { name: Str::from(TOPIC), partition_indexes: vec![0] };
+    let topic = OffsetFetchRequestTopic { name: Str::from(TOPIC), partition_indexes: vec![0], ..Default::default() };
     let request = OffsetFetchRequest { group_id: NAME, topics: Some(vec![topic]), ..Default::default() };
     let answer = world.call(connection, &request, 7);
     assert_eq!(answer.error_code, ErrorCode::None);
@@ -206,7 +206,11 @@ fn others_than_the_coordinator_say_so() {
 /// partitions. librdkafka asks again for UNSTABLE_OFFSET_COMMIT only, and may begin at the offset that it is told with it: at
 /// -1 by auto.offset.reset, so that records are missed; at -1000 with another request.
 fn assert_sent_on(world: &mut World, connection: ConnectionId) {
-    let topics = Some(vec![OffsetFetchRequestTopic { name: Str::from(TOPIC), partition_indexes: vec![0] }]);
+    let topics = Some(vec![OffsetFetchRequestTopic {
+        name: Str::from(TOPIC),
+        partition_indexes: vec![0],
+        ..Default::default()
+    }]);
     for version in 1..=9 {
         let mut request = OffsetFetchRequest::default();
         if version < 8 {
@@ -419,7 +423,11 @@ fn groups_take_no_more_than_a_replica_can_be_sent() {
     let request = OffsetCommitRequest {
         group_id: Str::from_static("another"),
         generation_id_or_member_epoch: -1,
-        topics: vec![OffsetCommitRequestTopic { name: Str::from(TOPIC), partitions: vec![other] }],
+        topics: vec![OffsetCommitRequestTopic {
+            name: Str::from(TOPIC),
+            partitions: vec![other],
+            ..Default::default()
+        }],
         ..Default::default()
     };
     let refused = world.call(alone.connection, &request, 9);
@@ -519,8 +527,11 @@ fn commit_wide(world: &mut World, connection: ConnectionId, group: &str, partiti
         committed_metadata: Some(Str::from(metadata)),
         ..Default::default()
     };
-    let topic =
-        OffsetCommitRequestTopic { name: Str::from("wide"), partitions: (0..partitions).map(partition).collect() };
+    let topic = OffsetCommitRequestTopic {
+        name: Str::from("wide"),
+        partitions: (0..partitions).map(partition).collect(),
+        ..Default::default()
+    };
     let request = OffsetCommitRequest {
         group_id: Str::from(group),
         generation_id_or_member_epoch: -1,

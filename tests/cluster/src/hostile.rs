@@ -81,10 +81,15 @@ fn frames_of_groups(frames: &mut Vec<Bytes>) {
     all(&LeaveGroupRequest { group_id: group_id.clone(), members, ..Default::default() }, frames);
     for partition_index in [0, 1, -1] {
         let partition = OffsetCommitRequestPartition { partition_index, committed_offset: 5, ..Default::default() };
-        let topics = vec![OffsetCommitRequestTopic { name: topic.clone(), partitions: vec![partition] }];
+        let topics =
+            vec![OffsetCommitRequestTopic { name: topic.clone(), partitions: vec![partition], ..Default::default() }];
         all(&OffsetCommitRequest { group_id: group_id.clone(), topics, ..Default::default() }, frames);
     }
-    let topics = Some(vec![OffsetFetchRequestTopic { name: topic.clone(), partition_indexes: vec![0, 7] }]);
+    let topics = Some(vec![OffsetFetchRequestTopic {
+        name: topic.clone(),
+        partition_indexes: vec![0, 7],
+        ..Default::default()
+    }]);
     for topics in [topics, None] {
         let group =
             OffsetFetchRequestGroup { group_id: group_id.clone(), topics: topics.clone(), ..Default::default() };
@@ -305,7 +310,11 @@ fn a_response_is_not_many_times_as_long_as_its_request() {
         MetadataRequestTopic { name: Some("".into()), topic_id: world.metadata(node, &[TOPIC]).topics[0].topic_id };
     let request = MetadataRequest { topics: Some(vec![by_id; 100]), ..Default::default() };
     assert_eq!(world.call(connection, &request, 12).topics, world.metadata(node, &[TOPIC]).topics);
-    let topics = Some(vec![OffsetFetchRequestTopic { name: TOPIC.into(), partition_indexes: vec![0; 100] }; 2]);
+    let topics =
+        Some(vec![
+            OffsetFetchRequestTopic { name: TOPIC.into(), partition_indexes: vec![0; 100], ..Default::default() };
+            2
+        ]);
     let response =
         world.call(connection, &OffsetFetchRequest { group_id: "g".into(), topics, ..Default::default() }, 7);
     assert_eq!(response.error_code, ErrorCode::None);

@@ -74,7 +74,11 @@ impl Story {
         let one = OffsetCommitRequestPartition { committed_metadata, ..Default::default() };
         let partitions =
             (0..PARTITIONS).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..one.clone() });
-        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions: partitions.collect() }];
+        let topics = vec![OffsetCommitRequestTopic {
+            name: TOPIC.into(),
+            partitions: partitions.collect(),
+            ..Default::default()
+        }];
         let request = OffsetCommitRequest {
             group_id: group.into(),
             generation_id_or_member_epoch: -1,

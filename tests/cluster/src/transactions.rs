@@ -125,7 +125,11 @@ impl Story {
     }
 
     fn stable_offset(&mut self) -> (ErrorCode, i64) {
-        let topics = Some(vec![OffsetFetchRequestTopic { name: TOPIC.into(), partition_indexes: vec![0] }]);
+        let topics = Some(vec![OffsetFetchRequestTopic {
+            name: TOPIC.into(),
+            partition_indexes: vec![0],
+            ..Default::default()
+        }]);
         let told = self
             .call(&OffsetFetchRequest { group_id: "g".into(), topics, require_stable: true, ..Default::default() }, 7);
         (told.topics[0].partitions[0].error_code, told.topics[0].partitions[0].committed_offset)

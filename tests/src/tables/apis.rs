@@ -6,7 +6,7 @@ use kauri_protocol::API_TABLE;
 
 const HEAD: &str = "# APIs
 
-What Apache Kafka 4.2 speaks, and what Kauri does. Clients ask for the versions and take the highest that both sides have. A request with any other key closes the connection, as in Kafka.
+What Apache Kafka 4.4 speaks, and what Kauri does. Of each API that Kauri has, it serves every version that Kafka serves to clients. Clients ask for the versions and take the highest that both sides have. A request with any other key closes the connection, as in Kafka.
 
 This page is made from [`core/protocol/src/api.rs`](../core/protocol/src/api.rs) and [`tests/src/tables/apis.rs`](../tests/src/tables/apis.rs) by `cargo run -p kauri-tests -- docs`.
 
@@ -30,8 +30,8 @@ const fn api(key: i16, name: &'static str, versions: (i16, i16), note: &'static 
 #[rustfmt::skip]
 const KAFKA: &[KafkaApi] = &[
     api(0, "Produce", (3, 13), "One batch of format 2 per partition. librdkafka switches compression off if 0 is not advertised; a request below 3 is refused. Version 12 adds its partitions to the transaction. Version 13 has topic ids."),
-    api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on, [from followers](follower-fetch.md) from 11 on. 17 and 18 are for replication between Kafka's brokers."),
-    api(2, "ListOffsets", (1, 11), "Earliest, latest, by timestamp, largest timestamp. Linearizable. Later versions belong to remote storage."),
+    api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on, [from followers](follower-fetch.md) from 11 on."),
+    api(2, "ListOffsets", (1, 11), "Earliest, latest, by timestamp, largest timestamp. Linearizable. Offsets in remote storage are -1, as in Kafka without it."),
     api(3, "Metadata", (0, 13), "Creates missing topics if both sides allow it. A topic is called unknown only after a majority of the metadata group confirmed it; LEADER_NOT_AVAILABLE if that takes over 2 s."),
     api(8, "OffsetCommit", (2, 10), "On a majority before the answer; reads are linearizable."),
     api(9, "OffsetFetch", (1, 10), "On a majority before the answer; reads are linearizable."),
@@ -43,7 +43,7 @@ const KAFKA: &[KafkaApi] = &[
     api(15, "DescribeGroups", (0, 6), ""),
     api(16, "ListGroups", (0, 5), ""),
     api(17, "SaslHandshake", (0, 1), "SCRAM-SHA-256, SCRAM-SHA-512, PLAIN and OAUTHBEARER. Version 0 is advertised for old clients; the login must use SaslAuthenticate."),
-    api(18, "ApiVersions", (0, 4), "Version 5 is from Kafka 4.4: REBOOTSTRAP_REQUIRED if the client means another node or cluster."),
+    api(18, "ApiVersions", (0, 5), "Version 5: REBOOTSTRAP_REQUIRED if the client means another node or cluster."),
     api(19, "CreateTopics", (2, 7), ""),
     api(20, "DeleteTopics", (1, 6), "By name or id."),
     api(21, "DeleteRecords", (0, 2), "On a majority before the answer, which takes up to 2 s even if the client names less time."),
@@ -53,21 +53,21 @@ const KAFKA: &[KafkaApi] = &[
     api(25, "AddOffsetsToTxn", (0, 4), ""),
     api(26, "EndTxn", (0, 5), ""),
     api(27, "WriteTxnMarkers", (1, 2), "Only aborts, for `kafka-transactions abort`. The coordinator aborts the whole transaction."),
-    api(28, "TxnOffsetCommit", (0, 5), "Version 6 is from Kafka 4.4, and has topic ids."),
+    api(28, "TxnOffsetCommit", (0, 6), "Version 6 has topic ids."),
     api(29, "DescribeAcls", (1, 3), "Without a cluster key: SECURITY_DISABLED, as Kafka responds without an authorizer."),
     api(30, "CreateAcls", (1, 3), "Responds when every node that can be reached enforces the rules. Host names are refused."),
     api(31, "DeleteAcls", (1, 3), "Responds when every node that can be reached has dropped the rules."),
     api(32, "DescribeConfigs", (1, 4), "Topics and the asked broker. Groups, client metrics and loggers have no configurations."),
     api(33, "AlterConfigs", (0, 2), "Topics and [brokers](broker-configuration.md). In force for the next batch once the partition's leader has heard of it."),
     api(34, "AlterReplicaLogDirs", (1, 2), "A node has one data directory."),
-    api(35, "DescribeLogDirs", (1, 4), "The asked broker. Total and usable bytes are a few seconds old; 0 bytes are usable while writes fail for lack of space."),
+    api(35, "DescribeLogDirs", (1, 5), "The asked broker. Total and usable bytes are a few seconds old; 0 bytes are usable while writes fail for lack of space."),
     api(36, "SaslAuthenticate", (0, 2), ""),
     api(37, "CreatePartitions", (0, 3), "On nodes of the cluster's choice, or as the client names them. Not for internal topics, whose groups and transactional ids are found by the number of partitions."),
     api(38, "CreateDelegationToken", (1, 3), "There are no delegation tokens."),
     api(39, "RenewDelegationToken", (1, 2), "There are no delegation tokens."),
     api(40, "ExpireDelegationToken", (1, 2), "There are no delegation tokens."),
     api(41, "DescribeDelegationToken", (1, 3), "There are no delegation tokens."),
-    api(42, "DeleteGroups", (0, 2), ""),
+    api(42, "DeleteGroups", (0, 3), ""),
     api(43, "ElectLeaders", (0, 2), "Waits until the preferred replicas lead. An unclean election does not exist."),
     api(44, "IncrementalAlterConfigs", (0, 1), "Topics and [brokers](broker-configuration.md). In force for the next batch once the partition's leader has heard of it."),
     api(45, "AlterPartitionReassignments", (0, 1), "At most 10,000 partitions in a request. The [balancer](elasticity.md#kafkas-tools) leaves a reassigned partition alone."),
@@ -85,10 +85,10 @@ const KAFKA: &[KafkaApi] = &[
     api(57, "UpdateFeatures", (0, 2), "Raises `kauri.version` after an [upgrade](upgrading.md). No level can be lowered."),
     api(58, "Envelope", (0, 0), "Kafka's nodes talk to each other by it."),
     api(59, "FetchSnapshot", (0, 1), "Kafka's nodes talk to each other by it."),
-    api(60, "DescribeCluster", (0, 2), ""),
+    api(60, "DescribeCluster", (0, 2), "A registered node that is down is a fenced broker."),
     api(61, "DescribeProducers", (0, 0), "What a replica remembers of idempotent producers, and their open transactions."),
     api(62, "BrokerRegistration", (0, 4), "Kafka's nodes talk to each other by it."),
-    api(63, "BrokerHeartbeat", (0, 1), "Kafka's nodes talk to each other by it."),
+    api(63, "BrokerHeartbeat", (0, 2), "Kafka's nodes talk to each other by it."),
     api(64, "UnregisterBroker", (0, 0), "POLICY_VIOLATION while the node has replicas. `kauri node remove` moves them away first."),
     api(65, "DescribeTransactions", (0, 0), ""),
     api(66, "ListTransactions", (0, 2), "Version 2 filters by a regular expression."),
@@ -113,11 +113,13 @@ const KAFKA: &[KafkaApi] = &[
     api(85, "WriteShareGroupState", (0, 1), "Kafka's nodes talk to each other by it."),
     api(86, "DeleteShareGroupState", (0, 0), "Kafka's nodes talk to each other by it."),
     api(87, "ReadShareGroupStateSummary", (0, 1), "Kafka's nodes talk to each other by it."),
-    api(88, "StreamsGroupHeartbeat", (0, 0), "Kafka Streams uses the classic protocol of groups."),
-    api(89, "StreamsGroupDescribe", (0, 0), "Kafka Streams uses the classic protocol of groups."),
+    api(88, "StreamsGroupHeartbeat", (0, 1), "Kafka Streams uses the classic protocol of groups."),
+    api(89, "StreamsGroupDescribe", (0, 1), "Kafka Streams uses the classic protocol of groups."),
     api(90, "DescribeShareGroupOffsets", (0, 1), "There are no share groups."),
     api(91, "AlterShareGroupOffsets", (0, 0), "There are no share groups."),
     api(92, "DeleteShareGroupOffsets", (0, 0), "There are no share groups."),
+    api(93, "StreamsGroupTopologyDescriptionUpdate", (0, 0), "Kafka Streams uses the classic protocol of groups."),
+    api(94, "UnregisterController", (0, 0), "There are no separate controllers."),
 ];
 
 pub(super) fn page() -> String {

@@ -241,7 +241,11 @@ impl Group {
                 }
                 OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
             });
-            OffsetCommitResponseTopic { name: topic.name.clone(), partitions: partitions.collect() }
+            OffsetCommitResponseTopic {
+                name: topic.name.clone(),
+                partitions: partitions.collect(),
+                ..Default::default()
+            }
         });
         let topics = topics.collect();
         self.committed.extend(counted.clone());
@@ -264,6 +268,7 @@ impl Group {
                     ..Default::default()
                 })
                 .collect(),
+            ..Default::default()
         });
         let error_code = match (is_coordinator, self.loads) {
             (false, _) => ErrorCode::NotCoordinator,

@@ -66,9 +66,19 @@ fn numbers(message: &impl Debug) -> Vec<(String, i64)> {
     pairs
 }
 
-/// The oracle lacks the versions that Kafka 4.4 added. Java's and franz-go's clients check those.
+/// The oracle lacks the versions that Kafka added after 4.1. Java's and franz-go's clients check those.
 fn known_versions(api: &kauri_protocol::api::Api) -> std::ops::RangeInclusive<i16> {
-    let is_newer = matches!(api.key, ApiKey::ApiVersions | ApiKey::TxnOffsetCommit);
+    let is_newer = matches!(
+        api.key,
+        ApiKey::ApiVersions
+            | ApiKey::TxnOffsetCommit
+            | ApiKey::ListOffsets
+            | ApiKey::OffsetCommit
+            | ApiKey::OffsetFetch
+            | ApiKey::WriteTxnMarkers
+            | ApiKey::DescribeLogDirs
+            | ApiKey::DeleteGroups
+    );
     api.supported.min..=api.supported.max - i16::from(is_newer)
 }
 
@@ -99,7 +109,12 @@ where
         assert_eq!(unknown, none, "{case}: {theirs:?}");
 
         let mut their_numbers = numbers(&theirs).into_iter();
-        let is_newer = |name: &str| M::API.key == ApiKey::ApiVersions && name == "node_id";
+        let is_newer = |name: &str| {
+            matches!(
+                (M::API.key, name),
+                (ApiKey::ApiVersions, "node_id") | (ApiKey::WriteTxnMarkers, "transaction_version")
+            )
+        };
         for pair in numbers(&ours).into_iter().filter(|(name, _)| !is_newer(name)) {
             assert!(their_numbers.any(|theirs| theirs == pair), "{case}: {pair:?}\n{ours:?}\n{theirs:?}");
         }

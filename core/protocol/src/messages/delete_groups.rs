@@ -22,5 +22,6 @@ structure! {
     pub struct DeletableGroupResult {
         group_id: Str [0..],
         error_code: ErrorCode [0..],
+        error_message: Option<Str> [3.., ignorable],
     }
 }

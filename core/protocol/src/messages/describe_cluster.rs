@@ -10,6 +10,8 @@ message! {
         include_cluster_authorized_operations: bool [0..],
         /// 1 is brokers, 2 is controllers.
         endpoint_type: i8 [1..] = 1,
+        /// Also list registered brokers that are down (KIP-1073).
+        include_fenced_brokers: bool [2..],
     }
 }
 
@@ -34,5 +36,6 @@ structure! {
         host: Str [0..],
         port: i32 [0..],
         rack: Option<Str> [0..],
+        is_fenced: bool [2..],
     }
 }

@@ -35,6 +35,8 @@ structure! {
         /// Of the file system; -1 if it is not known.
         total_bytes: i64 [4.., ignorable] = -1,
         usable_bytes: i64 [4.., ignorable] = -1,
+        /// It gets no new partitions (KIP-1066).
+        is_cordoned: bool [5.., ignorable],
     }
 }
 

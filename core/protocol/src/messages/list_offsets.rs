@@ -13,6 +13,8 @@ pub const MAX_TIMESTAMP: i64 = -3;
 pub const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
 /// Asks for the end of the part of the log that is in remote storage (version 9, KIP-1005).
 pub const LATEST_TIERED_TIMESTAMP: i64 = -5;
+/// Asks for the first offset that is still to be copied to remote storage (version 11, KIP-1023).
+pub const EARLIEST_PENDING_UPLOAD_TIMESTAMP: i64 = -6;
 
 message! {
     ListOffsets request -> ListOffsetsResponse
@@ -22,6 +24,8 @@ message! {
         /// 0 is read uncommitted, 1 is read committed.
         isolation_level: i8 [2..],
         topics: Vec<ListOffsetsTopic> [0..],
+        /// Limits only reads from remote storage (KIP-1075).
+        timeout_ms: i32 [10.., ignorable],
     }
 }
 

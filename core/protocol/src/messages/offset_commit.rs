@@ -1,7 +1,7 @@
 //! OffsetCommit (8): up to where a group has read.
 
 use crate::error::ErrorCode;
-use crate::wire::Str;
+use crate::wire::{Str, Uuid};
 
 message! {
     OffsetCommit request -> OffsetCommitResponse
@@ -18,7 +18,9 @@ message! {
 
 structure! {
     pub struct OffsetCommitRequestTopic {
-        name: Str [0..],
+        name: Str [0..=9, ignorable],
+        /// Instead of the name (KIP-848).
+        topic_id: Uuid [10.., ignorable],
         partitions: Vec<OffsetCommitRequestPartition> [0..],
     }
 }
@@ -43,7 +45,9 @@ message! {
 
 structure! {
     pub struct OffsetCommitResponseTopic {
-        name: Str [0..],
+        name: Str [0..=9, ignorable],
+        /// Instead of the name (KIP-848).
+        topic_id: Uuid [10.., ignorable],
         partitions: Vec<OffsetCommitResponsePartition> [0..],
     }
 }

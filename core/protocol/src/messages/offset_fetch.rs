@@ -1,7 +1,7 @@
 //! OffsetFetch (9): what a group has committed.
 
 use crate::error::ErrorCode;
-use crate::wire::Str;
+use crate::wire::{Str, Uuid};
 
 message! {
     OffsetFetch request -> OffsetFetchResponse
@@ -18,7 +18,9 @@ message! {
 
 structure! {
     pub struct OffsetFetchRequestTopic {
-        name: Str [0..],
+        name: Str [0..=9, ignorable],
+        /// Instead of the name (KIP-848).
+        topic_id: Uuid [10.., ignorable],
         partition_indexes: Vec<i32> [0..],
     }
 }
@@ -44,7 +46,9 @@ message! {
 
 structure! {
     pub struct OffsetFetchResponseTopic {
-        name: Str [0..],
+        name: Str [0..=9, ignorable],
+        /// Instead of the name (KIP-848).
+        topic_id: Uuid [10.., ignorable],
         partitions: Vec<OffsetFetchResponsePartition> [0..],
     }
 }

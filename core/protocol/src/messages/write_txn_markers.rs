@@ -18,6 +18,8 @@ structure! {
         transaction_result: bool [0..],
         topics: Vec<WritableTxnMarkerTopic> [0..],
         coordinator_epoch: i32 [0..],
+        /// The `transaction.version` of the transaction (KIP-1228).
+        transaction_version: i8 [2.., ignorable],
     }
 }
 

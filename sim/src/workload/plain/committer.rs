@@ -102,6 +102,8 @@ impl Committer {
         let group = Str::from(self.kafka.name.clone());
         let (name, index) = self.kafka.partitions.name(Partition(0));
         let name = name.clone();
+        // Version 10 needs the id, which only newer versions of Metadata tell.
+        let (topic_id, newest) = self.kafka.id(&name).map_or((Default::default(), 9), |id| (id, i16::MAX));
         match step {
             Step::Find => {
                 let by_list = self.find_version >= 4;
@@ -123,21 +125,21 @@ impl Committer {
                 let request = OffsetCommitRequest {
                     group_id: group,
                     generation_id_or_member_epoch: -1,
-                    topics: vec![OffsetCommitRequestTopic { name, partitions: vec![partition] }],
+                    topics: vec![OffsetCommitRequestTopic { name, topic_id, partitions: vec![partition] }],
                     ..Default::default()
                 };
                 let node = self.coordinator.expect("it was looked for first");
-                self.kafka.request(now, node, &request, self.commit_version, step);
+                self.kafka.request(now, node, &request, self.commit_version.min(newest), step);
             }
             Step::Ask { node } => {
-                let topics = Some(vec![OffsetFetchRequestTopic { name, partition_indexes: vec![index] }]);
+                let topics = Some(vec![OffsetFetchRequestTopic { name, topic_id, partition_indexes: vec![index] }]);
                 let request = if self.fetch_version >= 8 {
                     let group = OffsetFetchRequestGroup { group_id: group, topics, ..Default::default() };
                     OffsetFetchRequest { groups: vec![group], ..Default::default() }
                 } else {
                     OffsetFetchRequest { group_id: group, topics, ..Default::default() }
                 };
-                self.kafka.request(now, node, &request, self.fetch_version, step);
+                self.kafka.request(now, node, &request, self.fetch_version.min(newest), step);
             }
         }
     }

@@ -104,8 +104,9 @@ impl Member {
             find: version(&mut dice, FindCoordinatorRequest::API),
             join: version(&mut dice, JoinGroupRequest::API),
             sync: version(&mut dice, SyncGroupRequest::API),
-            fetch: version(&mut dice, OffsetFetchRequest::API),
-            commit: version(&mut dice, OffsetCommitRequest::API),
+            // The committer uses the versions with topic ids.
+            fetch: version(&mut dice, OffsetFetchRequest::API).min(9),
+            commit: version(&mut dice, OffsetCommitRequest::API).min(9),
             beat: version(&mut dice, HeartbeatRequest::API),
             leave: version(&mut dice, LeaveGroupRequest::API),
         };
@@ -182,6 +183,7 @@ impl Member {
                 let topics = self.topics().map(|(name, partitions)| OffsetFetchRequestTopic {
                     name,
                     partition_indexes: partitions.into_iter().map(|(index, _)| index).collect(),
+                    ..Default::default()
                 });
                 let topics = Some(topics.collect());
                 let request = if versions.fetch >= 8 {
@@ -233,6 +235,7 @@ impl Member {
         let topics = self.topics().map(|(name, partitions)| OffsetCommitRequestTopic {
             name,
             partitions: partitions.into_iter().map(&partition).collect(),
+            ..Default::default()
         });
         OffsetCommitRequest {
             group_id: self.group.clone(),

@@ -420,7 +420,8 @@ impl Transactor {
             }
             Operation::FetchOffset | Operation::WatchOffset => {
                 let require_stable = operation == Operation::FetchOffset;
-                let topics = Some(vec![OffsetFetchRequestTopic { name, partition_indexes: vec![0] }]);
+                let topics =
+                    Some(vec![OffsetFetchRequestTopic { name, partition_indexes: vec![0], ..Default::default() }]);
                 (OffsetFetchRequest { group_id, topics, require_stable, ..Default::default() }.into(), 7)
             }
         };
