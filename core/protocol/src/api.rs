@@ -43,8 +43,8 @@ macro_rules! with_api_table {
                 describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse};
             ListGroups = 16, supported 0..=5, advertised from 0, flexible from 3,
                 list_groups::{ListGroupsRequest, ListGroupsResponse};
-            // Version 0 is followed by tokens without a header. librdkafka 2.0 hangs up if it is not advertised.
-            SaslHandshake = 17, supported 1..=1, advertised from 0, flexible from 2,
+            // Version 0 is followed by tokens without a header.
+            SaslHandshake = 17, supported 0..=1, advertised from 0, flexible from 2,
                 sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
             ApiVersions = 18, supported 0..=5, advertised from 0, flexible from 3,
                 api_versions::{ApiVersionsRequest, ApiVersionsResponse};

@@ -16,7 +16,7 @@ use crate::{
     broker::{Broker, security::audit::Outcome},
     security::Verified,
     session::{
-        CloseReason, Login,
+        CloseReason, Login, Reply,
         login::{Exchange, Failure, Step},
     },
     time::Now,
@@ -55,7 +55,10 @@ pub(super) fn handshake(
             let response = SaslHandshakeResponse { error_code: ErrorCode::None, mechanisms };
             return Progress::Login(
                 respond(context, &response),
-                Ok(with_exchange(context, Exchange::Chosen(mechanism))),
+                Ok(Login {
+                    is_headerless: context.version == 0,
+                    ..with_exchange(context, Exchange::Chosen(mechanism))
+                }),
             );
         }
     };
@@ -100,12 +103,12 @@ fn take(broker: &mut Broker, now: Now, context: &RequestContext, step: Step) -> 
             let mechanism = session.mechanism.map_or("", Mechanism::name);
             broker.security.audit.record_as(&session.user, context, Outcome::LoggedIn, "Login", "", mechanism);
             let lifetime = session.until.map_or(0, |until| until.since(now.monotonic).as_millis().max(1));
-            (message, i64::try_from(lifetime).unwrap_or(i64::MAX), Login { session: Some(session), exchange: None })
+            (message, i64::try_from(lifetime).unwrap_or(i64::MAX), Login { session: Some(session), ..Login::default() })
         }
         Step::Failed(failure) => return fail(broker, context, &failure),
     };
     let response = SaslAuthenticateResponse { auth_bytes: message.into(), session_lifetime_ms, ..Default::default() };
-    Progress::Login(respond(context, &response), Ok(login))
+    Progress::Login(reply(context, response), Ok(login))
 }
 
 fn fail(broker: &mut Broker, context: &RequestContext, Failure { user, reason }: &Failure) -> Progress {
@@ -114,10 +117,23 @@ fn fail(broker: &mut Broker, context: &RequestContext, Failure { user, reason }:
     wait((), |_, _, context, (), Delay::Deadline| {
         let message = "Authentication failed: the credentials are not valid; the broker's log has the reason";
         Progress::Login(
-            respond(context, &refusal(ErrorCode::SaslAuthenticationFailed, message)),
+            reply(context, refusal(ErrorCode::SaslAuthenticationFailed, message)),
             Err(CloseReason::NotLoggedIn),
         )
     })
+}
+
+/// An exchange without headers has no place for an error or a lifetime.
+fn reply(context: &RequestContext, response: SaslAuthenticateResponse) -> Reply {
+    if !context.client.login.is_headerless {
+        return respond(context, &response);
+    }
+    if response.error_code != ErrorCode::None {
+        return Reply::Silent;
+    }
+    let length = u32::try_from(response.auth_bytes.len()).expect("the messages of a login are short");
+    let frame = [&length.to_be_bytes()[..], &response.auth_bytes].concat();
+    Reply::Frame { slices: vec![frame.into()], beside_bytes: 0 }
 }
 
 fn refusal(error_code: ErrorCode, message: &'static str) -> SaslAuthenticateResponse {
@@ -125,5 +141,5 @@ fn refusal(error_code: ErrorCode, message: &'static str) -> SaslAuthenticateResp
 }
 
 fn with_exchange(context: &RequestContext, exchange: Exchange) -> Login {
-    Login { session: context.client.login.session.clone(), exchange: Some(exchange) }
+    Login { exchange: Some(exchange), ..context.client.login.clone() }
 }

@@ -6,7 +6,8 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use kauri_protocol::{
     api::ApiKey,
-    header::RequestHeader,
+    header::{RequestHeader, request_frame},
+    messages::SaslAuthenticateRequest,
     wire::{DecodeError, Reader},
 };
 
@@ -148,7 +149,7 @@ impl Connection {
                 address,
                 listener: NodeConfig::LISTENER,
                 is_tls,
-                login: Login { session: user.as_deref().map(Session::of_certificate), exchange: None },
+                login: Login { session: user.as_deref().map(Session::of_certificate), ..Login::default() },
             }),
             budget_of,
             heard: now,
@@ -202,7 +203,8 @@ impl Connection {
 
     pub(super) fn receive(&mut self, frame: Bytes) {
         if !self.closing && !self.ended {
-            self.ended = frame.len() < HEADER_BYTES_MIN;
+            let is_sasl_message = self.client.login.is_headerless && self.waiting.is_empty();
+            self.ended = frame.len() < HEADER_BYTES_MIN && !is_sasl_message;
             self.frame_bytes += frame.len();
             self.waiting.push_back(frame);
         }
@@ -258,6 +260,9 @@ impl Connection {
     /// What the next request needs; `None` if none may start.
     pub(super) fn next_budget(&self) -> Option<Budget> {
         let frame = self.waiting.front().filter(|_| self.can_start())?;
+        if self.client.login.is_headerless {
+            return Some(Budget::Login);
+        }
         let api = frame.first_chunk().and_then(|key| ApiKey::try_from(i16::from_be_bytes(*key)).ok());
         Some(api.map_or(Budget::Responses, self.budget_of))
     }
@@ -331,6 +336,7 @@ impl Connection {
 /// Reads the header of a request: everything that is needed to route it.
 fn parse(now: Monotonic, id: RequestId, client: &mut Arc<Client>, frame: Bytes) -> Result<Request, CloseReason> {
     let (api, frame_bytes) = (frame.first_chunk().copied(), frame.len());
+    let frame = if client.login.is_headerless { as_sasl_authenticate(client, frame)? } else { frame };
     let mut reader = Reader::with_budget_max(frame, REQUEST_ARRAYS_BYTES_MAX);
     let header = RequestHeader::decode(&mut reader).map_err(|error| match (error, api) {
         (DecodeError::UnknownApiKey { .. } | DecodeError::UnsupportedVersion { .. }, Some([k0, k1, v0, v1])) => {
@@ -353,6 +359,12 @@ fn parse(now: Monotonic, id: RequestId, client: &mut Arc<Client>, frame: Bytes) 
         client: Arc::clone(client),
     };
     Ok(Request { context, unknown_version: !header.version_is_supported(), body: reader })
+}
+
+/// Wraps a SASL message that came without a header, so that one handler serves both kinds of exchange.
+fn as_sasl_authenticate(client: &Client, auth_bytes: Bytes) -> Result<Bytes, CloseReason> {
+    let frame = request_frame(&SaslAuthenticateRequest { auth_bytes }, 0, 0, Some(client.id.as_str().into()));
+    Ok(Bytes::from(frame.map_err(|_| CloseReason::TooLarge)?.concat()).slice(size_of::<i32>()..))
 }
 
 #[cfg(test)]

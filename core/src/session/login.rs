@@ -34,6 +34,8 @@ const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 pub struct Login {
     pub session: Option<Session>,
     pub(crate) exchange: Option<Exchange>,
+    /// SaslHandshake 0 began the exchange: until it ends, frames are SASL messages without Kafka's headers (KIP-43).
+    pub(crate) is_headerless: bool,
 }
 
 #[derive(Clone, Debug)]

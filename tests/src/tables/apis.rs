@@ -42,7 +42,7 @@ const KAFKA: &[KafkaApi] = &[
     api(14, "SyncGroup", (0, 5), "The classic protocol, static members and cooperative rebalancing included."),
     api(15, "DescribeGroups", (0, 6), ""),
     api(16, "ListGroups", (0, 5), ""),
-    api(17, "SaslHandshake", (0, 1), "SCRAM-SHA-256, SCRAM-SHA-512, PLAIN and OAUTHBEARER. Version 0 is advertised for old clients; the login must use SaslAuthenticate."),
+    api(17, "SaslHandshake", (0, 1), "SCRAM-SHA-256, SCRAM-SHA-512, PLAIN and OAUTHBEARER. After version 0 the SASL messages have no header, and a failed login only closes the connection."),
     api(18, "ApiVersions", (0, 5), "Version 5: REBOOTSTRAP_REQUIRED if the client means another node or cluster."),
     api(19, "CreateTopics", (2, 7), ""),
     api(20, "DeleteTopics", (1, 6), "By name or id."),
