@@ -84,6 +84,7 @@ fn position(
         offset: Offset(asked.committed_offset),
         leader_epoch: LeaderEpoch(asked.committed_leader_epoch),
         metadata: metadata.into(),
+        retention_ms: None,
     };
     Ok((index, position))
 }
@@ -93,8 +94,11 @@ fn commit(
     now: Now,
     context: &RequestContext,
     request: &OffsetCommitRequest,
-    topics: Positions,
+    mut topics: Positions,
 ) -> Result<(), ErrorCode> {
+    for (_, position) in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
+        position.retention_ms = Some(request.retention_time_ms).filter(|retention| *retention != -1);
+    }
     let group = GroupName::new(&request.group_id);
     let partition = coordinated_with_room(broker, context, &group, &topics)?;
     let member = groups::member(&request.member_id);

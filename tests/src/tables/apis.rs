@@ -33,7 +33,7 @@ const KAFKA: &[KafkaApi] = &[
     api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on, [from followers](follower-fetch.md) from 11 on."),
     api(2, "ListOffsets", (1, 11), "Earliest, latest, by timestamp, largest timestamp. Linearizable. Offsets in remote storage are -1, as in Kafka without it."),
     api(3, "Metadata", (0, 13), "Creates missing topics if both sides allow it. A topic is called unknown only after a majority of the metadata group confirmed it; LEADER_NOT_AVAILABLE if that takes over 2 s."),
-    api(8, "OffsetCommit", (2, 10), "On a majority before the answer; reads are linearizable."),
+    api(8, "OffsetCommit", (2, 10), "On a majority before the answer. Versions 2 to 4 may name their own retention. Version 10 has topic ids."),
     api(9, "OffsetFetch", (1, 10), "On a majority before the answer; reads are linearizable."),
     api(10, "FindCoordinator", (0, 6), "The first request creates `__consumer_offsets` or `__transaction_state`."),
     api(11, "JoinGroup", (0, 9), "The classic protocol, static members and cooperative rebalancing included."),

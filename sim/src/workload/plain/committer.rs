@@ -72,7 +72,8 @@ impl Committer {
             find_version,
             commit_version,
             fetch_version,
-            may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION),
+            // The older versions ask to keep the offset for ever.
+            may_expire: commit_version > 4 && plan.agreed_time().may_leap(OFFSETS_RETENTION),
             coordinator: None,
             coordinators: BTreeSet::new(),
             next: 0,
@@ -125,6 +126,7 @@ impl Committer {
                 let request = OffsetCommitRequest {
                     group_id: group,
                     generation_id_or_member_epoch: -1,
+                    retention_time_ms: i64::MAX,
                     topics: vec![OffsetCommitRequestTopic { name, topic_id, partitions: vec![partition] }],
                     ..Default::default()
                 };

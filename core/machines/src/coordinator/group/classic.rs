@@ -187,16 +187,25 @@ impl ClassicGroup {
         Some(read)
     }
 
-    /// Offsets that nobody has needed since `old` (KIP-211): of a group without members those that were not committed
-    /// since, if the last member left before; of one with members those of topics that none of them reads.
-    pub(super) fn idle_offsets(&self, old: Wall) -> impl Iterator<Item = (&str, PartitionIndex, &Committed)> {
+    /// Offsets of topics that no member reads, `retention_ms` after their commit and after the group became empty (KIP-211).
+    /// The retention that a commit has named counts from that commit alone, as in Kafka.
+    pub(super) fn idle_offsets(
+        &self,
+        now: Wall,
+        retention_ms: i64,
+    ) -> impl Iterator<Item = (&str, PartitionIndex, &Committed)> {
         let read = match self.phase {
-            Phase::Empty if self.empty_since < old => Some(BTreeSet::new()),
+            Phase::Empty => Some(BTreeSet::new()),
             Phase::Stable => self.topics_read(),
-            Phase::Empty | Phase::PreparingRebalance | Phase::CompletingRebalance => None,
+            Phase::PreparingRebalance | Phase::CompletingRebalance => None,
         };
         let is_idle = move |(topic, _, committed): &(&str, PartitionIndex, &Committed)| {
-            committed.at < old && read.as_ref().is_some_and(|read| !read.contains(topic))
+            let (since, retention_ms) = match committed.position.retention_ms {
+                Some(own) => (committed.at, own),
+                None if self.phase == Phase::Empty => (committed.at.max(self.empty_since), retention_ms),
+                None => (committed.at, retention_ms),
+            };
+            since.0.saturating_add(retention_ms) < now.0 && read.as_ref().is_some_and(|read| !read.contains(topic))
         };
         self.offsets.iter().filter(is_idle)
     }

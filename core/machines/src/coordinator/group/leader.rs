@@ -2,7 +2,7 @@
 
 use kauri_base::{
     ids::MachineKind,
-    time::{Monotonic, Wall, earliest},
+    time::{Monotonic, earliest},
 };
 
 use super::{
@@ -40,7 +40,7 @@ impl Leader<GroupsState> for GroupsLeader {
     fn new(LeaderContext { now, config, .. }: &LeaderContext<'_>) -> Self {
         Self {
             timers: Timers::new(config.group_initial_delay),
-            expire_offsets_at: now.monotonic + config.offsets_retention_check,
+            expire_offsets_at: now.monotonic + config.offsets_retention_check.min(config.offsets_retention),
         }
     }
 
@@ -53,11 +53,10 @@ impl Leader<GroupsState> for GroupsLeader {
         let mut due = Vec::new();
         self.timers.poll(now.monotonic, state, &mut due);
         if self.expire_offsets_at <= now.monotonic {
-            self.expire_offsets_at = now.monotonic + config.offsets_retention_check;
+            self.expire_offsets_at = now.monotonic + config.offsets_retention_check.min(config.offsets_retention);
             let retention = i64::try_from(config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
             let agreed_wall = if planted!(OwnClockTrusted) { Some(now.wall) } else { agreed_wall };
-            let old = agreed_wall.map(|wall| Wall(wall.0.saturating_sub(retention)));
-            due.extend(state.unneeded(|log| image.is_deleted(log), old));
+            due.extend(state.unneeded(|log| image.is_deleted(log), agreed_wall, retention));
         }
         due
     }

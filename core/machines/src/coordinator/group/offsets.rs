@@ -41,6 +41,8 @@ pub struct Position {
     pub leader_epoch: LeaderEpoch,
     /// Whatever the client likes to remember.
     pub metadata: Box<str>,
+    /// Milliseconds from the commit until it may expire, in place of the broker's retention (OffsetCommit 2 to 4).
+    pub retention_ms: Option<i64>,
 }
 
 impl Committed {
@@ -78,25 +80,25 @@ impl Offsets {
     pub(super) fn bytes_of(topics: &Positions) -> usize {
         let positions = topics.iter().flat_map(|(_, partitions)| partitions);
         topics.iter().map(|(topic, _)| topic_bytes(topic)).sum::<usize>()
-            + positions.map(|(_, position)| Committed::BYTES_MIN + position.metadata.len()).sum::<usize>()
+            + positions.map(|(_, position)| Committed::BYTES_MIN + position.optional_bytes()).sum::<usize>()
     }
 
     pub(super) fn commit(&mut self, topic: Box<str>, partition: PartitionIndex, committed: Committed) {
-        self.bytes += Committed::BYTES_MIN + committed.position.metadata.len();
+        self.bytes += Committed::BYTES_MIN + committed.position.optional_bytes();
         let topic_bytes = topic_bytes(&topic);
         let partitions = self.by_topic.entry(topic).or_default();
         if partitions.is_empty() {
             self.bytes += topic_bytes;
         }
         if let Some(before) = partitions.insert(partition, committed) {
-            self.bytes -= Committed::BYTES_MIN + before.position.metadata.len();
+            self.bytes -= Committed::BYTES_MIN + before.position.optional_bytes();
         }
     }
 
     pub(super) fn forget(&mut self, topic: &str, partition: PartitionIndex) {
         if let Some(partitions) = self.by_topic.get_mut(topic) {
             if let Some(before) = partitions.remove(&partition) {
-                self.bytes -= Committed::BYTES_MIN + before.position.metadata.len();
+                self.bytes -= Committed::BYTES_MIN + before.position.optional_bytes();
             }
             if partitions.is_empty() {
                 self.bytes -= topic_bytes(topic);
@@ -145,13 +147,19 @@ impl Committed {
 }
 
 impl Position {
-    pub(super) const BYTES_MIN: usize = 22;
+    pub(super) const BYTES_MIN: usize = 23;
+
+    /// What it takes in an image beyond [`Position::BYTES_MIN`].
+    pub(super) fn optional_bytes(&self) -> usize {
+        self.metadata.len() + self.retention_ms.map_or(0, |_| size_of::<i64>())
+    }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.log.0);
         out.put_i64(self.offset.0);
         out.put_i32(self.leader_epoch.0);
         out.put_text(&self.metadata);
+        out.put_option(self.retention_ms, |retention, out| out.put_i64(retention));
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -160,6 +168,7 @@ impl Position {
             offset: Offset(from.i64()?),
             leader_epoch: LeaderEpoch(from.i32()?),
             metadata: from.text()?.into(),
+            retention_ms: from.option(|from| from.i64())?,
         })
     }
 }

@@ -100,8 +100,13 @@ impl GroupsState {
     }
 
     /// Commands that take out groups without members and offsets, offsets of partitions that are deleted, and those that
-    /// nobody has needed since `old`.
-    pub fn unneeded(&self, is_deleted: impl Fn(GroupId) -> bool, old: Option<Wall>) -> Vec<GroupCommand> {
+    /// nobody has needed for `retention_ms`. Without a time that the nodes agree on, no offset is old.
+    pub fn unneeded(
+        &self,
+        is_deleted: impl Fn(GroupId) -> bool,
+        now: Option<Wall>,
+        retention_ms: i64,
+    ) -> Vec<GroupCommand> {
         let mut commands = Vec::new();
         for (name, group) in &self.groups {
             let mut expire = |seen: &[Seen], unless_changed: Option<Unchanged>| {
@@ -119,7 +124,9 @@ impl GroupsState {
                 expire(&[], None);
             }
             deleted.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, None));
-            let idle = old.map(|old| group.idle_offsets(old).map(seen).collect::<Vec<Seen>>()).unwrap_or_default();
+            let idle = now
+                .map(|now| group.idle_offsets(now, retention_ms).map(seen).collect::<Vec<Seen>>())
+                .unwrap_or_default();
             let unchanged = Unchanged { phase: group.phase, generation: group.generation };
             idle.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, Some(unchanged)));
         }

@@ -65,7 +65,7 @@ impl CommitOffsets {
         self.topics.iter().any(|(topic, partitions)| {
             partitions.iter().any(|(partition, position)| {
                 let known = group.and_then(|group| group.offsets.get(topic, *partition));
-                known.is_none_or(|known| known.position.metadata.len() < position.metadata.len())
+                known.is_none_or(|known| known.position.optional_bytes() < position.optional_bytes())
             })
         })
     }

@@ -168,8 +168,13 @@ fn sync(member: &str, generation: i32, members: &[&str]) -> Sync {
 }
 
 fn commit(member: Option<&str>, generation: i32, offset: i64) -> Action {
-    let position =
-        Position { log: GroupId(7), offset: Offset(offset), leader_epoch: LeaderEpoch(2), metadata: "".into() };
+    let position = Position {
+        log: GroupId(7),
+        offset: Offset(offset),
+        leader_epoch: LeaderEpoch(2),
+        metadata: "".into(),
+        retention_ms: None,
+    };
     let topics = vec![("orders".into(), vec![(PartitionIndex(0), position)])];
     Action::CommitOffsets(CommitOffsets { generation, member: member.map(id), instance: None, topics })
 }
@@ -417,10 +422,10 @@ fn what_was_committed_since_does_not_expire() {
 fn offsets_that_nobody_has_needed_for_long_go() {
     let mut group = Coordinator::stable(&["a"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
-    let idle = |group: &Coordinator| group.state.unneeded(|_| false, Some(Wall(i64::MAX)));
+    let idle = |group: &Coordinator| group.state.unneeded(|_| false, Some(Wall(i64::MAX)), 0);
     assert!(idle(&group).is_empty(), "a member reads the topic");
     group.answer(leave("a")).unwrap();
-    assert!(group.state.unneeded(|_| false, Some(group.group().empty_since)).is_empty(), "it has just left");
+    assert!(group.state.unneeded(|_| false, Some(group.group().empty_since), 0).is_empty(), "it has just left");
     let commands = idle(&group);
     assert_eq!(commands.len(), 1);
     // Somebody comes before they are gone, and is about to ask for them.
@@ -436,9 +441,9 @@ fn offsets_that_nobody_has_needed_for_long_go() {
 fn what_nobody_needs_goes() {
     let mut group = Coordinator::stable(&["a"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
-    assert!(group.state.unneeded(|_| false, None).is_empty());
+    assert!(group.state.unneeded(|_| false, None, 0).is_empty());
     let tidy = |group: &mut Coordinator| {
-        for GroupCommand { action, .. } in group.state.unneeded(|log| log == GroupId(7), None) {
+        for GroupCommand { action, .. } in group.state.unneeded(|log| log == GroupId(7), None, 0) {
             group.answer(action).unwrap();
         }
     };
