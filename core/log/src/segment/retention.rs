@@ -31,7 +31,8 @@ impl Piece {
 
 impl PartitionLog {
     /// Where the log may start if no more is kept than this: at a segment, or at its end, never before where it starts now.
-    pub fn start_to_keep(&self, retention: Retention) -> Offset {
+    /// Segments without any timestamp are too old below `untimed_until`. Age never rolls them, so the log may start within one.
+    pub fn start_to_keep(&self, retention: Retention, untimed_until: Offset) -> Offset {
         let compacted = self.compacted.stretches().map(|stretch| Piece {
             next_offset: stretch.next_offset,
             bytes: stretch.bytes,
@@ -42,16 +43,19 @@ impl PartitionLog {
         let segments = self.segments.iter().skip_while(|segment| segment.next_offset <= read_from);
         let pieces: Vec<Piece> = compacted.chain(segments.map(Piece::of)).collect();
         let mut bytes: u64 = pieces.iter().map(|piece| piece.bytes).sum();
-        let mut may_go = |piece: &&Piece| {
-            // Nobody knows how old records are that have no timestamp.
-            let is_old = piece.last.filter(|last| *last >= 0).zip(retention.before);
-            let is_old = is_old.is_some_and(|(last, before)| last < before);
-            let rest = bytes - piece.bytes;
-            let is_too_much = retention.bytes.is_some_and(|most| rest >= most);
-            bytes = rest;
-            is_old || is_too_much
-        };
-        let last = pieces.iter().take_while(|piece| may_go(piece)).last();
-        last.map_or(self.log_start, |piece| piece.next_offset)
+        let mut start = self.log_start;
+        for piece in pieces {
+            bytes -= piece.bytes;
+            start = match piece.last.filter(|last| *last >= 0) {
+                _ if retention.bytes.is_some_and(|most| bytes >= most) => piece.next_offset,
+                Some(last) if retention.before.is_some_and(|before| last < before) => piece.next_offset,
+                Some(_) => start,
+                None => untimed_until.min(piece.next_offset).max(start),
+            };
+            if start < piece.next_offset {
+                break;
+            }
+        }
+        start
     }
 }

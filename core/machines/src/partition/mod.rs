@@ -11,6 +11,7 @@ mod producers;
 mod refused;
 mod state;
 mod validate;
+mod write_times;
 
 pub use aborted::{Aborted, AbortedIndex};
 pub use compactions::Compactions;
@@ -19,3 +20,4 @@ pub use producers::{KnownProducer, Producers, Verdict};
 pub use refused::RefusedBatches;
 pub use state::{AppendOutcome, ApplyConfig, PartitionCommand, PartitionState};
 pub use validate::{Invalid, Rules, Valid, validate};
+pub use write_times::WriteTimes;

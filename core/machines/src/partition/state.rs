@@ -16,7 +16,7 @@ use kauri_protocol::{
 };
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
-use super::{Aborted, AbortedIndex, Compactions, LeaderEpochs, Producers, Verdict, aborted::marker_batch};
+use super::{Aborted, AbortedIndex, Compactions, LeaderEpochs, Producers, Verdict, WriteTimes, aborted::marker_batch};
 use crate::{
     metadata::TopicConfigs,
     participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
@@ -71,6 +71,7 @@ pub struct PartitionState {
     /// The smallest of those offsets.
     first_unstable: Option<Offset>,
     aborted: AbortedIndex,
+    write_times: WriteTimes,
 }
 
 mod kind {
@@ -193,6 +194,7 @@ impl PartitionState {
             transactions: Transactions::default(),
             first_unstable: None,
             aborted: AbortedIndex::default(),
+            write_times: WriteTimes::default(),
         }
     }
 
@@ -222,6 +224,10 @@ impl PartitionState {
 
     pub fn aborted(&self) -> &AbortedIndex {
         &self.aborted
+    }
+
+    pub fn write_times(&self) -> &WriteTimes {
+        &self.write_times
     }
 
     /// Whether [`PartitionCommand::ExpireProducers`] would forget anything if it were stamped `now`.
@@ -319,6 +325,9 @@ impl PartitionState {
             self.producers.forget_surplus(|producer| self.transactions.get(producer).is_some());
         }
         self.next_offset = base_offset.plus(records);
+        if max_timestamp < 0 {
+            self.write_times.mark(self.next_offset, entry.header.stamp);
+        }
         batches.push(AppliedBatch {
             header: Bytes::copy_from_slice(&patched),
             body: view.body(),
@@ -444,12 +453,15 @@ impl StateMachine for PartitionState {
                 self.log_start = self.log_start.max(to);
                 self.epochs.forget_before(self.log_start);
                 self.aborted.forget_before(self.log_start);
+                self.write_times.forget_before(self.log_start);
                 let (base_offset, log_start_offset) = (self.log_start, self.log_start);
                 out.respond(entry, Ok(AppendOutcome { base_offset, log_append_time: None, log_start_offset }));
             }
             PartitionCommand::Compact(next) => {
                 if next.until <= self.compactable_end() {
                     self.compactions.decide(next, entry.header.stamp);
+                    // Of a batch with timestamps, compaction may leave only records without one.
+                    self.write_times.mark(self.next_offset, entry.header.stamp);
                     // Not up to `until`: a replica needs the index until it has compacted its own log.
                     self.aborted.forget_before(self.compactions.newest().tombstones);
                 }
@@ -480,6 +492,7 @@ impl StateMachine for PartitionState {
         self.compactions.encode(out);
         self.transactions.encode(out, |first, out| out.put_i64(first.0));
         self.aborted.encode(out);
+        self.write_times.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -500,6 +513,7 @@ impl StateMachine for PartitionState {
             transactions: Transactions::decode(from, |from| from.i64().map(Offset))?,
             first_unstable: None,
             aborted: AbortedIndex::decode(from)?,
+            write_times: WriteTimes::decode(from)?,
         };
         state.find_first_unstable();
         let ends = [state.log_start, state.compactions.newest().until, state.last_stable_offset()];

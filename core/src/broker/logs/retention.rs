@@ -72,7 +72,9 @@ impl PartitionLogs {
                 self.writer.scheduler.touch(*id);
             }
             let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
-            let start = partition.log.start_to_keep(retention(&topic.configs, agreed));
+            let retention = retention(&topic.configs, agreed);
+            let untimed = retention.before.map(|before| partition.state.write_times().written_before(Wall(before)));
+            let start = partition.log.start_to_keep(retention, untimed.unwrap_or_default());
             if start > partition.state.log_start() {
                 due.push((*id, start));
             }

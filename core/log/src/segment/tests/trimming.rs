@@ -290,7 +290,7 @@ fn retention_takes_whole_segments_from_the_front() {
     let segments: Vec<(Offset, u64, i64)> =
         log.segments.iter().map(|segment| (segment.base, segment.bytes, segment.max_timestamp.unwrap().0)).collect();
     assert!(segments.len() > 5);
-    let keep = |before, bytes| log.start_to_keep(Retention { before, bytes });
+    let keep = |before, bytes| log.start_to_keep(Retention { before, bytes }, Offset(0));
     assert_eq!(keep(None, None), Offset(0));
     assert_eq!(keep(Some(i64::MAX), None), log.next_offset(), "the last one, too");
     assert_eq!(keep(Some(segments[0].2), None), Offset(0), "its last record is not before that");
@@ -302,7 +302,7 @@ fn retention_takes_whole_segments_from_the_front() {
     // What is gone for readers counts no more.
     let (second, rest) = (segments[1].0, all - segments[0].1);
     node.world.log.advance_log_start(second);
-    assert_eq!(node.world.log.start_to_keep(Retention { before: None, bytes: Some(rest) }), second);
+    assert_eq!(node.world.log.start_to_keep(Retention { before: None, bytes: Some(rest) }, Offset(0)), second);
 }
 
 #[test]

@@ -1,0 +1,82 @@
+//! When records without a timestamp were written, so that they can expire.
+//!
+//! Kafka takes the modification time of the segment file. That differs between replicas and changes with every move, so the
+//! partition's state keeps a few stamps of its entries instead.
+//!
+//! Invariant: all records below a mark's offset were written at or before its time. Dropping a mark only makes records look
+//! younger.
+
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    ids::Offset,
+    time::Wall,
+};
+
+/// A record looks younger than it is by at most about a fifteenth of the time that the log spans.
+const MARKS_MAX: usize = 32;
+
+/// Marks with ascending offsets and times.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WriteTimes(Vec<(Offset, Wall)>);
+
+impl WriteTimes {
+    /// The offset below which all records are known to have been written before `time`.
+    pub fn written_before(&self, time: Wall) -> Offset {
+        self.0.iter().rfind(|(_, at)| *at < time).map_or(Offset(0), |(end, _)| *end)
+    }
+
+    /// The log ends at `end` at this time.
+    pub(super) fn mark(&mut self, end: Offset, at: Wall) {
+        let marks = &mut self.0;
+        match marks.last_mut() {
+            Some(last) if last.0 == end => {}
+            Some(last) if at <= last.1 => last.0 = end,
+            _ => marks.push((end, at)),
+        }
+        if marks.len() > MARKS_MAX {
+            let gap_without = |place: &usize| marks[place + 1].1.0.saturating_sub(marks[place - 1].1.0);
+            let place = (1..MARKS_MAX).min_by_key(gap_without).expect("the range is not empty");
+            marks.remove(place);
+        }
+    }
+
+    pub(super) fn forget_before(&mut self, log_start: Offset) {
+        self.0.retain(|(end, _)| *end > log_start);
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_count(self.0.len());
+        for (end, at) in &self.0 {
+            out.put_i64(end.0);
+            out.put_i64(at.0);
+        }
+    }
+
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let marks = from.list(16, |from| Ok((Offset(from.i64()?), Wall(from.i64()?))))?;
+        let is_possible = marks.len() <= MARKS_MAX && marks.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1);
+        is_possible.then_some(Self(marks)).ok_or(CodecError::Value("the write times of a partition"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steady_writes_expire_never_early_and_only_a_little_late() {
+        let (mut times, mut log_start) = (WriteTimes::default(), Offset(0));
+        // The record at offset n is written at time n, and is kept for 1,000 ms.
+        for now in 0..10_000 {
+            times.mark(Offset(now + 1), Wall(now));
+            log_start = log_start.max(times.written_before(Wall(now - 1000)));
+            times.forget_before(log_start);
+            assert!((now - 1080..=(now - 1000).max(0)).contains(&log_start.0), "{log_start:?} at {now}");
+        }
+        times.mark(Offset(20_000), Wall(0));
+        assert!(times.written_before(Wall(9999)) < Offset(10_000), "a clock that steps back ages no record");
+        let mut image = Vec::new();
+        times.encode(&mut image);
+        assert_eq!(WriteTimes::decode(&mut Decoder::new(&image)).unwrap(), times);
+    }
+}
