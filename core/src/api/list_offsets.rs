@@ -4,7 +4,7 @@
 //! came, and the answer waits until everything committed by then is applied. Searches by time wait for the same, so
 //! that a record acknowledged before is always found.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -63,6 +63,35 @@ struct Part {
     /// Records from here on are not found.
     end: Offset,
     open: bool,
+    bisection: Option<Bisection>,
+}
+
+/// Finds the largest timestamp by at most 64 searches by time, after the record that the index names was deleted. Reading the
+/// rest of its segment instead could take a gigabyte.
+#[derive(Debug)]
+struct Bisection {
+    /// The record with the largest timestamp so far.
+    best: Option<Found>,
+    /// No record has a larger timestamp.
+    limit: i64,
+    /// Of the search under way.
+    goal: i64,
+}
+
+impl Bisection {
+    /// It begins with a search for any record.
+    const START: Self = Self { best: None, limit: i64::MAX, goal: i64::MIN };
+
+    /// Takes the result of a search. Returns the goal of the next one, or `None` if `best` is final.
+    fn advance(&mut self, found: Option<Found>) -> Option<i64> {
+        match found {
+            Some(_) => self.best = found,
+            None => self.limit = self.goal.saturating_sub(1),
+        }
+        let reached = Some(self.best?.timestamp.0).filter(|reached| *reached < self.limit)?;
+        self.goal = (reached + 1).midpoint(self.limit);
+        Some(self.goal)
+    }
 }
 
 waits_for! {
@@ -108,6 +137,7 @@ fn wait_for_leaders(
 fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
     let read_committed = request.isolation_level == 1;
     let mut pending = Asked { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0, read_committed };
+    let mut largest_asked = BTreeSet::new();
     for topic in request.topics {
         let authorized = access(broker, context).topic(Operation::Describe, &topic.name);
         let topic_place = pending.response.topics.len();
@@ -121,6 +151,10 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
                 let view = broker
                     .fetch_view(&topic.name, partition.partition_index, leader_epoch)
                     .map_err(|refusal| not_available(context.version, refusal.error))?;
+                // Each may take many searches. Kafka refuses every repeated partition.
+                if partition.timestamp == MAX_TIMESTAMP && !largest_asked.insert(view.group) {
+                    return Err(ErrorCode::InvalidRequest);
+                }
                 broker.confirm(view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
             });
@@ -136,6 +170,7 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
                         timestamp: partition.timestamp,
                         end: Offset(i64::MAX),
                         open: true,
+                        bisection: None,
                     });
                 }
                 Err(error) => answer.error_code = error,
@@ -162,7 +197,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
             Err(error) => pending.close(part, |answer| answer.error_code = error),
         },
         Event::Read { part, outcome } => match outcome {
-            ReadOutcome::Found(found) => pending.close_found(part, found),
+            ReadOutcome::Found(found) => pending.searched(broker, context, part, found),
             ReadOutcome::Failed(error) => pending.close(part, |answer| answer.error_code = error),
             ReadOutcome::Records(_) => unreachable!("a search reads to find, not to send"),
         },
@@ -217,15 +252,30 @@ impl Asked {
             MAX_TIMESTAMP => TimeQuery::Max,
             timestamp => TimeQuery::AtLeast(Wall(timestamp)),
         };
-        match broker.search(asked.group, query, Waiter { request: context.id, part }) {
-            SearchStart::Found(found) => self.close_found(part, found),
+        self.search(broker, context, part, query);
+    }
+
+    fn search(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, query: TimeQuery) {
+        match broker.search(self.parts[part as usize].group, query, Waiter { request: context.id, part }) {
+            SearchStart::Found(found) => self.searched(broker, context, part, found),
             SearchStart::Waiting => {}
             SearchStart::Failed(error) => self.close(part, |answer| answer.error_code = error),
         }
     }
 
-    fn close_found(&mut self, part: u32, found: Option<Found>) {
-        let found = found.filter(|found| found.offset < self.parts[part as usize].end);
+    fn searched(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, found: Option<Found>) {
+        let asked = &mut self.parts[part as usize];
+        let (next, found) = match &mut asked.bisection {
+            Some(bisection) => (bisection.advance(found), bisection.best),
+            none if found.is_none() && asked.timestamp == MAX_TIMESTAMP => {
+                (Some(none.insert(Bisection::START).goal), None)
+            }
+            None => (None, found),
+        };
+        if let Some(goal) = next {
+            return self.search(broker, context, part, TimeQuery::AtLeast(Wall(goal)));
+        }
+        let found = found.filter(|found| found.offset < asked.end);
         self.close(part, |answer| {
             if let Some(found) = found {
                 answer.timestamp = found.timestamp.0;

@@ -594,15 +594,15 @@ impl PartitionLog {
         )
     }
 
-    /// The largest timestamp, and the base offset of the first batch that has it. Of a segment that is partly deleted it may
-    /// not be known any more; then the others count.
+    /// The largest timestamp, and the base offset of the first batch that has it. If the log starts within a segment,
+    /// that record may be deleted: then it is only an upper bound.
     pub fn max_timestamp(&self) -> Option<(i64, Offset)> {
         let read_from = self.log_start.max(self.compacted.until());
-        let latest = self.segments.iter().filter_map(|segment| segment.max_timestamp);
+        let kept = self.segments.iter().filter(|segment| segment.next_offset > read_from);
         let compacted = self.compacted.max_timestamp(self.log_start);
         compacted
             .into_iter()
-            .chain(latest.filter(|(_, offset)| *offset >= read_from))
+            .chain(kept.filter_map(|segment| segment.max_timestamp))
             .reduce(|best, next| if next.0 > best.0 { next } else { best })
     }
 

@@ -65,7 +65,7 @@ pub struct Found {
 pub enum TimeQuery {
     /// The first with this timestamp or a later one.
     AtLeast(Wall),
-    /// The first with the largest timestamp of all.
+    /// The first with the largest timestamp that the index knows. Finds nothing if that record is deleted.
     Max,
 }
 
@@ -283,8 +283,7 @@ impl PartitionLogs {
             TimeQuery::AtLeast(at) => (partition.log.log_start(), at.0),
             TimeQuery::Max => match partition.log.max_timestamp() {
                 Some((timestamp, offset)) => (offset, timestamp),
-                // Or nobody knows which one it is: the first that is left is named.
-                None => (partition.log.log_start(), i64::MIN),
+                None => return SearchStart::Found(None),
             },
         };
         match self.look(host, group, from, goal, waiter) {

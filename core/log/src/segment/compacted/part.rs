@@ -68,9 +68,9 @@ impl Part {
         later.iter().find(|(number, first)| *number >= chunk && first.max_timestamp >= timestamp).copied().map(place)
     }
 
-    /// The largest timestamp from an offset on, and the offset of a batch at or before the one that has it.
+    /// The largest timestamp from the chunk of an offset on, and the offset of a batch at or before the one that has it.
     pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
-        let later = self.firsts.iter().filter(|(_, first)| first.offset >= from);
+        let later = self.firsts.iter().skip(self.first_of(from));
         let latest = later.map(|(_, first)| (first.max_timestamp, first.offset));
         latest.reduce(|best, next| if next.0 > best.0 { next } else { best })
     }
