@@ -322,8 +322,8 @@ pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
 pub const CLUSTER_NODES_MAX: usize = 1000;
 /// A host name or rack name of a node.
 pub const NODE_TEXT_BYTES_MAX: usize = 255;
-/// The value of one topic configuration.
-pub const CONFIG_VALUE_BYTES_MAX: usize = 4096;
+/// The value of one topic configuration, as in Kafka.
+pub const CONFIG_VALUE_BYTES_MAX: usize = i16::MAX as usize;
 /// The values that are free text, of all topics together. They are part of the metadata, which has to fit into a snapshot.
 pub const CONFIG_TEXT_BYTES_MAX: usize = 4 << 20;
 /// What users who have logged in share of the metadata for their topics: names, configurations and partitions.

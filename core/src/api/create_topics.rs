@@ -122,9 +122,10 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                 result.num_partitions = demand.partitions();
                 result.replication_factor = demand.replication_factor();
                 let configs = topic.configs.iter().map(|config| {
-                    (config.name.to_string(), config.value.as_ref().map(Str::to_string).unwrap_or_default())
+                    let missing = || ControllerError::new(ErrorCode::InvalidConfig, "a configuration has no value");
+                    Ok((config.name.to_string(), config.value.as_ref().ok_or_else(missing)?.to_string()))
                 });
-                let configs: Vec<_> = configs.collect();
+                let configs = configs.collect::<Result<Vec<_>, ControllerError>>()?;
                 result.configs = Some(describe_configs(broker, &configs)?);
                 if !access(broker, context).may(Operation::DescribeConfigs, Resource::Topic, &topic.name) {
                     (result.num_partitions, result.replication_factor, result.configs) = (-1, -1, Some(Vec::new()));

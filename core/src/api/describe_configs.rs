@@ -18,7 +18,10 @@ use kauri_protocol::{
 use super::{CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, wait};
 use crate::{
     broker::{Broker, broker_config},
-    metadata::topic_config::DescribedConfig,
+    metadata::{
+        dynamic_config::{self, DynamicConfigs},
+        topic_config::{ConfigSource, DescribedConfig},
+    },
     time::Now,
 };
 
@@ -130,26 +133,37 @@ fn describe(
         Some(keys) if !keys.is_empty() => keys.iter().any(|key| &**key == name),
         Some(_) | None => true,
     };
-    let configs = configs.into_iter().filter(|config| wanted(config.name)).map(|config| {
-        let value = Str::from(config.value);
-        DescribeConfigsResourceResult {
+    let configs =
+        configs.into_iter().filter(|config| wanted(config.name)).map(|config| DescribeConfigsResourceResult {
             name: Str::from(config.name),
             synonyms: if request.include_synonyms {
-                vec![DescribeConfigsSynonym {
-                    name: Str::from(config.name),
-                    value: Some(value.clone()),
-                    source: config.source as i8,
-                }]
+                synonyms(dynamic, resource.resource_type, &config)
             } else {
                 Vec::new()
             },
-            value: Some(value),
+            value: Some(Str::from(config.value)),
             read_only: config.read_only,
             config_source: config.source as i8,
             is_sensitive: false,
             config_type: if context.version >= 3 { config.kind as i8 } else { 0 },
             documentation: request.include_documentation.then(|| Str::from(config.documentation)),
-        }
-    });
+        });
     Ok(configs.collect())
+}
+
+/// The value in force, and then those that it overrides (KIP-226). Tools show the last one as the default.
+fn synonyms(dynamic: &DynamicConfigs, kind: i8, config: &DescribedConfig) -> Vec<DescribeConfigsSynonym> {
+    let synonym = |name: &'static str, value: &str, source: ConfigSource| DescribeConfigsSynonym {
+        name: Str::from_static(name),
+        value: Some(Str::from(value)),
+        source: source as i8,
+    };
+    let own = synonym(config.name, &config.value, config.source);
+    let mut defaults = dynamic_config::TABLE.iter().filter_map(|key| Some((key.name, key.of_topics()?)));
+    let Some((name, key)) = defaults.find(|(_, key)| kind == TOPIC && key.name == config.name) else {
+        return vec![own];
+    };
+    let of_topic = (config.source == ConfigSource::Topic).then_some(own);
+    let of_cluster = dynamic.get(None, name).map(|value| synonym(name, value, ConfigSource::DynamicCluster));
+    of_topic.into_iter().chain(of_cluster).chain([synonym(name, key.default, ConfigSource::Default)]).collect()
 }

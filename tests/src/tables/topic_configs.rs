@@ -6,7 +6,7 @@ use kauri_core::metadata::topic_config::{ConfigKey, ConfigKind, Effect, TABLE};
 
 const HEAD: &str = "# Configurations of a topic
 
-Kauri knows every name that Kafka 4 knows; others are refused, and so are values out of range. What is not set has Kafka's default.
+Kauri accepts the names and values that Kafka 4.4 accepts without remote storage, and describes a value in the same spelling as Kafka. What is not set has Kafka's default.
 
     kauri topic configure orders --set retention.ms=3600000
 
@@ -24,7 +24,7 @@ pub(super) fn page() -> String {
         let effect = match effect {
             Effect::Honoured => "**in force**",
             Effect::Stored => "kept",
-            Effect::Removed => "kept; gone from Kafka 4",
+            Effect::Hidden => "kept; shown only if set",
         };
         let default = if default.is_empty() { "empty".to_owned() } else { format!("`{default}`") };
         writeln!(page, "| `{name}` | {default} | {} | {effect} | {documentation} |", values(*kind))
@@ -41,12 +41,18 @@ fn values(kind: ConfigKind) -> String {
         ConfigKind::Long(first, last) => range(first, last, i64::MAX),
         ConfigKind::Double(first, last) => format!("{first} to {last}"),
         ConfigKind::Choice(words) => format!("`{}`", words.join("`, `")),
-        ConfigKind::Words(words) => format!("`{}`, or both", words.join("`, `")),
+        ConfigKind::Words(words) => format!("`{}`, both or none", words.join("`, `")),
         ConfigKind::List => "a list".to_owned(),
         ConfigKind::Text => "a text".to_owned(),
     }
 }
 
 fn range(first: i64, last: i64, largest: i64) -> String {
-    if last == largest { format!("{first} or more") } else { format!("{first} to {last}") }
+    if first < -largest {
+        "a whole number".to_owned()
+    } else if last == largest {
+        format!("{first} or more")
+    } else {
+        format!("{first} to {last}")
+    }
 }

@@ -3,6 +3,8 @@
 //! They are decided at apply, beside what is set then: of two clients that append to one list at a time, neither undoes the
 //! other's work.
 
+use std::collections::BTreeSet;
+
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
     limits::CONFIG_VALUE_BYTES_MAX,
@@ -47,13 +49,13 @@ impl ConfigChange {
                 return Err(Refusal::NotAList(shown(&self.name)));
             }
             ConfigOperation::Append(words) => {
-                for word in words_of(words) {
-                    if !list.contains(&word) {
-                        list.push(word);
-                    }
-                }
+                let mut known: BTreeSet<&str> = list.iter().copied().collect();
+                list.extend(words_of(words).filter(|word| known.insert(word)));
             }
-            ConfigOperation::Subtract(words) => list.retain(|word| !words_of(words).any(|other| other == *word)),
+            ConfigOperation::Subtract(words) => {
+                let removed: BTreeSet<&str> = words_of(words).collect();
+                list.retain(|word| !removed.contains(word));
+            }
         }
         Ok(Some(list.join(",")))
     }
@@ -140,10 +142,11 @@ mod tests {
         let subtract = |words: &str| change("cleanup.policy", ConfigOperation::Subtract(words.to_owned()));
         let default = TopicConfigs::default();
         let both = default.changed(&[append("compact,delete")]).unwrap();
-        assert_eq!(explicit(&both), [("cleanup.policy", "compact,delete")], "the default is where it begins");
+        assert_eq!(explicit(&both), [("cleanup.policy", "delete,compact")], "the default is where it begins");
         let one = both.changed(&[subtract("delete, other")]).unwrap();
         assert_eq!(explicit(&one), [("cleanup.policy", "compact")]);
-        assert_eq!(one.changed(&[subtract("compact")]), Err(Refusal::InvalidConfigValue("cleanup.policy".to_owned())));
+        let none = one.changed(&[subtract("compact")]).unwrap();
+        assert!(!none.compacts() && !none.deletes_old_records());
         let number = change("retention.ms", ConfigOperation::Append("5".to_owned()));
         assert_eq!(default.changed(&[number]), Err(Refusal::NotAList("retention.ms".to_owned())));
     }

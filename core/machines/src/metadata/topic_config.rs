@@ -3,11 +3,14 @@
 //! Invariant: a [`TopicConfigs`] holds names of [`TABLE`] only, each with a legal value in its canonical spelling, so
 //! that the typed getters below cannot fail.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
-    limits::{BATCH_BYTES_MAX, CONFIG_VALUE_BYTES_MAX},
+    limits::CONFIG_VALUE_BYTES_MAX,
 };
 use kauri_protocol::records::TimestampType;
 
@@ -35,7 +38,7 @@ pub enum ConfigKind {
     Double(f64, f64),
     /// One word of these.
     Choice(&'static [&'static str]),
-    /// A comma-separated list of these words, at least one.
+    /// A comma-separated list of these words. It may be empty.
     Words(&'static [&'static str]),
     /// A comma-separated list of anything.
     List,
@@ -49,8 +52,8 @@ pub enum Effect {
     Honoured,
     /// Stored and shown, so that tools which set it work; changes nothing.
     Stored,
-    /// As `Stored`, and no longer shown by Kafka unless it was set.
-    Removed,
+    /// As `Stored`, and shown only where it was set: Kafka has removed it, or calls it internal.
+    Hidden,
 }
 
 /// The type numbers of DescribeConfigs (KIP-569).
@@ -89,8 +92,9 @@ pub struct DescribedConfig {
 }
 
 use ConfigKind::{Boolean, Choice, Double, Int, List, Long, Off, Text, Words};
-use Effect::{Honoured, Removed, Stored};
+use Effect::{Hidden, Honoured, Stored};
 
+const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 const CLEANUP_POLICY: &str = "cleanup.policy";
@@ -119,39 +123,44 @@ const fn key(
 const FOREVER: &str = "9223372036854775807";
 const DURATION: ConfigKind = Long(0, i64::MAX);
 
-/// Every configuration a topic can have, sorted by name. Names and defaults are those of Kafka 4.
+/// Every configuration a topic can have, sorted by name. Names and defaults are those of Kafka 4.4.
 #[rustfmt::skip]
 pub static TABLE: &[ConfigKey] = &[
-    key(CLEANUP_POLICY, Words(&["compact", "delete"]), "delete", Honoured, "Whether old records are deleted, or of each key all but the newest, or both."),
+    key(CLEANUP_POLICY, Words(&["compact", "delete"]), "delete", Honoured, "Whether old records are deleted, or of each key all but the newest, or both. An empty list keeps everything."),
     key("compression.gzip.level", Int(-1, 9), "-1", Stored, "Batches are stored as producers compressed them."),
     key("compression.lz4.level", Int(1, 17), "9", Stored, "Batches are stored as producers compressed them."),
     key("compression.type", Choice(&["gzip", "lz4", "producer", "snappy", "uncompressed", "zstd"]), "producer", Stored, "Batches are stored as producers compressed them."),
     key("compression.zstd.level", Int(-131_072, 22), "3", Stored, "Batches are stored as producers compressed them."),
     key(DELETE_RETENTION_MS, DURATION, "86400000", Honoured, "How long a record that deletes its key stays when the others of its key are gone, in milliseconds."),
+    key("errors.deadletterqueue.group.enable", Boolean, "false", Stored, "Has no effect: there are no share groups."),
     key("file.delete.delay.ms", DURATION, "60000", Stored, "Has no effect."),
     key("flush.messages", Long(1, i64::MAX), FOREVER, Stored, "Has no effect: every acknowledged record is flushed."),
     key("flush.ms", DURATION, FOREVER, Stored, "Has no effect: every acknowledged record is flushed."),
     key("follower.replication.throttled.replicas", List, "", Stored, "Has no effect."),
     key("index.interval.bytes", Int(0, i32::MAX), "4096", Stored, "Has no effect."),
+    key("internal.segment.bytes", Int(i32::MIN, i32::MAX), "1073741824", Hidden, "Has no effect. Kafka has it for its own tests."),
     key("leader.replication.throttled.replicas", List, "", Stored, "Has no effect."),
     key("local.retention.bytes", Long(-2, i64::MAX), "-2", Stored, "Has no effect: there is no remote storage."),
     key("local.retention.ms", Long(-2, i64::MAX), "-2", Stored, "Has no effect: there is no remote storage."),
     key(MAX_COMPACTION_LAG_MS, Long(1, i64::MAX), FOREVER, Honoured, "When a record is compacted however little there is to compact, in milliseconds."),
-    key(MAX_MESSAGE_BYTES, Int(0, BATCH_BYTES_MAX as i32), "1048588", Honoured, "Largest record batch, after compression."),
-    key("message.downconversion.enable", Boolean, "true", Removed, "Has no effect."),
-    key("message.format.version", Text, "3.0-IV1", Removed, "Has no effect."),
+    key(MAX_DECOMPRESSED_BYTES, Int(1, i32::MAX - 8), "2147483639", Honoured, "Largest record that a producer may send in a compressed batch, after decompression."),
+    key(MAX_MESSAGE_BYTES, Int(0, i32::MAX), "1048588", Honoured, "Largest record batch, after compression. A request has at most 100 MiB whatever this says."),
+    key("message.downconversion.enable", Boolean, "true", Hidden, "Has no effect."),
+    key("message.format.version", Text, "3.0-IV1", Hidden, "Has no effect."),
     key(TIMESTAMP_AFTER_MAX_MS, DURATION, "3600000", Honoured, "How far a record's timestamp may lie ahead of the broker's clock, in milliseconds."),
     key(TIMESTAMP_BEFORE_MAX_MS, DURATION, FOREVER, Honoured, "How far a record's timestamp may lie behind the broker's clock, in milliseconds."),
-    key("message.timestamp.difference.max.ms", DURATION, FOREVER, Removed, "Has no effect."),
+    key("message.timestamp.difference.max.ms", DURATION, FOREVER, Hidden, "Has no effect."),
     key(TIMESTAMP_TYPE, Choice(&["CreateTime", "LogAppendTime"]), "CreateTime", Honoured, "Whether producers or the broker stamp records."),
     key(MIN_CLEANABLE_DIRTY_RATIO, Double(0.0, 1.0), "0.5", Honoured, "A log is compacted when more than this share of it never was."),
     key(MIN_COMPACTION_LAG_MS, DURATION, "0", Honoured, "How long a record stays as it is at least, in milliseconds."),
     key(MIN_INSYNC_REPLICAS, Int(1, i32::MAX), "1", Stored, "Every write is on disk on a majority of the replicas before it is acknowledged."),
     key("preallocate", Boolean, "false", Stored, "Has no effect."),
-    key("remote.log.copy.disable", Off, "false", Stored, "There is no remote storage."),
-    key("remote.log.delete.on.disable", Off, "false", Stored, "There is no remote storage."),
+    key("remote.copy.lag.bytes", Long(-1, i64::MAX), "-1", Stored, "There is no remote storage."),
+    key("remote.copy.lag.ms", Long(-1, i64::MAX), "0", Stored, "There is no remote storage."),
+    key("remote.log.copy.disable", Boolean, "false", Stored, "There is no remote storage."),
+    key("remote.log.delete.on.disable", Boolean, "false", Stored, "There is no remote storage."),
     key("remote.storage.enable", Off, "false", Stored, "There is no remote storage."),
-    key(RETENTION_BYTES, Long(-1, i64::MAX), "-1", Honoured, "Bytes of a partition that are kept; -1 keeps all."),
+    key(RETENTION_BYTES, Long(i64::MIN, i64::MAX), "-1", Honoured, "Bytes of a partition that are kept; a negative number keeps all."),
     key(RETENTION_MS, Long(-1, i64::MAX), "604800000", Honoured, "How long records are kept, in milliseconds; -1 keeps them forever."),
     key(SEGMENT_BYTES, Int(1 << 20, i32::MAX), "1073741824", Honoured, "Size of a segment file."),
     key("segment.index.bytes", Int(4, i32::MAX), "10485760", Stored, "Has no effect."),
@@ -191,7 +200,7 @@ impl ConfigKind {
         }
     }
 
-    /// The one spelling in which a legal value is stored; `None` if the value is not legal.
+    /// A legal value as Kafka describes it, because tools compare the text; `None` if the value is not legal.
     pub(super) fn canonical(self, value: &str) -> Option<String> {
         let value = value.trim();
         if value.len() > CONFIG_VALUE_BYTES_MAX {
@@ -209,19 +218,28 @@ impl ConfigKind {
                 (min..=max).contains(&number).then(|| number.to_string())
             }
             Double(min, max) => {
-                let number = value.parse::<f64>().ok()?;
-                (min..=max).contains(&number).then(|| number.to_string())
+                let number = value.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(value).parse::<f64>().ok()?;
+                (min..=max).contains(&number).then(|| as_java_prints(number))
             }
             Choice(words) => words.contains(&value).then(|| value.to_owned()),
             Words(words) => {
-                let mut given: Vec<&str> = value.split(',').map(str::trim).collect();
-                given.sort_unstable();
-                given.dedup();
-                given.iter().all(|word| words.contains(word)).then(|| given.join(","))
+                let mut seen = BTreeSet::new();
+                let given: Vec<&str> = value.split(',').map(str::trim).filter(|word| seen.insert(*word)).collect();
+                (value.is_empty() || given.iter().all(|word| words.contains(word))).then(|| given.join(","))
             }
-            List | Text => Some(value.to_owned()),
+            List => Some(value.split(',').map(str::trim).collect::<Vec<_>>().join(",")),
+            Text => Some(value.to_owned()),
         }
     }
+}
+
+/// Java's `Double.toString`: at least one decimal, and an exponent for very small and very large numbers.
+fn as_java_prints(number: f64) -> String {
+    if number == 0.0 || (1e-3..1e7).contains(&number.abs()) {
+        return format!("{number:?}");
+    }
+    let text = format!("{number:E}");
+    if text.contains('.') { text } else { text.replace('E', ".0E") }
 }
 
 /// Defaults of topic configurations that are set for the cluster, by name.
@@ -296,10 +314,10 @@ impl TopicConfigs {
         self.configured(key.name).unwrap_or(key.default)
     }
 
-    /// Every configuration of the topic in the order of the names, defaults included. What Kafka has removed is shown
+    /// Every configuration of the topic in the order of the names, defaults included. A hidden one is shown
     /// only where it was set.
     pub fn describe(&self) -> impl Iterator<Item = DescribedConfig> {
-        TABLE.iter().filter(|key| key.effect != Removed || self.is_explicit(key)).map(|key| DescribedConfig {
+        TABLE.iter().filter(|key| key.effect != Hidden || self.is_explicit(key)).map(|key| DescribedConfig {
             name: key.name,
             value: self.value(key).to_owned(),
             source: match self.configured(key.name) {
@@ -315,6 +333,11 @@ impl TopicConfigs {
 
     pub fn max_message_bytes(&self) -> u32 {
         u32::try_from(self.number(MAX_MESSAGE_BYTES)).expect("the table allows nothing negative")
+    }
+
+    /// Of one record in a compressed batch.
+    pub fn max_decompressed_bytes(&self) -> usize {
+        usize::try_from(self.number(MAX_DECOMPRESSED_BYTES)).expect("the table allows nothing negative")
     }
 
     pub fn timestamp_type(&self) -> TimestampType {
@@ -373,7 +396,7 @@ impl TopicConfigs {
         self.named(CLEANUP_POLICY).split(',').any(|policy| policy == "delete")
     }
 
-    /// -1: without limit.
+    /// Negative: without limit.
     pub fn retention_bytes(&self) -> i64 {
         self.number(RETENTION_BYTES)
     }
@@ -423,8 +446,22 @@ mod tests {
     }
 
     #[test]
-    fn values_are_stored_in_one_spelling() {
-        assert_eq!(single("cleanup.policy", "delete, compact,delete").unwrap(), "compact,delete");
+    fn values_are_read_back_as_from_kafka() {
+        for (name, value) in [
+            ("cleanup.policy", ""),
+            ("cleanup.policy", "compact,delete"),
+            ("max.message.bytes", "2147483647"),
+            ("min.cleanable.dirty.ratio", "0.0"),
+            ("min.cleanable.dirty.ratio", "1.0"),
+            ("min.cleanable.dirty.ratio", "0.001"),
+            ("min.cleanable.dirty.ratio", "1.0E-4"),
+            ("remote.log.copy.disable", "true"),
+            ("retention.bytes", "-2"),
+            ("leader.replication.throttled.replicas", &["100:1"; 3000].join(",")),
+        ] {
+            assert_eq!(single(name, value).as_deref(), Ok(value), "{name}");
+        }
+        assert_eq!(single("cleanup.policy", "delete, compact,delete").unwrap(), "delete,compact");
         assert_eq!(single("preallocate", "TRUE").unwrap(), "true");
         assert_eq!(single("retention.ms", " +0100 ").unwrap(), "100");
         assert_eq!(single("min.cleanable.dirty.ratio", "0.10").unwrap(), "0.1");
@@ -435,17 +472,17 @@ mod tests {
         assert_eq!(single("no.such.thing", "1"), Err(Refusal::UnknownConfig("no.such.thing".to_owned())));
         for (name, value) in [
             ("cleanup.policy", "shred"),
-            ("cleanup.policy", ""),
+            ("cleanup.policy", "delete,"),
             ("compression.type", "GZIP"),
             ("max.message.bytes", "-1"),
-            ("max.message.bytes", "2147483647"),
+            ("max.message.bytes", "2147483648"),
             ("segment.bytes", "14"),
             ("retention.ms", "-2"),
             ("retention.ms", "9223372036854775808"),
             ("min.cleanable.dirty.ratio", "NaN"),
             ("preallocate", "yes"),
             ("remote.storage.enable", "true"),
-            ("leader.replication.throttled.replicas", &"x,".repeat(3000)),
+            ("leader.replication.throttled.replicas", &"x,".repeat(20_000)),
         ] {
             assert_eq!(single(name, value), Err(Refusal::InvalidConfigValue(name.to_owned())), "{name}={value}");
         }

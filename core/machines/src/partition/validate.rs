@@ -24,6 +24,8 @@ const NO_TIMESTAMP: i64 = -1;
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     pub message_bytes_max: usize,
+    /// Of one record in a compressed batch.
+    pub decompressed_bytes_max: usize,
     pub log_append_time: bool,
     pub timestamp_before_max_ms: i64,
     pub timestamp_after_max_ms: i64,
@@ -54,6 +56,7 @@ impl Rules {
     pub fn of(configs: &TopicConfigs) -> Self {
         Self {
             message_bytes_max: (configs.max_message_bytes() as usize).min(BATCH_BYTES_MAX),
+            decompressed_bytes_max: configs.max_decompressed_bytes(),
             log_append_time: configs.timestamp_type() == TimestampType::LogAppendTime,
             timestamp_before_max_ms: configs.timestamp_before_max_ms(),
             timestamp_after_max_ms: configs.timestamp_after_max_ms(),
@@ -114,6 +117,7 @@ pub fn validate(
 fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &mut usize) -> Result<i64, Invalid> {
     // Compaction could not look into what is larger, and would keep all of it for ever.
     let limit = if rules.needs_keys { COMPACTION_RECORDS_BYTES_MAX } else { usize::MAX }.min(*unpack_bytes);
+    let is_compressed = view.header().attributes.compression() != Ok(Compression::None);
     let mut left = limit;
     let mut newest = NO_TIMESTAMP;
     let mut wrong = 0;
@@ -121,7 +125,7 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &m
     let mut named = Vec::new();
     let result = view.validate_records(&mut left, |record| {
         newest = newest.max(record.timestamp);
-        let Some((error, reason)) = rules.refuse(record, wall) else { return };
+        let Some((error, reason)) = rules.refuse(record, is_compressed, wall) else { return };
         wrong += 1;
         if error == ErrorCode::InvalidTimestamp {
             // Of two reasons Kafka names this one.
@@ -156,6 +160,7 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &m
 /// What is wrong with one record. Text is made of it only for those that the response names.
 enum Reason {
     NoKey,
+    TooLarge,
     TooNew { timestamp: i64, allowed_ms: i64 },
     TooOld { timestamp: i64, allowed_ms: i64 },
 }
@@ -164,6 +169,7 @@ impl Reason {
     fn text(&self) -> Str {
         match self {
             Self::NoKey => Str::from_static("it has no key, and in a compacted topic every record needs one"),
+            Self::TooLarge => Str::from_static("it is larger than max.decompressed.message.bytes"),
             Self::TooNew { timestamp, allowed_ms } => Str::from(format!(
                 "its timestamp, {timestamp}, is ahead of the broker's clock by more than {allowed_ms} ms \
                  (message.timestamp.after.max.ms)"
@@ -177,7 +183,10 @@ impl Reason {
 }
 
 impl Rules {
-    fn refuse(&self, record: RecordSummary, wall: Wall) -> Option<(ErrorCode, Reason)> {
+    fn refuse(&self, record: RecordSummary, is_compressed: bool, wall: Wall) -> Option<(ErrorCode, Reason)> {
+        if is_compressed && record.bytes > self.decompressed_bytes_max {
+            return Some((ErrorCode::InvalidRecord, Reason::TooLarge));
+        }
         if self.needs_keys && !record.has_key {
             return Some((ErrorCode::InvalidRecord, Reason::NoKey));
         }
@@ -226,6 +235,7 @@ mod tests {
     const RULES: Rules = Rules {
         record_errors_max: RECORD_ERRORS_MAX,
         message_bytes_max: 1000,
+        decompressed_bytes_max: usize::MAX,
         log_append_time: false,
         timestamp_before_max_ms: 5_000,
         timestamp_after_max_ms: 1_000,

@@ -17,6 +17,8 @@ pub struct RecordSummary {
     /// As its producer gave it.
     pub timestamp: i64,
     pub has_key: bool,
+    /// Its length after decompression, without the field that holds the length.
+    pub bytes: usize,
 }
 
 impl BatchView {
@@ -111,7 +113,7 @@ impl<B: BufRead> Fields<B> {
         let timestamp = base_timestamp
             .checked_add(timestamp_delta)
             .ok_or(BatchError::InvalidTimestamp { base: base_timestamp, delta: timestamp_delta })?;
-        Ok(RecordSummary { index, timestamp, has_key })
+        Ok(RecordSummary { index, timestamp, has_key, bytes: before - self.left })
     }
 
     fn buffer(&mut self) -> Result<&[u8], BatchError> {

@@ -197,10 +197,12 @@ fn a_check_sees_what_a_consumer_reads() {
         }
         let batch = BatchView::new(builder.build(NO_PRODUCER).unwrap()).unwrap();
         let mut seen = Vec::new();
-        batch.validate_records(&mut (10 * LIMIT), |record| seen.push(record)).unwrap();
+        batch
+            .validate_records(&mut (10 * LIMIT), |it: RecordSummary| seen.push((it.index, it.timestamp, it.has_key)))
+            .unwrap();
         let read = batch.records(10 * LIMIT).unwrap().map(|record| {
             let record = record.unwrap();
-            RecordSummary { index: record.offset as i32, timestamp: record.timestamp, has_key: record.key.is_some() }
+            (record.offset as i32, record.timestamp, record.key.is_some())
         });
         assert_eq!(seen, read.collect::<Vec<_>>(), "{compression}");
     }
