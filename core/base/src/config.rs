@@ -391,7 +391,11 @@ impl fmt::Display for Endpoint {
     }
 }
 
-const _: () = assert!(NodeConfig::WAL_FILE_BYTES_MIN > limits::BATCH_BYTES_MAX as u64 + (1 << 20));
+const _: () = assert!(
+    (limits::WAL_FILES_MIN - limits::WAL_RESERVED_FILES) * NodeConfig::WAL_FILE_BYTES_MIN
+        >= 2 * limits::BATCH_BYTES_MAX as u64,
+    "checkpoints free half of the smallest WAL, and then a follower has room for the largest batch"
+);
 const _: () = assert!(NodeConfig::WAL_FILE_BYTES_MIN > limits::WAL_WRITE_BYTES_MAX as u64 * 2);
 
 #[cfg(test)]

@@ -50,8 +50,8 @@ pub const USER_LAST_TURN: Duration = Duration::from_millis(100);
 /// Requests of one connection in flight.
 pub const CLIENT_REQUESTS_MAX: usize = 1024;
 
-/// Largest record batch a topic may allow (max.message.bytes is per topic and below).
-pub const BATCH_BYTES_MAX: usize = 32 << 20;
+/// Largest record batch, whatever max.message.bytes allows. It exceeds most budgets, so each of them admits one batch of any size.
+pub const BATCH_BYTES_MAX: usize = PRODUCE_FRAME_BYTES_MAX;
 /// What the compressed records of a request may come to while they are checked: so much, and this many times its length.
 /// Text that repeats itself packs to a hundredth and less, and clients fill batches by their packed size.
 pub const UNPACKED_BYTES_FREE: usize = 16 << 20;
@@ -418,7 +418,7 @@ pub const FETCH_SESSION_PARTITIONS_MAX: usize = 200_000;
 pub const FETCH_SESSION_NAME_BYTES_MAX: usize = 16 << 20;
 
 /// Uncompressed records of one batch that compaction looks into; a larger one stays as it is.
-pub const COMPACTION_RECORDS_BYTES_MAX: usize = 64 << 20;
+pub const COMPACTION_RECORDS_BYTES_MAX: usize = UNPACKED_BYTES_MAX;
 /// Default of the time between two looks for what is to be compacted (Kafka: log.cleaner.backoff.ms).
 pub const COMPACTION_CHECK: Duration = Duration::from_secs(15);
 /// A compacted file that another replica copies stays for so long after it was asked for last.
@@ -511,12 +511,10 @@ pub const SCRUB_BUSY_PAUSE: Duration = Duration::from_millis(100);
 /// What is read of a checkpoint at once.
 pub const SCRUB_READ_BYTES: usize = 256 << 10;
 
-const _: () = assert!(BATCH_BYTES_MAX < PRODUCE_FRAME_BYTES_MAX, "the largest batch fits into a frame");
 const _: () =
     assert!(FETCH_BYTES_MAX * 4 <= RESPONSE_BYTES_MAX, "a fetch gets all it may have when nothing else waits");
 const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());
 const _: () = assert!(BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest batch fits into a peer's frame");
-const _: () = assert!(BATCH_BYTES_MAX as u64 + (1 << 20) < WAL_FILE_BYTES, "the largest batch fits into a WAL file");
 const _: () = assert!(WAL_WRITE_BYTES_MAX as u64 * 2 < WAL_FILE_BYTES, "a file holds several writes");
 const _: () = assert!(WAL_RESERVED_FILES < WAL_FILES_MIN, "a budget leaves room for data");
 const _: () = assert!(WAL_SLOW_FROM < WAL_SLOWEST_FROM && WAL_SLOWEST_FROM < 1000);
@@ -532,7 +530,6 @@ const _: () = assert!(PING_INTERVAL.as_nanos() * 4 < PEER_DOWN_AFTER.as_nanos(),
 const _: () = assert!(PEER_DOWN_AFTER.as_nanos() < TICK.as_nanos() * ELECTION_TICKS as u128);
 const _: () = assert!(RAFT_ENTRY_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest entry fits into a peer's frame");
 const _: () = assert!(GROUP_PROPOSED_BYTES_MAX < GROUP_UNAPPLIED_BYTES_MAX, "followers hold what a leader may propose");
-const _: () = assert!(RAFT_ENTRY_BYTES_MAX < GROUP_UNAPPLIED_BYTES_MAX, "the largest entry can be taken");
 const _: () = assert!(SEGMENT_CHUNK_BYTES > BATCH_SHARED_BYTES_MIN);
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN.is_power_of_two() && SEGMENT_CHUNK_BYTES.is_power_of_two());
 const _: () = assert!(SEGMENT_WRITE_BYTES_MAX.is_multiple_of(SEGMENT_CHUNK_BYTES), "writes end between chunks");

@@ -84,7 +84,7 @@ impl Broker {
             return Err(Refusal { message: Some(sentence.to_owned()), ..ErrorCode::KafkaStorageError.into() });
         }
         let wall = self.wall(now);
-        let allowed = self.decompression.allowance(context);
+        let allowed = self.decompression.allowance(context, rules.message_bytes_max);
         let mut left = allowed;
         let valid = validate(records, context.version, rules, wall, &mut left);
         self.decompression.unpacked(allowed - left);

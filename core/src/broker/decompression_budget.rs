@@ -12,29 +12,25 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct DecompressionBudget {
-    /// Whose batches are being checked, and what they may still come to.
+    /// Whose batches are being checked, and what they came to so far.
     request: Option<(RequestId, usize)>,
     turn_bytes: usize,
 }
 
 impl DecompressionBudget {
-    /// What the next batch of a request may come to.
-    pub(super) fn allowance(&mut self, context: &RequestContext) -> usize {
-        let left = match self.request {
-            Some((request, left)) if request == context.id => left,
-            Some(_) | None => {
-                let paid = context.frame_bytes.saturating_mul(UNPACKED_RATIO_MAX);
-                paid.saturating_add(UNPACKED_BYTES_FREE).min(UNPACKED_BYTES_MAX)
-            }
-        };
-        self.request = Some((context.id, left));
-        left
+    /// What the next batch of a request may come to. Records that the topic would take uncompressed, up to
+    /// `message_bytes_max`, pass however well they compress.
+    pub(super) fn allowance(&mut self, context: &RequestContext, message_bytes_max: usize) -> usize {
+        let used = self.request.filter(|(request, _)| *request == context.id).map_or(0, |(_, used)| used);
+        self.request = Some((context.id, used));
+        let paid = context.frame_bytes.saturating_mul(UNPACKED_RATIO_MAX);
+        paid.saturating_add(UNPACKED_BYTES_FREE.max(message_bytes_max)).min(UNPACKED_BYTES_MAX).saturating_sub(used)
     }
 
     /// A batch of that request came to `bytes`.
     pub(super) fn unpacked(&mut self, bytes: usize) {
-        if let Some((_, left)) = &mut self.request {
-            *left = left.saturating_sub(bytes);
+        if let Some((_, used)) = &mut self.request {
+            *used += bytes;
         }
         self.turn_bytes = self.turn_bytes.saturating_add(bytes);
     }

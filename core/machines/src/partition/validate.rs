@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use kauri_base::{
-    limits::{BATCH_BYTES_MAX, COMPACTION_RECORDS_BYTES_MAX, RECORD_ERRORS_MAX},
+    limits::{BATCH_BYTES_MAX, RECORD_ERRORS_MAX},
     time::Wall,
 };
 use kauri_protocol::{
@@ -115,8 +115,7 @@ pub fn validate(
 
 /// Looks at every record, and returns the largest timestamp.
 fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &mut usize) -> Result<i64, Invalid> {
-    // Compaction could not look into what is larger, and would keep all of it for ever.
-    let limit = if rules.needs_keys { COMPACTION_RECORDS_BYTES_MAX } else { usize::MAX }.min(*unpack_bytes);
+    let limit = *unpack_bytes;
     let is_compressed = view.header().attributes.compression() != Ok(Compression::None);
     let mut left = limit;
     let mut newest = NO_TIMESTAMP;

@@ -52,6 +52,8 @@ pub(super) struct Outgoing {
     last_sent: Monotonic,
     /// Since when something is unacknowledged without any progress.
     waiting_since: Option<Monotonic>,
+    /// The largest section since nothing was unacknowledged.
+    largest_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +75,7 @@ impl Outgoing {
             frames: 0,
             last_sent: now,
             waiting_since: None,
+            largest_bytes: 0,
         }
     }
 
@@ -151,6 +154,7 @@ impl Outgoing {
         self.unsent_bytes = 0;
         self.frames = 0;
         self.waiting_since = None;
+        self.largest_bytes = 0;
     }
 
     /// Bytes that wait for the end of the turn or for the socket.
@@ -161,6 +165,7 @@ impl Outgoing {
     /// The frame into which a section of this size goes, and its number.
     pub(super) fn frame_for(&mut self, section_bytes: usize) -> (&mut FrameBuilder, u64) {
         assert!(self.established().is_some(), "nothing is queued without a link");
+        self.largest_bytes = self.largest_bytes.max(section_bytes);
         let full = self.open.as_ref().is_some_and(|open| {
             open.bytes() > PREFIX_BYTES + HEADER_BYTES && open.bytes() + section_bytes > limits::PEER_FRAME_BYTES_TARGET
         });
@@ -214,9 +219,17 @@ impl Outgoing {
         self.failures = 0;
         if idle {
             self.waiting_since = None;
+            self.largest_bytes = 0;
         } else if progress {
             self.waiting_since = Some(now);
         }
+    }
+
+    /// Only whole frames are acknowledged, so a large batch gets the time that it needs on a slow link.
+    fn stalled_at(&self) -> Option<Monotonic> {
+        const SLOW_BYTES_PER_SECOND: usize = 4 << 20;
+        let sending = std::time::Duration::from_secs((self.largest_bytes / SLOW_BYTES_PER_SECOND) as u64);
+        self.waiting_since.map(|since| since + limits::PEER_BULK_STALL + sending)
     }
 
     /// When this link needs attention because of itself; `down`: the pair of nodes is.
@@ -228,7 +241,7 @@ impl Outgoing {
                 let renew = down.then(|| since + limits::PEER_REDIAL_WHILE_DOWN);
                 let other = match lane {
                     Lane::Raft => Some(self.last_sent + limits::PING_INTERVAL),
-                    Lane::Bulk => self.waiting_since.map(|since| since + limits::PEER_BULK_STALL),
+                    Lane::Bulk => self.stalled_at(),
                 };
                 earliest(renew, other)
             }
@@ -243,8 +256,7 @@ impl Outgoing {
             OutgoingState::Dialling { .. } => Hopeless::No,
             OutgoingState::Established { since, .. } => {
                 let silent = down && now.since(since) >= limits::PEER_REDIAL_WHILE_DOWN;
-                let stalled = lane == Lane::Bulk
-                    && self.waiting_since.is_some_and(|since| now.since(since) >= limits::PEER_BULK_STALL);
+                let stalled = lane == Lane::Bulk && self.stalled_at().is_some_and(|at| at <= now);
                 if silent || stalled { Hopeless::Silent } else { Hopeless::No }
             }
         }

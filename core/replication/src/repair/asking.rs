@@ -1,7 +1,7 @@
 //! Whom a replica asks for what it lost, and what the answers mean together.
 //!
 //! Owns rounds: every other member is asked once, then there is a pause that grows from round to round. Invariant: one
-//! question is open at a time, and only its answer is taken; a new entry begins with a new round and the shortest pause.
+//! question is open at a time, and only its answer or a large payload is taken; a new entry begins with a new round and the shortest pause.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use std::{
 
 use kauri_base::{
     ids::{GroupId, ReplicaId},
-    limits::{REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN, REPAIR_RESPONSE_TIMEOUT},
+    limits::{RAFT_MESSAGE_BYTES_MAX, REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN, REPAIR_RESPONSE_TIMEOUT},
     time::Monotonic,
 };
 
@@ -128,7 +128,11 @@ impl Asking {
     /// to the open question.
     pub fn answer(&mut self, answer: PeerResponse) -> Option<(FaultyEntry, Payload)> {
         let entry = self.entry?;
-        let open = self.open.take_if(|open| (open.to, open.number) == (answer.from, answer.number))?;
+        let Some(open) = self.open.take_if(|open| (open.to, open.number) == (answer.from, answer.number)) else {
+            // A large payload may always take longer than the timeout. The entry's checksum tells whether it is the right one.
+            let Reply::Payload(payload) = answer.reply else { return None };
+            return (payload.data.len() as u64 > RAFT_MESSAGE_BYTES_MAX).then_some((entry, payload));
+        };
         let heard = match answer.reply {
             Reply::Payload(payload) => {
                 // Should it not be what is missing, this member has not got it.

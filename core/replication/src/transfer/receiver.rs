@@ -256,10 +256,19 @@ impl Receiver {
 
     /// Takes an answer; nothing if it is not the answer to the open question.
     pub fn answer(&mut self, now: Monotonic, local: &Local, answer: PeerResponse) -> Option<Taken> {
-        let open = self.open.take_if(|open| {
-            (answer.group, answer.from, answer.to, answer.number) == (self.group, open.to, self.replica, open.number)
-        })?;
         let asked = self.ask(local);
+        // One large batch cannot be requested in parts, and may always take longer than the timeout. So it also counts as the
+        // response to a repetition of its request.
+        let is_large_and_next = match (&answer.reply, asked) {
+            (Reply::Batches { from, batches, .. }, Some(Ask::Batches { from: next, .. })) => {
+                *from == next && batches.iter().map(Bytes::len).sum::<usize>() > TRANSFER_RESPONSE_BYTES_MAX
+            }
+            _ => false,
+        };
+        let open = self.open.take_if(|open| {
+            (answer.group, answer.from, answer.to) == (self.group, open.to, self.replica)
+                && (answer.number == open.number || is_large_and_next)
+        })?;
         self.answer_bytes_max = (self.answer_bytes_max + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
         match (answer.reply, asked) {
             (Reply::Batches { from, end, batches }, Some(Ask::Batches { from: asked, bytes_max, .. }))

@@ -223,6 +223,22 @@ fn a_lost_answer_is_asked_for_again_and_a_late_one_is_not_taken() {
     assert_eq!(pair.deliver(&again, reply), None, "a duplicate");
 }
 
+#[test]
+fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
+    let mut pair = Pair::new(200, b"");
+    let slow = pair.ask().unwrap();
+    let Reply::Batches { from, end, .. } = pair.reply(slow.ask) else { panic!("{slow:?}") };
+    let reply = Reply::Batches { from, end, batches: vec![Bytes::from(vec![0; 50 << 20])] };
+    for _ in 0..3 {
+        pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
+        pair.ask().unwrap();
+    }
+    assert!(matches!(pair.deliver(&slow, reply.clone()), Some(Taken::Append { .. })));
+    pair.now = pair.now + 3 * TRANSFER_RESPONSE_TIMEOUT;
+    pair.ask().unwrap();
+    assert_eq!(pair.deliver(&slow, reply), None);
+}
+
 /// Otherwise several transfers on a slow path would fill it with answers that come too late, and none would get on.
 #[test]
 fn answers_that_come_late_are_asked_for_in_smaller_parts() {
