@@ -101,7 +101,9 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
         return Progress::Done(api_versions::unsupported(&request.context));
     }
     let progress = (table::row(request.context.api).handler)(broker, now, request);
-    broker.add_work(work::of_request(&request.context, request.body.elements()));
+    let work = work::of_request(&request.context, request.body.elements());
+    broker.add_work(work);
+    quotas::charge_request(broker, now, &request.context, work);
     progress
 }
 

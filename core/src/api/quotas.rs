@@ -1,7 +1,10 @@
 //! DescribeClientQuotas and AlterClientQuotas (KIP-546), and which requests wait for a quota.
 //!
 //! Invariant: no Produce or Fetch starts while its client is over that quota, on whichever connection. Requests that create or
-//! delete partitions are refused over the mutation quota, or wait in old versions. Other requests wait only behind one of these.
+//! delete partitions are refused over the mutation quota, or wait in old versions. The first request of a connection waits
+//! for the connection rate of its address, and every request for `request_percentage`, but at most [`DELAY_MAX`].
+
+use std::time::Duration;
 
 use kauri_protocol::{
     api::ApiKey,
@@ -27,20 +30,36 @@ use crate::{
 
 const USER: &str = "user";
 const CLIENT: &str = "client-id";
-/// Kafka has quotas for the connections of an address too. Tools ask for them.
 const ADDRESS: &str = "ip";
+/// As in Kafka. Heartbeats wait too, and so does the request that removes a quota which is too low.
+const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Until when a request must not start.
 pub(crate) fn throttled_until(broker: &Broker, now: Now, context: &RequestContext) -> Option<Monotonic> {
+    let debt = |key| broker.in_debt_until(now.monotonic, &context.client, key);
+    let of_address = if context.id.sequence == 0 { debt(QuotaKey::Connections) } else { None };
+    let of_time = debt(QuotaKey::RequestTime).map(|until| until.min(context.started + DELAY_MAX));
+    let of_any = of_address.max(of_time.filter(|until| *until > now.monotonic));
     let key = match context.api {
         ApiKey::Produce => QuotaKey::ProducerBytes,
         ApiKey::Fetch => QuotaKey::ConsumerBytes,
         ApiKey::CreateTopics | ApiKey::DeleteTopics | ApiKey::CreatePartitions if !knows_refusal(context) => {
             QuotaKey::Mutations
         }
-        _ => return None,
+        _ => return of_any,
     };
-    broker.in_debt_until(now.monotonic, &context.client, key)
+    of_any.max(debt(key))
+}
+
+/// Counts a request that has started, with its estimated work.
+pub(super) fn charge_request(broker: &mut Broker, now: Now, context: &RequestContext, work: Duration) {
+    if context.id.sequence == 0 {
+        broker.charge(now.monotonic, &context.client, QuotaKey::Connections, 1);
+    }
+    // A request that has waited for `DELAY_MAX` has paid with that. Otherwise the debt could grow without end.
+    if broker.in_debt_until(now.monotonic, &context.client, QuotaKey::RequestTime).is_none() {
+        broker.charge(now.monotonic, &context.client, QuotaKey::RequestTime, work.as_nanos() as usize);
+    }
 }
 
 /// Counts partitions that are about to be created or deleted, and sets the response's throttle time (KIP-599).
@@ -99,12 +118,20 @@ fn check(components: &[QuotaComponent]) -> Result<(), Invalid> {
         .ok_or((ErrorCode::InvalidRequest, "a filter names each of user, client-id and ip at most once"))
 }
 
+fn parts(entity: &Entity) -> [(&'static str, &Name); 3] {
+    [(USER, &entity.user), (CLIENT, &entity.client), (ADDRESS, &entity.address)]
+}
+
 fn matches(request: &DescribeClientQuotasRequest, entity: &Entity) -> bool {
-    [(USER, &entity.user), (CLIENT, &entity.client), (ADDRESS, &Name::Any)].into_iter().all(|(kind, name)| {
+    parts(entity).into_iter().all(|(kind, name)| {
         let Some(component) = request.components.iter().find(|component| component.entity_type == kind) else {
             return !request.strict || *name == Name::Any;
         };
         match (component.match_type, name) {
+            (0, _) if kind == ADDRESS => {
+                component.match_.as_deref().and_then(|text| text.parse().ok()).map(Name::of_address).as_ref()
+                    == Some(name)
+            }
             (0, Name::Exact(name)) => component.match_.as_deref() == Some(name),
             (1 | 2, Name::Default) | (2, Name::Exact(_)) => true,
             _ => false,
@@ -113,7 +140,7 @@ fn matches(request: &DescribeClientQuotasRequest, entity: &Entity) -> bool {
 }
 
 fn on_wire(entity: &Entity) -> Vec<QuotaEntity> {
-    let parts = [(USER, &entity.user), (CLIENT, &entity.client)].into_iter().filter(|(_, name)| **name != Name::Any);
+    let parts = parts(entity).into_iter().filter(|(_, name)| **name != Name::Any);
     let parts = parts.map(|(kind, name)| QuotaEntity {
         entity_type: Str::from_static(kind),
         entity_name: if let Name::Exact(name) = name { Some(Str::from(&**name)) } else { None },
@@ -139,6 +166,8 @@ pub(super) fn alter(
 }
 
 fn parse(entry: &QuotaAlteration) -> Result<Vec<Change>, Invalid> {
+    const KEYS: &str = "name each quota at most once: connection_creation_rate for an ip, and otherwise \
+                        producer_byte_rate, consumer_byte_rate, request_percentage or controller_mutation_rate";
     let invalid = |message| (ErrorCode::InvalidRequest, message);
     let name = |kind| match entry
         .entity
@@ -148,21 +177,24 @@ fn parse(entry: &QuotaAlteration) -> Result<Vec<Change>, Invalid> {
     {
         None => Ok(Name::Any),
         Some(None) => Ok(Name::Default),
+        Some(Some(name)) if kind == ADDRESS => {
+            name.parse().map(Name::of_address).map_err(|_| invalid("an ip is an address, not a host name"))
+        }
         Some(Some(name)) if name.len() <= SECURITY_NAME_BYTES_MAX => Ok(Name::Exact(name.into())),
         Some(Some(_)) => Err(invalid("a name has at most 1024 bytes")),
     };
-    let entity = Entity { user: name(USER)?, client: name(CLIENT)? };
-    if entry.entity.is_empty() || on_wire(&entity).len() != entry.entity.len() {
-        return Err(invalid(
-            "a quota is for a user, a client-id, or both; max_connections_per_address limits addresses",
-        ));
+    let entity = Entity { user: name(USER)?, client: name(CLIENT)?, address: name(ADDRESS)? };
+    let (is_address, parts) = (entity.address != Name::Any, entry.entity.len());
+    if parts == 0 || on_wire(&entity).len() != parts || is_address && parts > 1 {
+        return Err(invalid("a quota is for a user, a client-id, both, or an ip"));
     }
     let mut keys = Vec::new();
     let changes = entry.ops.iter().map(|operation| {
         let key = QuotaKey::ALL.into_iter().find(|key| operation.key == key.name() && !keys.contains(key));
-        let key = key.ok_or(invalid("name each of producer_byte_rate, consumer_byte_rate and controller_mutation_rate at most once; Kauri has no other quota"))?;
+        let key = key.filter(|key| (*key == QuotaKey::Connections) == is_address).ok_or(invalid(KEYS))?;
         keys.push(key);
-        let quota = (!operation.remove).then(|| Quota::new(operation.value).ok_or(invalid("a quota is a number above 0")));
+        let quota =
+            (!operation.remove).then(|| Quota::new(operation.value).ok_or(invalid("a quota is a number above 0")));
         Ok(Change::Quota { entity: entity.clone(), key, quota: quota.transpose()? })
     });
     changes.collect()

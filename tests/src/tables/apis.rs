@@ -74,7 +74,7 @@ const KAFKA: &[KafkaApi] = &[
     api(46, "ListPartitionReassignments", (0, 0), "The balancer's moves too."),
     api(47, "OffsetDelete", (0, 0), ""),
     api(48, "DescribeClientQuotas", (0, 1), ""),
-    api(49, "AlterClientQuotas", (0, 1), "Byte rates and the mutation rate, for users and client ids. No request_percentage, and no quotas of addresses."),
+    api(49, "AlterClientQuotas", (0, 1), "All [quotas](security.md#quotas) of Kafka."),
     api(50, "DescribeUserScramCredentials", (0, 0), ""),
     api(51, "AlterUserScramCredentials", (0, 0), "Over TLS only. One request may change both mechanisms of a user."),
     api(52, "Vote", (0, 2), "Kafka's nodes talk to each other by it."),

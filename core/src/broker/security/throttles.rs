@@ -16,6 +16,8 @@ use crate::{
 const BURST: Duration = Duration::from_secs(10);
 /// What one request may cost. It keeps the sums finite under absurd quotas.
 const COST_MAX: Duration = Duration::from_secs(86_400);
+/// One percent of a second.
+const PERCENT_NANOS: f64 = 1e7;
 /// Beyond them, the new client ids of a user share one bucket.
 const BUCKETS_MAX: usize = 100_000;
 
@@ -42,7 +44,8 @@ impl Broker {
         (rate == quota && full_at > now + BURST).then(|| full_at - BURST)
     }
 
-    /// Takes bytes or partitions from the client's bucket. Returns `throttle_time_ms` for the response (KIP-219).
+    /// Takes bytes, partitions, connections or nanoseconds from the client's bucket.
+    /// Returns `throttle_time_ms` for the response (KIP-219).
     pub(crate) fn charge(&mut self, now: Monotonic, client: &Client, key: QuotaKey, amount: usize) -> i32 {
         let Some((bucket, quota)) = self.bucket(client, key) else { return 0 };
         let Throttles { full_at, sweep_at } = &mut self.security.throttles;
@@ -50,7 +53,8 @@ impl Broker {
             *sweep_at = now + BURST;
             full_at.retain(|_, (at, _)| *at > now);
         }
-        let cost = Duration::from_secs_f64((amount as f64 / quota.per_second()).min(COST_MAX.as_secs_f64()));
+        let rate = quota.per_second() * if key == QuotaKey::RequestTime { PERCENT_NANOS } else { 1.0 };
+        let cost = Duration::from_secs_f64((amount as f64 / rate).min(COST_MAX.as_secs_f64()));
         let before = full_at.get(&bucket).filter(|(_, rate)| *rate == quota).map_or(now, |(at, _)| now.max(*at));
         let at = before + cost;
         full_at.insert(bucket, (at, quota));
@@ -58,9 +62,14 @@ impl Broker {
     }
 
     fn bucket(&self, client: &Client, key: QuotaKey) -> Option<(Bucket, Quota)> {
-        let (entity, quota) = self.image.security().quotas().find(key, client.user(), &client.id)?;
+        let quotas = self.image.security().quotas();
         let part = |name: &Name, own: &str| (*name != Name::Any).then(|| codec::hash(own.as_bytes()));
-        let bucket = (key, part(&entity.user, client.user()), part(&entity.client, &client.id));
+        let (quota, bucket) = if key == QuotaKey::Connections {
+            (quotas.of_address(client.address)?, (key, None, part(&Name::Default, &client.address.to_string())))
+        } else {
+            let (entity, quota) = quotas.find(key, client.user(), &client.id)?;
+            (quota, (key, part(&entity.user, client.user()), part(&entity.client, &client.id)))
+        };
         let full_at = &self.security.throttles.full_at;
         let has_room = full_at.len() < BUCKETS_MAX || full_at.contains_key(&bucket);
         Some((if has_room { bucket } else { (key, part(&Name::Default, client.user()), None) }, quota))

@@ -2,6 +2,7 @@
 //!
 //! Counts nothing: each node keeps its own token buckets.
 
+use core::net::IpAddr;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use kauri_base::codec::{CodecError, Decoder, Encode};
@@ -13,6 +14,10 @@ pub enum QuotaKey {
     ConsumerBytes = 2,
     /// Partitions that are created or deleted (KIP-599).
     Mutations = 3,
+    /// Percent of the node's thread (KIP-124).
+    RequestTime = 4,
+    /// New connections of an address (KIP-612).
+    Connections = 5,
 }
 
 /// A finite rate above zero.
@@ -24,6 +29,8 @@ pub struct Quota(u64);
 pub struct Entity {
     pub user: Name,
     pub client: Name,
+    /// Only for [`QuotaKey::Connections`], and without the other parts.
+    pub address: Name,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +46,8 @@ pub enum Name {
 pub struct Quotas(BTreeMap<Entity, BTreeMap<QuotaKey, Quota>>);
 
 impl QuotaKey {
-    pub const ALL: [Self; 3] = [Self::ProducerBytes, Self::ConsumerBytes, Self::Mutations];
+    pub const ALL: [Self; 5] =
+        [Self::ProducerBytes, Self::ConsumerBytes, Self::Mutations, Self::RequestTime, Self::Connections];
 
     /// Kafka's name.
     pub const fn name(self) -> &'static str {
@@ -47,6 +55,8 @@ impl QuotaKey {
             Self::ProducerBytes => "producer_byte_rate",
             Self::ConsumerBytes => "consumer_byte_rate",
             Self::Mutations => "controller_mutation_rate",
+            Self::RequestTime => "request_percentage",
+            Self::Connections => "connection_creation_rate",
         }
     }
 }
@@ -63,7 +73,7 @@ impl Quota {
 
 impl Entity {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        for part in [&self.user, &self.client] {
+        for part in [&self.user, &self.client, &self.address] {
             match part {
                 Name::Any => out.put_u8(0),
                 Name::Default => out.put_u8(1),
@@ -82,7 +92,14 @@ impl Entity {
             2 => Ok(Name::Exact(from.text()?.into())),
             _ => Err(CodecError::Value("the entity of a quota")),
         };
-        Ok(Self { user: part()?, client: part()? })
+        Ok(Self { user: part()?, client: part()?, address: part()? })
+    }
+}
+
+impl Name {
+    /// All spellings of an address have the same name.
+    pub fn of_address(address: IpAddr) -> Self {
+        Self::Exact(address.to_canonical().to_string().into())
     }
 }
 
@@ -113,8 +130,16 @@ impl Quotas {
         let [users, clients] = [user, client].map(|name| [Name::Exact(name.into()), Name::Default, Name::Any]);
         let mut entities = users.iter().flat_map(|user| clients.iter().map(move |client| (user, client)));
         entities.find_map(|(user, client)| {
-            let (entity, own) = self.0.get_key_value(&Entity { user: user.clone(), client: client.clone() })?;
+            let (entity, own) =
+                self.0.get_key_value(&Entity { user: user.clone(), client: client.clone(), address: Name::Any })?;
             Some((entity, *own.get(&key)?))
+        })
+    }
+
+    /// The rate at which an address may open connections.
+    pub fn of_address(&self, address: IpAddr) -> Option<Quota> {
+        [Name::of_address(address), Name::Default].into_iter().find_map(|address| {
+            self.0.get(&Entity { user: Name::Any, client: Name::Any, address })?.get(&QuotaKey::Connections).copied()
         })
     }
 
