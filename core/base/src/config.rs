@@ -203,7 +203,7 @@ impl NodeConfig {
     /// All of them, because thousands of clients may share the address of a proxy.
     pub const CONNECTIONS_PER_ADDRESS: NonZeroU32 =
         NonZeroU32::new(limits::CLIENTS_MAX as u32).expect("it is not zero");
-    /// Holds the largest batch and two full writes, see the relations in [`limits`].
+    /// Holds the largest snapshot and two full writes. A batch that is larger than a file extends it.
     pub const WAL_FILE_BYTES_MIN: u64 = 40 << 20;
     /// Kafka's lower bound is 1 MiB as well.
     pub const SEGMENT_BYTES_MIN: u64 = 1 << 20;

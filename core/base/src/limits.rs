@@ -7,8 +7,8 @@ use std::time::Duration;
 
 /// Largest request frame of a client that carries records (Produce).
 pub const PRODUCE_FRAME_BYTES_MAX: usize = 100 << 20;
-/// Largest request frame of any other API.
-pub const SMALL_FRAME_BYTES_MAX: usize = 1 << 20;
+/// Largest request frame of any other API. It holds the assignments of a large Streams application, or a fetch of 100,000 partitions.
+pub const SMALL_FRAME_BYTES_MAX: usize = 4 << 20;
 /// Memory for the arrays of one decoded request. A Produce has room for every partition of a cluster.
 pub const REQUEST_ARRAYS_BYTES_MAX: usize = 17 << 20;
 /// The longest string of a request times its array elements: handlers look a name up for each partition. The longest topic name

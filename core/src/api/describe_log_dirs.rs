@@ -1,6 +1,6 @@
 //! DescribeLogDirs: what the partitions of this node take on its disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::{
     messages::{
@@ -22,8 +22,13 @@ pub(super) fn start(
     if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
         return done(context, &DescribeLogDirsResponse { error_code, ..Default::default() });
     }
-    let asked: Option<BTreeMap<Str, Vec<i32>>> =
-        request.topics.map(|topics| topics.into_iter().map(|topic| (topic.topic, topic.partitions)).collect());
+    let asked = request.topics.map(|topics| {
+        let mut asked: BTreeMap<Str, BTreeSet<i32>> = BTreeMap::new();
+        for topic in topics {
+            asked.entry(topic.topic).or_default().extend(topic.partitions);
+        }
+        asked
+    });
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for (topic, index, bytes) in broker.stored_partitions() {
         let is_asked =

@@ -25,6 +25,8 @@ use crate::{
 
 /// The first version that names topics by id (KIP-516).
 const TOPIC_IDS_FROM: i16 = 13;
+/// Kafka uses the timeout only to wait for other replicas. Programs that never waited for those work there with any value.
+const UNSET_TIMEOUT_MS: i32 = 5_000;
 
 /// The response as far as it is known, and which places are still open.
 #[derive(Debug)]
@@ -108,7 +110,9 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         return pending.finish(context);
     }
     if !silent {
-        broker.set_deadline(context.id, context.deadline(request.timeout_ms));
+        let is_unset = request.acks == 1 || request.timeout_ms <= 0;
+        let timeout_ms = if is_unset { request.timeout_ms.max(UNSET_TIMEOUT_MS) } else { request.timeout_ms };
+        broker.set_deadline(context.id, context.deadline(timeout_ms));
     }
     wait(pending, resume)
 }

@@ -11,7 +11,11 @@ use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, wa
 use crate::{
     broker::{Broker, controller_client::ControllerError},
     ids::{NodeId, Waiter},
-    metadata::{MetadataCommand, MetadataOutcome, commands::AlterSecurity, security::Change},
+    metadata::{
+        MetadataCommand, MetadataOutcome,
+        commands::AlterSecurity,
+        security::{Change, QuotaKey},
+    },
     time::Now,
 };
 
@@ -136,7 +140,11 @@ fn audit(broker: &Broker, context: &RequestContext, change: &Change) {
         ),
         Change::Quota { entity, key, quota } => {
             let value = quota.map_or_else(|| "none".to_owned(), |quota| quota.per_second().to_string());
-            ("SetQuota", format!("User:{} Client:{}", entity.user, entity.client), format!("{}={value}", key.name()))
+            let whom = match key {
+                QuotaKey::Connections => format!("Ip:{}", entity.address),
+                _ => format!("User:{} Client:{}", entity.user, entity.client),
+            };
+            ("SetQuota", whom, format!("{}={value}", key.name()))
         }
     };
     broker.security.audit.record_change(context, operation, &resource, &rule);

@@ -65,6 +65,7 @@ const INTERVAL: ConfigKind = Long(1, i32::MAX as i64);
 #[rustfmt::skip]
 pub static TABLE: &[DynamicKey] = &[
     node("auto.create.topics.enable", Boolean, |node, value| node.auto_create_topics = parsed(value)),
+    stored("background.threads", POSITIVE),
     node("balance.mode", Choice(&["auto", "suggest", "off"]), |node, value| node.balance = parsed(value)),
     topics("compression.gzip.level", "compression.gzip.level"),
     topics("compression.lz4.level", "compression.lz4.level"),
@@ -111,6 +112,8 @@ pub static TABLE: &[DynamicKey] = &[
     topics("message.max.bytes", "max.message.bytes"),
     topics("min.insync.replicas", "min.insync.replicas"),
     node("num.partitions", Int(1, TOPIC_PARTITIONS_MAX), |node, value| node.default_partitions = parsed(value)),
+    stored("num.recovery.threads.per.data.dir", POSITIVE),
+    stored("num.replica.fetchers", POSITIVE),
     node("offsets.retention.minutes", POSITIVE, |node, value| node.offsets_retention = Duration::from_secs(60) * parsed(value)),
     node("producer.id.expiration.ms", POSITIVE, |node, value| node.producer_id_expiration = millis(value)),
     stored("replica.alter.log.dirs.io.max.bytes.per.second", RATE),

@@ -72,8 +72,8 @@ impl Committer {
             find_version,
             commit_version,
             fetch_version,
-            // The older versions ask to keep the offset for ever.
-            may_expire: commit_version > 4 && plan.agreed_time().may_leap(OFFSETS_RETENTION),
+            // Version 4 asks to keep the offset for ever.
+            may_expire: commit_version != 4 && plan.agreed_time().may_leap(OFFSETS_RETENTION),
             coordinator: None,
             coordinators: BTreeSet::new(),
             next: 0,
@@ -126,7 +126,7 @@ impl Committer {
                 let request = OffsetCommitRequest {
                     group_id: group,
                     generation_id_or_member_epoch: -1,
-                    retention_time_ms: i64::MAX,
+                    retention_time_ms: if self.commit_version == 4 { i64::MAX } else { -1 },
                     topics: vec![OffsetCommitRequestTopic { name, topic_id, partitions: vec![partition] }],
                     ..Default::default()
                 };

@@ -241,7 +241,7 @@ fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action:
         // A group that is as large as it may be still gets its assignments, which fit into one request.
         Action::Sync(sync) => (
             sync.assignments.iter().map(|(_, assignment)| assignment.len()).sum(),
-            GROUP_MEMBERS_BYTES_MAX + 2 * SMALL_FRAME_BYTES_MAX,
+            GROUP_MEMBERS_BYTES_MAX + SMALL_FRAME_BYTES_MAX,
         ),
         _ => return true,
     };
