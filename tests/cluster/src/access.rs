@@ -275,3 +275,28 @@ fn partitions_beyond_the_mutation_quota_are_refused_or_wait() {
     assert_eq!(create("second", 5), ErrorCode::None);
     assert!(world.now.since(start) >= Duration::from_secs(4));
 }
+
+#[test]
+fn quotas_of_request_time_and_of_connections_delay_requests() {
+    let mut world = World::secured(1, secure);
+    let seconds_for_20 = |world: &mut World, user: &str| {
+        let start = world.now;
+        for _ in 0..20 {
+            let connection = world.connect_as(NODE, user);
+            world.call(connection, &MetadataRequest::default(), 12);
+        }
+        world.now.since(start).as_secs()
+    };
+    // Strimzi removes every quota that a user does not have.
+    world.set_quota("slow", "request_percentage", None);
+    world.set_quota("slow", "request_percentage", Some(0.0001));
+    assert_eq!(seconds_for_20(&mut world, "slow"), 19, "each but the first waits for a second");
+    assert_eq!(seconds_for_20(&mut world, "other"), 0);
+
+    let connection = world.connect(NODE);
+    let mut request = quota_request("127.0.0.1", "connection_creation_rate", Some(1.0));
+    assert_eq!(world.call(connection, &request, 1).entries[0].error_code, ErrorCode::InvalidRequest);
+    request.entries[0].entity[0].entity_type = "ip".into();
+    assert_eq!(world.call(connection, &request, 1).entries[0].error_code, ErrorCode::None);
+    assert_eq!(seconds_for_20(&mut world, "other"), 9, "a burst of ten, and one that overdraws it");
+}

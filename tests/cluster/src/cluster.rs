@@ -7,6 +7,7 @@ mod batches;
 mod checkpoints;
 mod client;
 mod compaction;
+mod compatibility;
 mod copies;
 mod creations;
 mod crowd;

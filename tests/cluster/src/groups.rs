@@ -569,3 +569,58 @@ fn metrics_do_not_repeat_a_long_group_name_for_each_partition() {
     assert_eq!(samples("kauri_group_committed_offset").len(), 3);
     assert_eq!(samples("kauri_groups_left_out")[0].value, Value::Number(1.0));
 }
+
+#[test]
+fn a_commit_may_name_its_own_retention() {
+    let mut world = world_that_forgets_after_a_minute();
+    let node = coordinator(&mut world);
+    let connection = world.connect(node);
+    for seconds in [20, 100] {
+        let partitions = vec![OffsetCommitRequestPartition { committed_offset: 5, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions, ..Default::default() }];
+        let request =
+            OffsetCommitRequest { group_id: NAME, retention_time_ms: seconds * 1000, topics, ..Default::default() };
+        assert_eq!(world.call(connection, &request, 2).topics[0].partitions[0].error_code, ErrorCode::None);
+        world.run_for(Duration::from_secs(seconds.unsigned_abs() - 1));
+        assert_eq!(committed(&mut world, connection), 5);
+        world.run_for(Duration::from_secs(7));
+        assert_eq!(committed(&mut world, connection), -1);
+    }
+}
+
+#[test]
+fn offsets_are_committed_and_fetched_by_topic_id() {
+    let mut world = world_that_forgets_after_a_minute();
+    let node = coordinator(&mut world);
+    let connection = world.connect(node);
+    let ids = [world.metadata(node, &[TOPIC]).topics[0].topic_id, kauri_protocol::Uuid([9; 16])];
+    let partition = OffsetCommitRequestPartition { committed_offset: 5, ..Default::default() };
+    let topics = ids.map(|topic_id| OffsetCommitRequestTopic {
+        topic_id,
+        partitions: vec![partition.clone()],
+        ..Default::default()
+    });
+    let response = world.call(
+        connection,
+        &OffsetCommitRequest { group_id: NAME, topics: topics.into(), ..Default::default() },
+        10,
+    );
+    let expected = [(ids[0], ErrorCode::None), (ids[1], ErrorCode::UnknownTopicId)];
+    assert_eq!(
+        response.topics.iter().map(|it| (it.topic_id, it.partitions[0].error_code)).collect::<Vec<_>>(),
+        expected
+    );
+    assert_eq!(committed(&mut world, connection), 5);
+
+    let both =
+        ids.map(|topic_id| OffsetFetchRequestTopic { topic_id, partition_indexes: vec![0], ..Default::default() });
+    for (topics, count) in [(Some(both.to_vec()), 2), (None, 1)] {
+        let groups = vec![OffsetFetchRequestGroup { group_id: NAME, topics, ..Default::default() }];
+        let topics = &world.call(connection, &OffsetFetchRequest { groups, ..Default::default() }, 10).groups[0].topics;
+        assert_eq!(
+            topics.iter().map(|it| (it.topic_id, it.partitions[0].error_code)).collect::<Vec<_>>(),
+            expected[..count]
+        );
+        assert_eq!(topics[0].partitions[0].committed_offset, 5);
+    }
+}

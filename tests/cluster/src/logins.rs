@@ -452,3 +452,25 @@ fn a_guess_is_audited_once_whether_or_not_its_client_waits_for_the_refusal() {
     world.settle();
     assert_eq!(world.audited("login_failed"), 2.0);
 }
+
+#[test]
+fn after_handshake_version_0_the_messages_have_no_header() {
+    let mut world = World::secured(1, secure);
+    world.add_user("a", "b");
+    // Both are shorter than any request.
+    for (message, is_right) in [("\0a\0b", true), ("\0a\0c", false)] {
+        let connection = world.stranger(NODE);
+        let response = world.call(connection, &SaslHandshakeRequest { mechanism: "PLAIN".into() }, 0);
+        assert_eq!(response.error_code, ErrorCode::None);
+        world.send_frame(connection, message.into());
+        world.run_for(Duration::from_secs(1));
+        let client = world.clients.get_mut(&connection).unwrap();
+        let seen = (std::mem::take(&mut client.received), client.closed);
+        if is_right {
+            assert_eq!(seen, (vec![0; 4], false));
+            assert_eq!(world.call(connection, &MetadataRequest::default(), 12).brokers.len(), 1);
+        } else {
+            assert_eq!(seen, (Vec::new(), true));
+        }
+    }
+}

@@ -20,7 +20,7 @@ use kauri_protocol::{
 use super::{client::*, world::World};
 use kauri_core::{
     ids::{GroupId, NodeId},
-    limits::{CONFIG_TEXT_BYTES_MAX, CONFIG_VALUE_BYTES_MAX},
+    limits::CONFIG_TEXT_BYTES_MAX,
     shard::Shard,
 };
 
@@ -506,11 +506,12 @@ fn no_topic_keeps_an_internal_one_from_being_created() {
 
 #[test]
 fn texts_in_configurations_cannot_make_the_metadata_too_large_for_a_snapshot() {
+    const VALUE_BYTES: usize = 4096;
     const TEXTS: [&str; 2] = ["leader.replication.throttled.replicas", "message.format.version"];
     let mut world = World::formed(1);
     let node = world.create_topic(1);
     let connection = world.connect(node);
-    let value = Some(Str::from("x".repeat(CONFIG_VALUE_BYTES_MAX)));
+    let value = Some(Str::from("x".repeat(VALUE_BYTES)));
     let configs = TEXTS.map(|name| CreatableTopicConfig { name: Str::from(name), value: value.clone() });
     let mut created = 0;
     for round in 0..6 {
@@ -520,7 +521,7 @@ fn texts_in_configurations_cannot_make_the_metadata_too_large_for_a_snapshot() {
         let results = world.call(connection, &request, 7).topics;
         created += results.iter().filter(|topic| topic.error_code == ErrorCode::None).count();
     }
-    assert_eq!(created, CONFIG_TEXT_BYTES_MAX / (TEXTS.len() * CONFIG_VALUE_BYTES_MAX));
+    assert_eq!(created, CONFIG_TEXT_BYTES_MAX / (TEXTS.len() * VALUE_BYTES));
     assert_eq!(change(&mut world, node, &[(TEXTS[0], 0, Some("*"))]), ErrorCode::PolicyViolation);
     assert_eq!(change(&mut world, node, &[(LARGEST, 0, Some("10"))]), ErrorCode::None, "that is no text");
     let deletion =
