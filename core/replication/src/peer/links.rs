@@ -228,7 +228,7 @@ impl Outgoing {
     /// Only whole frames are acknowledged, so a large batch gets the time that it needs on a slow link.
     fn stalled_at(&self) -> Option<Monotonic> {
         const SLOW_BYTES_PER_SECOND: usize = 4 << 20;
-        let sending = std::time::Duration::from_secs((self.largest_bytes / SLOW_BYTES_PER_SECOND) as u64);
+        let sending = Duration::from_secs((self.largest_bytes / SLOW_BYTES_PER_SECOND) as u64);
         self.waiting_since.map(|since| since + limits::PEER_BULK_STALL + sending)
     }
 
