@@ -220,7 +220,7 @@ pub const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
 pub const RAFT_INFLIGHT_MESSAGES_MAX: usize = 32;
 /// Payload of one entry: the largest batch and what a command adds to it.
 pub const RAFT_ENTRY_BYTES_MAX: usize = BATCH_BYTES_MAX + (1 << 16);
-/// Bytes of entries a follower holds that are not applied yet; beyond it appends are dropped before they reach Raft.
+/// Bytes of entries a follower holds that are not applied yet; beyond it appends are dropped until apply has caught up.
 pub const GROUP_UNAPPLIED_BYTES_MAX: usize = 48 << 20;
 /// Reads of log entries from disk under way per group, and how many deliveries may wait for one of them.
 pub const RAFT_FETCHES_MAX: usize = 8;

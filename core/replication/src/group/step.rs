@@ -104,9 +104,12 @@ impl Group {
     }
 
     /// Whether an append would only make a log longer that is too far ahead of what is applied. An append that may
-    /// truncate or be rejected always passes: the leader must learn where the logs part.
+    /// truncate or be rejected always passes: the leader must learn where the logs part. So does any append while nothing
+    /// can be applied: a new leader commits a large entry only by the one behind it, and bounds what is uncommitted itself.
     fn is_full_for(&self, message: &Message) -> bool {
-        self.would_only_lengthen(message) && self.unapplied_bytes() >= limits::GROUP_UNAPPLIED_BYTES_MAX
+        self.applied.0 < self.node.raft.raft_log.committed
+            && self.would_only_lengthen(message)
+            && self.unapplied_bytes() >= limits::GROUP_UNAPPLIED_BYTES_MAX
     }
 
     /// Whether a message appends behind the end of this log and does nothing else. Such a message may be dropped: the

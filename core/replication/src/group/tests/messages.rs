@@ -223,13 +223,30 @@ fn small_entries_do_not_hold_on_to_the_frame_they_came_in() {
     assert!(within.contains(&large.data.as_ptr()), "shared");
 }
 
+#[test]
+fn a_large_uncommitted_entry_does_not_keep_out_the_one_that_commits_it() {
+    let mut cluster = follower();
+    let (term, next) = (cluster.group(2).term().0, cluster.group(2).last_index().next().0);
+    let mut large = append(&mut cluster, vec![(next, term)]);
+    large.entries[0].data = Bytes::from(vec![0; limits::GROUP_UNAPPLIED_BYTES_MAX]);
+    cluster.group(2).step(large).unwrap();
+    cluster.member(2).pump();
+    let small = append(&mut cluster, vec![(next + 1, term)]);
+    assert_eq!(cluster.group(2).step(small), Ok(()));
+}
+
 /// A follower that applies slowly takes no more than its bound, but still learns where its log has to be cut.
 #[test]
 fn a_follower_that_lags_with_apply_drops_appends() {
     let mut cluster = follower();
     cluster.member(2).holds_apply = true;
     let (term, next) = (cluster.group(2).term().0, cluster.group(2).last_index().next().0);
-    let block = Bytes::from(vec![0; limits::BATCH_BYTES_MAX / 2]);
+    let block = Bytes::from(vec![0; limits::GROUP_UNAPPLIED_BYTES_MAX / 3]);
+    let mut committed = append(&mut cluster, vec![(next, term)]);
+    committed.commit = next;
+    cluster.group(2).step(committed).unwrap();
+    cluster.member(2).pump();
+    let next = next + 1;
     let mut index = next;
     let refused = loop {
         let mut message = append(&mut cluster, vec![(index, term)]);
