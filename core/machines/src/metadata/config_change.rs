@@ -5,10 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    limits::CONFIG_VALUE_BYTES_MAX,
-};
+use kauri_base::codec::{CodecError, Decoder, Encode};
 
 use super::{
     refusal::Refusal,
@@ -40,7 +37,7 @@ impl ConfigChange {
             ConfigOperation::Delete => return Ok(None),
             // The command carries the text as it came, however short the resulting value is.
             ConfigOperation::Set(text) | ConfigOperation::Append(text) | ConfigOperation::Subtract(text)
-                if text.len() > CONFIG_VALUE_BYTES_MAX =>
+                if text.len() > kind.bytes_max() =>
             {
                 return Err(Refusal::InvalidConfigValue(shown(&self.name)));
             }

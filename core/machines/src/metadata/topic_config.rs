@@ -186,6 +186,11 @@ impl ConfigKind {
         }
     }
 
+    /// Commands carry a value as it was sent, so only lists and texts may be long.
+    pub(super) fn bytes_max(self) -> usize {
+        if matches!(self, List | Text) { CONFIG_VALUE_BYTES_MAX } else { 4096 }
+    }
+
     /// What a legal value looks like, for whoever gave another.
     pub fn expected(self) -> String {
         match self {
@@ -203,7 +208,7 @@ impl ConfigKind {
     /// A legal value as Kafka describes it, because tools compare the text; `None` if the value is not legal.
     pub(super) fn canonical(self, value: &str) -> Option<String> {
         let value = value.trim();
-        if value.len() > CONFIG_VALUE_BYTES_MAX {
+        if value.len() > self.bytes_max() {
             return None;
         }
         match self {
