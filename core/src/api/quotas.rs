@@ -189,7 +189,9 @@ fn parse(entry: &QuotaAlteration) -> Result<Vec<Change>, Invalid> {
         return Err(invalid("a quota is for a user, a client-id, both, or an ip"));
     }
     let mut keys = Vec::new();
-    let changes = entry.ops.iter().map(|operation| {
+    // As in Kafka, removing a quota that does not exist succeeds.
+    let is_known = |name: &str| QuotaKey::ALL.iter().any(|key| key.name() == name);
+    let changes = entry.ops.iter().filter(|operation| !operation.remove || is_known(&operation.key)).map(|operation| {
         let key = QuotaKey::ALL.into_iter().find(|key| operation.key == key.name() && !keys.contains(key));
         let key = key.filter(|key| (*key == QuotaKey::Connections) == is_address).ok_or(invalid(KEYS))?;
         keys.push(key);

@@ -289,6 +289,7 @@ fn quotas_of_request_time_and_of_connections_delay_requests() {
     };
     // Strimzi removes every quota that a user does not have.
     world.set_quota("slow", "request_percentage", None);
+    world.set_quota("slow", "no_such_quota", None);
     world.set_quota("slow", "request_percentage", Some(0.0001));
     assert_eq!(seconds_for_20(&mut world, "slow"), 19, "each but the first waits for a second");
     assert_eq!(seconds_for_20(&mut world, "other"), 0);
