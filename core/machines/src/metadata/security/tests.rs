@@ -122,7 +122,7 @@ fn quotas_apply_in_the_order_of_kafka() {
         (&Any, &app),
         (&Any, &Default),
     ];
-    let order = order.map(|(user, client)| Entity { user: user.clone(), client: client.clone(), address: Name::Any });
+    let order = order.map(|(user, client)| Entity { user: user.clone(), client: client.clone(), address: Any });
     let set = |entity: &Entity, quota| Change::Quota { entity: entity.clone(), key: QuotaKey::ProducerBytes, quota };
     let mut state = after(&SecurityState::default(), order.iter().map(|entity| set(entity, Quota::new(1.0))), 1);
     for entity in &order {
