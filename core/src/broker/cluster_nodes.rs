@@ -11,7 +11,10 @@ use slog::{info, warn};
 
 use super::{
     Broker,
-    controller_client::joining::{Addresses, MEMBERS, REPLACED, decode_replaced, encode_replaced},
+    controller_client::{
+        addresses::Addresses,
+        joining::{MEMBERS, REPLACED, decode_replaced, encode_replaced},
+    },
     replica_assignment::ReplicaAssignment,
 };
 use crate::{
@@ -36,8 +39,8 @@ impl Broker {
         if self.image.cluster().is_none() {
             return;
         }
-        let registered = self.image.nodes().filter_map(|node| Some((node.id, node.registration.as_ref()?)));
-        let addresses = registered.map(|(node, known)| (node, known.peer_address.clone())).collect();
+        let addresses =
+            self.joining.addresses.follow(&self.image, self.controller_client.is_registered(), &mut self.keeper);
         let before = (self.joining.members().to_vec(), self.joining.member_addresses());
         self.joining.set_members(self.image.version(), self.image.metadata_members(), addresses);
         self.place_metadata_members(now);
@@ -46,11 +49,27 @@ impl Broker {
             now,
             self.image.nodes().map(|node| (node.id, node.directory, node.replaced.iter().copied().collect())),
         );
-        if before.0 != self.joining.members() || before.1 != self.joining.member_addresses() {
+        if self.joining.addresses.take_news()
+            || before.0 != self.joining.members()
+            || before.1 != self.joining.member_addresses()
+        {
             let others: Vec<NodeId> = self.other_nodes().collect();
             for node in others {
                 self.tell_metadata_members(now, node);
             }
+        }
+    }
+
+    /// Uses the addresses that peers have confirmed meanwhile. Called periodically.
+    pub(super) fn follow_confirmed_addresses(&mut self, now: Now) {
+        if self.joining.addresses.trusts_metadata() {
+            return;
+        }
+        self.follow_nodes(now);
+        if let Some(nodes) = self.joining.addresses.due_warning(now.monotonic, &self.image) {
+            warn!(self.logger, "this data directory is new at this address, and does not use the stored addresses of some nodes: \
+                if it has moved, name a running node in `join` here, or this node in `join` there; \
+                if it is a copy, see `kauri cluster new-id --help`"; "nodes" => nodes);
         }
     }
 
@@ -72,6 +91,7 @@ impl Broker {
         if self.joining.on_members(from, bytes) {
             self.place_metadata_members(now);
         }
+        self.follow_confirmed_addresses(now);
     }
 
     /// The metadata group has this node with its directory, as of metadata of this version.

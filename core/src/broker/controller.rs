@@ -101,6 +101,7 @@ impl Broker {
             Action::Wake(request, event) => self.waits.notify(request, event),
             Action::Registered => {
                 self.peers.set_seeds(now, &[]);
+                self.follow_confirmed_addresses(now);
                 self.notices.push(Notice::Serving);
             }
             Action::Rejected(reason) => {

@@ -56,6 +56,7 @@ impl Broker {
         self.hand_over_for_maintenance();
         self.remove_leftovers_if_refilled();
         self.know_if_needed();
+        self.follow_confirmed_addresses(now);
         self.watch_nodes(now);
         self.measure_traffic(now);
         self.balance(now);

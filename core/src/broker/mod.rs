@@ -98,7 +98,8 @@ use self::{
     controller::Controller,
     controller_client::{
         ControllerClient,
-        joining::{Addresses, Joining},
+        addresses::{AddressBook, Addresses},
+        joining::Joining,
     },
     decompression_budget::DecompressionBudget,
     early_votes::EarlyVotes,
@@ -231,7 +232,7 @@ impl Broker {
     ///
     /// [`Exit::Damaged`] if the record of the cluster's formation cannot be read.
     pub(crate) fn new(now: Now, start: Start) -> Result<Self, Exit> {
-        let Start { config, logger, keeper, wal, recovered, replicas, destroyed, writer, checkpoints, ids } = start;
+        let Start { config, logger, mut keeper, wal, recovered, replicas, destroyed, writer, checkpoints, ids } = start;
         let identity = keeper.identity().expect("a start ends with its identity durable").clone();
         let address = config.peers.iter().find(|peer| peer.node == config.node).map_or("", |peer| &peer.address);
         let own = peer::Identity {
@@ -273,7 +274,7 @@ impl Broker {
         let mut broker = Self {
             fetch_sessions: FetchSessions::new(&mut stream("fetch sessions")),
             security: Security::new(&config, identity.boot, logger.clone()),
-            joining: Joining::new(logger.clone(), formation, addresses),
+            joining: Joining::new(logger.clone(), formation, AddressBook::new(&config, &mut keeper)),
             logger,
             ids,
             wal,

@@ -263,7 +263,9 @@ impl Broker {
     /// nobody can tell the metadata who went down: see [`super::lost_majority`].
     pub fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
         let listed = |node: &&Node| {
-            (node.is_live() || self.liveness.is_lately_down(node.id)) && !self.lost_majority.is_gone(node.id)
+            (node.is_live() || self.liveness.is_lately_down(node.id))
+                && !self.lost_majority.is_gone(node.id)
+                && self.joining.addresses.is_confirmed(node)
         };
         self.image.nodes().filter(listed).filter_map(|node| {
             let registration = node.registration.as_ref()?;

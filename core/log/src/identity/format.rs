@@ -5,11 +5,11 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use kauri_base::{
-    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, NodeId, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, ImageVersion, NodeId, Uuid},
     io::{Exit, FileName},
 };
 
-use super::{DirectoryState, Identity, Move, PreviousIncarnation};
+use super::{DirectoryState, Home, Identity, Move, PreviousIncarnation};
 use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
@@ -34,7 +34,8 @@ impl Identity {
     /// has a WAL, 2 has a cluster, 4 has previous files, 8 is needed; from 16 on a number: 1 suspect, 2 unexplained, 3
     /// acknowledgements lost, 4 needs an operator), cluster id (16 bytes), length of the formation (u32), formation, the
     /// unfinished move (u8: 0 none, 1 aside, 2 back) and its boot number (u64); directory id (16 bytes), key (u64) and boot
-    /// number (u64) of the previous incarnation, or zeros; zeros up to the next block.
+    /// number (u64) of the previous incarnation, or zeros; whether it has a home (u8), and if so its hash and image
+    /// version (u64 each); zeros up to the next block.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(2 * BLOCK_BYTES);
         out.put_slice(&MAGIC);
@@ -60,6 +61,13 @@ impl Identity {
             out.put_slice(&before.directory.0.0);
             out.put_u64_le(before.wal_key.0);
             out.put_u64_le(before.boot.0);
+        } else {
+            out.put_bytes(0, 32);
+        }
+        out.put_u8(self.home.is_some().into());
+        if let Some(home) = self.home {
+            out.put_u64_le(home.addresses);
+            out.put_u64_le(home.since.0);
         }
         out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
         let crc = crc(&out);
@@ -156,6 +164,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         _ => return Err(damaged(bytes.len(), "the recorded move is invalid")),
     };
     let before = take_before(&mut body);
+    let home = take_home(&mut body);
     if body.iter().any(|byte| *byte != 0) {
         return Err(damaged(bytes.len(), "the file does not end where it should"));
     }
@@ -181,6 +190,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         trust,
         is_needed: flags & IS_NEEDED != 0,
         before,
+        home,
     })
 }
 
@@ -190,6 +200,11 @@ fn take_before(body: &mut Bytes) -> Option<PreviousIncarnation> {
     let wal_key = WalKey(body.try_get_u64_le().ok()?);
     let boot = BootNumber(body.try_get_u64_le().ok()?);
     (boot.0 > 0).then_some(PreviousIncarnation { directory, wal_key, boot })
+}
+
+fn take_home(body: &mut Bytes) -> Option<Home> {
+    body.try_get_u8().ok().filter(|has_home| *has_home == 1)?;
+    Some(Home { addresses: body.try_get_u64_le().ok()?, since: ImageVersion(body.try_get_u64_le().ok()?) })
 }
 
 fn crc_holds(copy: &[u8]) -> bool {

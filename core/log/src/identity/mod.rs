@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, NodeId, OperationId, Uuid},
+    ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, ImageVersion, NodeId, OperationId, Uuid},
     io::{
         Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds,
         PreviousFiles,
@@ -55,6 +55,17 @@ pub struct Identity {
     pub is_needed: bool,
     /// The previous incarnation, while it can be restored.
     pub before: Option<PreviousIncarnation>,
+    /// `None` while the directory is new at its node's addresses.
+    pub home: Option<Home>,
+}
+
+/// Where a directory last ran as a part of its cluster. Anywhere else it may be a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Home {
+    /// A hash of the node's peer address and advertised address.
+    pub addresses: u64,
+    /// Older metadata may hold the addresses of another cluster.
+    pub since: ImageVersion,
 }
 
 /// Who a directory was, for a way back.
@@ -209,6 +220,11 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").before = None;
     }
 
+    /// See [`Identity::home`].
+    pub fn set_home(&mut self, home: Option<Home>) {
+        self.wanted.as_mut().expect("the start is counted first").home = home;
+    }
+
     /// See [`Identity::is_needed`].
     pub fn set_needed(&mut self, is_needed: bool) {
         self.wanted.as_mut().expect("the start is counted first").is_needed = is_needed;
@@ -251,6 +267,7 @@ impl IdentityKeeper {
             trust: DirectoryState::Sound,
             is_needed: false,
             before: None,
+            home: None,
         }
     }
 

@@ -200,6 +200,7 @@ fn the_format_is_what_it_was() {
         moving: None,
         trust: DirectoryState::Sound,
         is_needed: false,
+        home: None,
         before: None,
     };
     let mut older = golden(include_str!("identity-v2.hex"));

@@ -163,7 +163,8 @@ impl FormationRecord {
         }
     }
 
-    fn names(&self, node: NodeId, directory: DirectoryId) -> bool {
+    /// Whether the cluster was formed with this data directory.
+    pub fn names(&self, node: NodeId, directory: DirectoryId) -> bool {
         self.member(node).is_some_and(|member| member.directory == directory)
     }
 

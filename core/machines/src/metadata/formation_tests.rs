@@ -48,6 +48,7 @@ fn identity(node: i32, directory: u8) -> Identity {
         moving: None,
         trust: DirectoryState::Sound,
         is_needed: false,
+        home: None,
         before: None,
     }
 }

@@ -161,7 +161,7 @@ impl Detector {
         pair.boot = pair.boot.max(Some(boot));
     }
 
-    /// This peer runs from another data directory by now, whose boot numbers say nothing about those before.
+    /// This peer runs as another process by now, whose boot number says nothing about those before.
     pub fn handle_replacement(&mut self, now: Monotonic, node: NodeId, boot: BootNumber) {
         self.observe(now);
         let Some(pair) = self.pairs.get_mut(&node) else { return };
@@ -242,6 +242,11 @@ impl Detector {
     /// Whether both directions of the pair work, as far as we know.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.pairs.get(&node).is_some_and(|pair| pair.state == State::Up)
+    }
+
+    /// Whether there is a verdict that the pair does not work.
+    pub fn is_down(&self, node: NodeId) -> bool {
+        self.pairs.get(&node).is_some_and(|pair| matches!(pair.state, State::Down { .. }))
     }
 
     /// The boot number of the newest process heard of.

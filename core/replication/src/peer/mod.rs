@@ -131,6 +131,8 @@ pub enum NotSent {
 #[derive(Debug)]
 pub struct Peers {
     own: Identity,
+    /// See [`Hello::process`].
+    process: u64,
     durable: WriteNumber,
     level: FeatureLevel,
     detector: Detector,
@@ -183,6 +185,10 @@ struct Peer {
     refuses_since: Option<Monotonic>,
     /// The peer's directory, as its last hello said, and its highest durable position heard of since.
     seen: Option<Seen>,
+    /// The process of its last hello.
+    process: Option<u64>,
+    /// That process has echoed a ping, so it runs at the address that this node dials. A copy elsewhere never does.
+    hears_us: bool,
     /// The peer's directory by the metadata, and those that were replaced.
     registered: Option<DirectoryId>,
     replaced: BTreeSet<DirectoryId>,
@@ -203,6 +209,8 @@ impl Peer {
             clock: None,
             refuses_since: None,
             seen: None,
+            process: None,
+            hears_us: false,
             registered: None,
             replaced: BTreeSet::new(),
         }
@@ -215,10 +223,11 @@ impl Peer {
 
 impl Peers {
     /// `durable` is the end of this node's WAL as recovered; `jitter` a stream of this node of its own.
-    pub fn new(own: Identity, durable: WriteNumber, jitter: Stream) -> Self {
+    pub fn new(own: Identity, durable: WriteNumber, mut jitter: Stream) -> Self {
         Self {
             detector: Detector::new(own.boot),
             own,
+            process: jitter.next_u64(),
             durable,
             level: FeatureLevel::FIRST,
             peers: BTreeMap::new(),
@@ -555,6 +564,7 @@ impl Peers {
         peer.refuses_since = None;
         let hello = Hello {
             directory: self.own.directory,
+            process: self.process,
             link,
             configuration: self.own.configuration,
             address: self.own.address.clone(),

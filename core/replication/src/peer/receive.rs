@@ -2,6 +2,8 @@
 //!
 //! Invariant: nothing a link says is used before a valid hello was the first thing on it, and every later frame
 //! repeats who that was. The first frame that breaks a rule closes its link, with a reason.
+//! Messages count only from a process that receives what this node sends to its address. So a copy of a data directory
+//! that runs elsewhere changes nothing here.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use crate::peer::{
     frame::{Frame, FrameError, Header, Lane, Sections},
     guests::Standing,
     links::{Incoming, LinkIds, OpenLink},
-    section::{Hello, Section, Seen},
+    section::{ControlKind, Hello, Section, Seen},
 };
 
 /// How often what a majority's clocks say is written down.
@@ -50,6 +52,10 @@ pub enum Rejection {
     OtherDirectory { theirs: DirectoryId, known: DirectoryId },
     #[error("it comes from a node at {theirs} that wants to join with the id of the member at {known}")]
     IdInUse { theirs: String, known: String },
+    #[error(
+        "it comes from a second process with the data directory of a running node, at {0}: stop it if it runs on a copy"
+    )]
+    SecondProcess(String),
     #[error("a newer link of the same node and lane exists")]
     StaleLink,
     #[error("the first frame did not start with a hello")]
@@ -153,7 +159,8 @@ impl Peers {
             }
         };
         let made_room = self.heard(now, link, &header, length);
-        if header.level > self.level && self.own.cluster.is_some() && self.own.cluster == header.cluster {
+        let hears_us = self.peers[&from].hears_us;
+        if hears_us && header.level > self.level && self.own.cluster.is_some() && self.own.cluster == header.cluster {
             self.events.push(PeerEvent::Level(header.level));
         }
         if let Some(hello) = hello.filter(|_| header.lane == Lane::Raft) {
@@ -165,10 +172,11 @@ impl Peers {
                 Section::Raft(envelope, message) => {
                     // Only nodes that both know to which cluster they belong have groups in common.
                     let same = self.own.cluster.is_some() && self.own.cluster == header.cluster;
-                    if same && self.admits(&message) {
+                    if same && hears_us && self.admits(&message) {
                         self.events.push(PeerEvent::Raft { from, envelope, message });
                     }
                 }
+                Section::Control(kind, _) if !hears_us && kind != ControlKind::REPLACED => {}
                 Section::Control(kind, bytes) => self.events.push(PeerEvent::Control { from, kind, bytes }),
             }
         }
@@ -188,7 +196,10 @@ impl Peers {
         }
         if from != self.own.node {
             self.admit(now, from, hello)?;
-            if !self.detector.is_up(from) {
+            // While something runs at the known address, the sender may be a copy of it.
+            let peer = &self.peers[&from];
+            let has_left = self.detector.is_down(from) && !peer.outgoing[Lane::Raft.index()].is_established();
+            if has_left || peer.address == hello.address {
                 self.learn_address(now, from, hello);
             }
         }
@@ -241,19 +252,26 @@ impl Peers {
         }
         let known = peer.seen.map(|seen| seen.directory);
         let is_other = known.is_some_and(|known| known != theirs);
+        let is_new_process = is_other || peer.process != Some(hello.process);
+        let is_connected = is_up && peer.incoming[Lane::Raft.index()].is_some();
         match known {
             // Which of two directories a node has is the metadata's business. Until they say so, the one that runs has it.
             Some(known) if is_other && is_up && peer.registered != Some(theirs) => {
                 return Err(Rejection::OtherDirectory { theirs, known });
             }
             Some(_) if is_other => {}
+            Some(_) if is_new_process && is_connected => {
+                return Err(Rejection::SecondProcess(hello.address.escape_debug().to_string()));
+            }
+            // The known boot number may be that of a copy.
+            Some(_) if !peer.hears_us => {}
             Some(_) | None => self.check_boot(header)?,
         }
         let peer = self.peers.get_mut(&header.from).expect("the header was checked");
         // Links of an earlier process are no longer of use on either lane.
         for before in &mut peer.incoming {
             let Some(&Incoming::Open(open)) = before.and_then(|before| self.incoming.get(&before)) else { continue };
-            let same_process = open.boot == header.boot && !is_other;
+            let same_process = open.boot == header.boot && !is_new_process;
             if same_process && open.lane == header.lane && hello.link <= open.number {
                 return Err(Rejection::StaleLink);
             }
@@ -273,7 +291,9 @@ impl Peers {
         peer.ping_now = true;
         let open = OpenLink { node: header.from, lane: header.lane, boot: header.boot, number: hello.link, frame: 0 };
         self.incoming.insert(link, Incoming::Open(open));
-        if is_other {
+        peer.process = Some(hello.process);
+        if is_new_process && known.is_some() {
+            peer.hears_us = false;
             self.detector.handle_replacement(now, header.from, header.boot);
         } else {
             self.detector.handle_boot(now, header.from, header.boot);
@@ -290,7 +310,10 @@ impl Peers {
         let peer = self.peers.get_mut(&header.from).expect("the header was checked");
         peer.unacknowledged += length;
         let seen = peer.seen.as_mut().expect("the hello of the link said which directory");
-        seen.durable = seen.durable.max(header.durable);
+        peer.hears_us |= header.echo.is_some_and(|echo| echo.boot == self.own.boot);
+        if peer.hears_us {
+            seen.durable = seen.durable.max(header.durable);
+        }
         let mut made_room = false;
         for lane in Lane::ALL {
             let received = header.received[lane.index()];

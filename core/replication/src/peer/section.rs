@@ -38,6 +38,8 @@ pub enum Section {
 pub struct Hello {
     /// The sender's data directory.
     pub directory: DirectoryId,
+    /// Random for each start. It tells processes apart that run on copies of one data directory.
+    pub process: u64,
     /// The dialler's number of this link. Later links of the same process have higher numbers.
     pub link: LinkId,
     /// A hash of what the configuration says about the cluster's formation; opaque here.
@@ -199,10 +201,17 @@ fn rest(cursor: &mut Cursor) -> Bytes {
 
 const UUID_BYTES: usize = 16;
 
+impl ControlKind {
+    /// Tells a node that its data directory was replaced. The sender refuses that node's links, so this is the only message
+    /// that is delivered from a process that does not hear the receiver.
+    pub const REPLACED: Self = Self(4);
+}
+
 impl Hello {
     pub fn encode(&self, frame: &mut FrameBuilder) {
         let rack = self.rack.as_ref();
         let length = UUID_BYTES
+            + 8
             + 8
             + 8
             + (4 + self.address.len())
@@ -214,6 +223,7 @@ impl Hello {
         let out = frame.reserve(length);
         let before = out.len();
         out.put_slice(&self.directory.0.0);
+        out.put_u64(self.process);
         out.put_u64(self.link.0);
         out.put_u64(self.configuration);
         put_text(out, &self.address);
@@ -236,6 +246,7 @@ impl Hello {
         let cut = SectionError::Cut;
         Ok(Self {
             directory: DirectoryId(Uuid(cursor.array().ok_or(cut)?)),
+            process: cursor.u64().ok_or(cut)?,
             link: LinkId(cursor.u64().ok_or(cut)?),
             configuration: cursor.u64().ok_or(cut)?,
             address: text(cursor)?,

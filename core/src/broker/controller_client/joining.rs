@@ -3,12 +3,13 @@
 //! Carries out what [`Formation`] decides. Invariants: the formation is durable before another node hears of it, and the
 //! known members never go back to an older metadata version. Creates no replica.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use slog::{Logger, warn};
 
-use super::Admission;
+use super::{
+    Admission,
+    addresses::{AddressBook, Addresses},
+};
 use crate::{
     broker::peer_messages::FORMATION,
     codec::{CodecError, Decoder, Encode},
@@ -25,12 +26,9 @@ use crate::{
 
 /// Control messages of this module.
 pub(in crate::broker) const MEMBERS: ControlKind = ControlKind(3);
-pub(in crate::broker) const REPLACED: ControlKind = ControlKind(4);
+pub(in crate::broker) const REPLACED: ControlKind = ControlKind::REPLACED;
 
 const VERSION: u8 = 1;
-
-/// Where peers reach nodes, as `host:port`.
-pub(in crate::broker) type Addresses = BTreeMap<NodeId, String>;
 
 fn encode_members(version: ImageVersion, members: &[GroupMember], addresses: &Addresses) -> Bytes {
     let mut out = vec![VERSION];
@@ -78,17 +76,17 @@ pub(in crate::broker) struct Joining {
     is_saving: bool,
     members: Vec<GroupMember>,
     members_version: ImageVersion,
-    /// The registered ones, or else those of the configuration.
-    addresses: Addresses,
+    pub(in crate::broker) addresses: AddressBook,
 }
 
 impl Joining {
-    pub(in crate::broker) fn new(logger: Logger, formation: Formation, addresses: Addresses) -> Self {
+    pub(in crate::broker) fn new(logger: Logger, formation: Formation, addresses: AddressBook) -> Self {
         Self { logger, formation, is_saving: false, members: Vec::new(), members_version: ImageVersion(0), addresses }
     }
 
     pub(in crate::broker) fn on_hello(&mut self, from: NodeId, hello: &Hello) {
         self.formation.hello(from, hello.configuration, hello.empty);
+        self.addresses.confirm(from, &hello.address, Some(&hello.advertised));
     }
 
     pub(in crate::broker) fn on_peer_up(&mut self, node: NodeId) {
@@ -125,6 +123,10 @@ impl Joining {
             match step {
                 Step::MakeDurable(record) => {
                     keeper.set_cluster(record.cluster, record.encode());
+                    // The cluster begins with this directory, so its metadata has no addresses from elsewhere.
+                    if keeper.identity().is_some_and(|own| record.names(own.node, own.directory)) {
+                        self.addresses.settle(keeper);
+                    }
                     self.is_saving = true;
                 }
                 Step::Send { to, bytes } => {
@@ -169,10 +171,7 @@ impl Joining {
 
     /// Of the members whose address is known. The others dial this node and tell theirs.
     pub(in crate::broker) fn member_addresses(&self) -> Addresses {
-        self.members
-            .iter()
-            .filter_map(|member| Some((member.node, self.addresses.get(&member.node)?.clone())))
-            .collect()
+        self.members.iter().filter_map(|member| Some((member.node, self.addresses.get(member.node)?.clone()))).collect()
     }
 
     /// The newest known members of the metadata group.
@@ -190,20 +189,24 @@ impl Joining {
         let is_current = version >= self.members_version;
         if is_current {
             (self.members_version, self.members) = (version, members);
-            self.addresses.extend(addresses);
+            self.addresses.update(addresses);
         }
         is_current
     }
 
     /// The [`MEMBERS`] message for other nodes.
     pub(in crate::broker) fn members_message(&self) -> Option<Bytes> {
-        (!self.members.is_empty()).then(|| encode_members(self.members_version, &self.members, &self.addresses))
+        (!self.members.is_empty())
+            .then(|| encode_members(self.members_version, &self.members, &self.addresses.for_peers()))
     }
 
     /// Returns whether the message had newer members.
     pub(in crate::broker) fn on_members(&mut self, from: NodeId, bytes: &[u8]) -> bool {
         match decode_members(bytes) {
             Ok((version, members, addresses)) => {
+                for (node, address) in &addresses {
+                    self.addresses.confirm(*node, address, None);
+                }
                 version > self.members_version && self.set_members(version, members, addresses)
             }
             Err(error) => {

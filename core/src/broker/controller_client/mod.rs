@@ -8,6 +8,7 @@
 //! not exist may drop its records. If the controller cannot be reached, the node serves the metadata from its disk after a
 //! timeout: the partitions that it leads need no controller. With security on it does not.
 
+pub(super) mod addresses;
 pub(super) mod calls;
 pub(super) mod joining;
 mod producer_ids;

@@ -35,6 +35,7 @@ fn hello() -> Hello {
     Hello {
         address: "p:1".to_owned(),
         directory: DirectoryId(Uuid([0xd1; 16])),
+        process: 0xabcd,
         link: LinkId(1 << 63 | 1),
         configuration: 0xfeed,
         advertised: Endpoint { host: "broker-1".to_owned(), port: 9092 },
@@ -120,12 +121,12 @@ fn the_bytes_of_version_1_are_these() {
     raft(&mut frame, append(&[Bytes::from_static(b"abc")]));
     section::encode_control(ControlKind(0x0102), [Bytes::from_static(b"xyz")], &mut frame);
     let golden = concat!(
-        "00000135",                                                 // length of what follows
+        "0000013d",                                                 // length of what follows
         "4b415552",                                                 // magic
         "0001",                                                     // version
         "00",                                                       // lane
         "03",                                                       // flags
-        "6af42116",                                                 // checksum
+        "3b2b1d71",                                                 // checksum
         "c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1",                         // cluster
         "00000001",                                                 // from
         "00000002",                                                 // to
@@ -142,8 +143,9 @@ fn the_bytes_of_version_1_are_these() {
         "0000000000000005",                                         // received, bulk lane: link
         "0000000000000014",                                         // frame
         "01",                                                       // hello
-        "00000056",                                                 // its length
+        "0000005e",                                                 // its length
         "d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1",                         // directory
+        "000000000000abcd",                                         // process
         "8000000000000001",                                         // link
         "000000000000feed",                                         // configuration
         "00000003",                                                 // length of the peer address
@@ -356,6 +358,7 @@ fn any_section() -> impl Strategy<Value = Section> {
         .prop_map(|((directory, link, configuration, host, port), (rack, empty, seen))| Hello {
             address: format!("{host}:1"),
             directory: DirectoryId(Uuid(directory)),
+            process: !link,
             link: LinkId(link),
             configuration,
             advertised: Endpoint { host, port },

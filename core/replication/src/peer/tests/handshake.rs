@@ -85,7 +85,7 @@ fn header(number: u64) -> Header {
         wall: Wall(0),
         durable: WriteNumber(3),
         ping: Ping(number),
-        echo: None,
+        echo: Some(Echo { boot: BootNumber(1), ping: Ping(0), hold: Duration::ZERO }),
         received: [Received::default(); 2],
     }
 }
@@ -95,6 +95,7 @@ fn hello(link: u64) -> Hello {
     Hello {
         address: "p:1".to_owned(),
         directory: identity.directory,
+        process: 1,
         link: LinkId(link),
         configuration: identity.configuration,
         advertised: identity.advertised,
@@ -184,6 +185,20 @@ fn late_bytes_of_an_earlier_process_or_link_are_not_used() {
     door.frame(second, with_raft(FrameBuilder::new()), &header(2));
     assert_eq!(door.raft_messages(), 1);
     assert_eq!(door.peers.boot_of(B), Some(boot));
+}
+
+#[test]
+fn a_process_that_does_not_hear_this_node_leaves_no_trace() {
+    let mut door = Door::new();
+    let mut frame = with_raft(greeting(&Hello { process: 2, ..hello(9) }));
+    section::encode_control(ControlKind(3), [Bytes::from_static(b"members")], &mut frame);
+    door.frame(LINK, frame, &Header { echo: None, boot: BootNumber(9), durable: WriteNumber(900), ..header(1) });
+    assert!(matches!(door.events[..], [PeerEvent::Hello { .. }]), "{:?}", door.events);
+
+    door.input(Input::LinkAccepted { link: LinkId(2) });
+    door.frame(LinkId(2), with_raft(greeting(&hello(1))), &header(1));
+    assert_eq!((door.raft_messages(), door.peers.boot_of(B)), (1, Some(BootNumber(5))));
+    assert_eq!(door.peers.position_of(B).unwrap().durable, WriteNumber(3));
 }
 
 #[test]
