@@ -5,6 +5,8 @@
 //! voter: a hard state, and the record of a switch. The new state stands at an index of its own, in a new term: nobody's log
 //! has an entry there, so whoever follows from now on gets the state, and with it the new membership.
 //!
+//! The copies that stay behind still have the old membership. If they could elect a leader among themselves, they become learners.
+//!
 //! Invariants: a group is as it was, or rebuilt; no crash shows anything between. Everything that the new state contains is
 //! on the disk before the record of it. Does not decide which replica, nor where its log ends.
 
@@ -15,7 +17,7 @@ use bytes::Bytes;
 use super::{ApplyFailure, Machine, Replica, Start, checkpoint::encode_image};
 use crate::{
     command::{CommandHeader, Entry, HeaderError},
-    ids::{GroupId, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
+    ids::{GroupId, ImageVersion, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
     io::{DiskError, DiskOperation, DiskOutput, Effects, Exit},
     limits::SEGMENT_WRITE_BYTES_MAX,
     log::{
@@ -23,6 +25,7 @@ use crate::{
         read::{DamagedEntry, EntryRead},
         record::{EntryKind, EntryLocation, WalRecord},
     },
+    metadata::Restore,
     replication::group::Membership,
     time::Now,
 };
@@ -43,6 +46,8 @@ pub(crate) struct RecoveryOrder {
     pub(crate) fills: BTreeMap<LogIndex, (usize, EntryLocation)>,
     /// Replicas that were members once and never speak again.
     pub(crate) removed: BTreeSet<ReplicaId>,
+    /// Only for the metadata group.
+    pub(crate) restore: Option<Restore>,
 }
 
 /// What a replica was rebuilt with.
@@ -92,10 +97,20 @@ pub(crate) enum RecoveryStep {
 pub(crate) struct QuorumLossRecovery {
     start: Start,
     orders: VecDeque<RecoveryOrder>,
+    demoted: VecDeque<(GroupId, NewState)>,
     stage: Stage,
     done: BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>,
     /// `None`: nothing was appended.
     last_write: Option<WriteNumber>,
+}
+
+/// The Raft state that a replica continues with.
+struct NewState {
+    /// The index and the term of its state machine.
+    position: (LogIndex, Term),
+    term: Term,
+    membership: Membership,
+    removed: BTreeSet<ReplicaId>,
 }
 
 enum Stage {
@@ -118,7 +133,25 @@ impl QuorumLossRecovery {
                 last_write = Some(start.wal.append([WalRecord::Quarantine { group, replica, index, build }]));
             }
         }
-        Self { start, orders: orders.into_iter().collect(), stage: Stage::Next, done: BTreeMap::new(), last_write }
+        Self {
+            start,
+            orders: orders.into_iter().collect(),
+            demoted: VecDeque::new(),
+            stage: Stage::Next,
+            done: BTreeMap::new(),
+            last_write,
+        }
+    }
+
+    /// Makes this directory's replica of a group a learner of `voter`. It keeps its state and its log.
+    pub(crate) fn demote(&mut self, group: GroupId, voter: ReplicaId) {
+        let Some(replica) = self.start.replicas.get_mut(&group) else { return };
+        let (applied, assignment) = (replica.group.applied(), replica.group.membership().assignment);
+        let membership = Membership { assignment, ..Membership::new([voter], [replica.group.replica()]) };
+        let position = (applied, replica.group.log().log_term(applied));
+        // The switch forgets the vote, which is safe only in a new term.
+        let (term, removed) = (Term(replica.group.term().0 + 1), replica.group.removed().clone());
+        self.demoted.push_back((group, NewState { position, term, membership, removed }));
     }
 
     /// # Errors
@@ -185,6 +218,13 @@ impl QuorumLossRecovery {
                     true
                 }
                 Stage::Over => {
+                    while let Some((group, state)) = self.demoted.pop_front() {
+                        if self.flush(now, group, 0, effects)? {
+                            self.demoted.push_front((group, state));
+                            return Ok(RecoveryStep::Waiting);
+                        }
+                        self.switch(group, state);
+                    }
                     let Start { wal, ids, .. } = &mut self.start;
                     wal.poll(now, effects, ids, &mut Vec::new());
                     // The write behind it proves the last one, so that no later damage is taken for a torn end.
@@ -222,6 +262,19 @@ impl QuorumLossRecovery {
         }
     }
 
+    /// Writes a partition's applied batches if more than `unsynced_max` bytes of them wait. Whether it has to wait for the disk.
+    fn flush(&mut self, now: Now, group: GroupId, unsynced_max: u64, effects: &mut Effects) -> Result<bool, Exit> {
+        let Start { replicas, ids, writer, .. } = &mut self.start;
+        let log = replicas.get_mut(&group).and_then(Replica::partition_mut).map(|partition| &mut partition.log);
+        let Some(log) = log.filter(|log| log.unsynced_bytes() > unsynced_max) else { return Ok(false) };
+        writer.write(now.monotonic, log, SEGMENT_WRITE_BYTES_MAX, effects, ids);
+        log.release(0);
+        if log.disk_full() {
+            return Err(full(format!("a segment of group {group}")));
+        }
+        Ok(log.is_writing() || log.unsynced_bytes() > 0)
+    }
+
     /// Applies what needs no read, and begins the next read, or ends. Whether it has to wait for the disk.
     fn advance(
         &mut self,
@@ -230,22 +283,10 @@ impl QuorumLossRecovery {
         mut applied: LogIndex,
         effects: &mut Effects,
     ) -> Result<bool, Exit> {
-        let Start { replicas, ids, writer, .. } = &mut self.start;
-        let replica = replicas.get_mut(&order.group).expect("it was looked up when its turn began");
         let is_end = applied == order.end.0;
-        if let Machine::Partition(partition) = &mut replica.machine {
-            let log = &mut partition.log;
-            if log.unsynced_bytes() > if is_end { 0 } else { UNSYNCED_MAX } {
-                writer.write(now.monotonic, log, SEGMENT_WRITE_BYTES_MAX, effects, ids);
-                log.release(0);
-                if log.disk_full() {
-                    return Err(full(format!("a segment of group {}", order.group)));
-                }
-                if log.is_writing() || log.unsynced_bytes() > 0 {
-                    self.stage = Stage::Applying { order, applied };
-                    return Ok(true);
-                }
-            }
+        if self.flush(now, order.group, if is_end { 0 } else { UNSYNCED_MAX }, effects)? {
+            self.stage = Stage::Applying { order, applied };
+            return Ok(true);
         }
         if is_end {
             let outcome = self.append(&order);
@@ -253,7 +294,8 @@ impl QuorumLossRecovery {
             self.stage = Stage::Next;
             return Ok(false);
         }
-        let log = replica.group.log();
+        let Start { replicas, ids, .. } = &mut self.start;
+        let log = replicas[&order.group].group.log();
         applied = applied.next();
         let term = log.log_term(applied);
         let elsewhere = order.fills.get(&applied).map(|(_, location)| *location);
@@ -280,6 +322,9 @@ impl QuorumLossRecovery {
         let next_offset = match &mut replica.machine {
             Machine::Metadata(state) => {
                 state.skip_ids();
+                if let Some(restore) = &order.restore {
+                    state.continue_after(restore, ImageVersion(order.end.0.next().0));
+                }
                 None
             }
             Machine::Coordinator(state) => {
@@ -294,42 +339,49 @@ impl QuorumLossRecovery {
                 Some(applied)
             }
         };
+        let end = order.end.0;
+        let assignment = replica.group.membership().assignment;
+        let membership = Membership { assignment, ..Membership::new([order.replica], []) };
+        let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
+        let (term, removed) = (order.term, order.removed.clone());
+        self.switch(order.group, NewState { position: (end.next(), term), term, membership, removed });
+        Ok(Rebuilt { end, next_offset })
+    }
+
+    /// Appends the records that replace a replica's Raft state. Its applied batches must be on the disk.
+    fn switch(&mut self, group: GroupId, state: NewState) {
+        let NewState { position: (index, truncated_term), term, membership, removed } = state;
+        let replica = self.start.replicas.get_mut(&group).expect("the caller looked it up");
         let log = replica.partition_mut().map(|partition| {
             let mut slices = Vec::new();
             partition.log.image().applied_to_end().encode(&mut slices);
             slices
         });
-        let end = order.end.0;
-        let assignment = replica.group.membership().assignment;
-        let membership = Membership { assignment, ..Membership::new([order.replica], []) };
-        let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
         let section = GroupSection {
             level: replica.machine.level(),
-            group: order.group,
-            replica: order.replica,
+            group,
+            replica: replica.group.replica(),
             // Everything up to the record that holds this section is reflected: whoever reads it knows its place.
             write: WriteNumber(0),
             creation: replica.creation.encode().into(),
-            term: order.term,
+            term,
             vote: ReplicaId(0),
-            commit: end.next(),
-            applied: end.next(),
-            truncated: end.next(),
-            truncated_term: order.term,
+            commit: index,
+            applied: index,
+            truncated: index,
+            truncated_term,
             membership: membership.encode().into(),
             introduced: BTreeSet::new(),
-            removed: order.removed.clone(),
+            removed,
             image: MachineImage::Inline(encode_image(&replica.machine)),
             log,
             entries: Vec::new(),
             quarantine: None,
         };
         let state = section.encode().slices.concat().into();
-        let (group, replica) = (order.group, order.replica);
-        let hard_state =
-            WalRecord::HardState { group, replica, term: order.term, vote: ReplicaId(0), commit: end.next() };
+        let replica = section.replica;
+        let hard_state = WalRecord::HardState { group, replica, term, vote: ReplicaId(0), commit: index };
         self.last_write = Some(self.start.wal.append([hard_state, WalRecord::Switch { group, replica, state }]));
-        Ok(Rebuilt { end, next_offset })
     }
 }
 

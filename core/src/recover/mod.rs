@@ -2,11 +2,12 @@
 //!
 //! Works on the data directories of nodes that do not run. [`Directory::read`] reads one without changing it, [`Plan`] is
 //! what all of them together mean, and [`carry_out`] makes the best copy of each lost group go on alone, in its own
-//! directory. Nothing else of a directory changes but for what any start of its node changes.
+//! directory. After a restore from snapshots it does so for every group.
 //!
 //! Invariant: nothing is given up that Raft could still make good; who calls says so explicitly. Does not own files: it is
 //! given a function that carries out disk operations.
 
+mod cluster_id;
 mod metadata;
 pub mod plan;
 mod salvage;
@@ -19,8 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slog::Logger;
 
-use self::plan::{Alone, Copy, GroupPlan, Verdict, decide};
+use self::plan::{Alone, Copy, GroupPlan, Verdict, decide, decide_restored};
 pub use self::{
+    cluster_id::{IdNotSet, set_cluster_id},
     metadata::PartitionName,
     salvage::Cut,
     take_back::{NoWayBack, take_back},
@@ -37,7 +39,7 @@ use crate::{
         record::EntryKind,
         wal::WalConfig,
     },
-    metadata::MetadataImage,
+    metadata::{MetadataImage, Restore},
     replication::group::named_by_change,
     startup::{Startup, Survey, SurveyedGroup},
     time::{Monotonic, Now, Wall},
@@ -74,6 +76,7 @@ pub struct Plan {
     /// Replicas that this build holds before an entry which it could not apply. They try again when the plan was carried
     /// out, and are held again if that fails.
     pub held: Vec<Held>,
+    restore: Option<Restore>,
     /// Of partitions that would go on alone.
     offsets: BTreeMap<GroupId, Offsets>,
     names: BTreeMap<GroupId, PartitionName>,
@@ -167,11 +170,30 @@ impl Plan {
     ///
     /// [`Unfit`] if these directories must not be looked at together.
     pub fn new(given: &[Directory]) -> Result<Self, Unfit> {
+        let plan = Self::decide(given, false)?;
+        if plan.groups.iter().any(|group| group.is_rolled_back) { Self::restored(given) } else { Ok(plan) }
+    }
+
+    /// Decides for directories from snapshots. [`Plan::new`] does so too if their contents prove that.
+    ///
+    /// # Errors
+    ///
+    /// As [`Plan::new`].
+    pub fn restored(given: &[Directory]) -> Result<Self, Unfit> {
+        Self::decide(given, true)
+    }
+
+    /// Whether every group continues from its newest copy.
+    pub fn is_restore(&self) -> bool {
+        self.restore.is_some()
+    }
+
+    fn decide(given: &[Directory], is_restore: bool) -> Result<Self, Unfit> {
         check(given)?;
         // What a damaged log has forgotten it may have promised: its replicas go on only where nobody else counts on them.
         let mut lenders = BTreeSet::new();
         let Decided { image, mut places, groups, ids } = loop {
-            let decided = Decided::new(given, &lenders);
+            let decided = Decided::new(given, &lenders, is_restore);
             let known = lenders.len();
             let is_cut = |number: &usize| given[*number].cut.is_some() && !decided.go_on_in(given, *number);
             lenders.extend((0..given.len()).filter(is_cut));
@@ -195,9 +217,21 @@ impl Plan {
             cut: directory.cut.clone(),
         });
         let held = held(given, &groups);
-        let mut plan =
-            Self { directories: directories.collect(), groups, absent, held, offsets: BTreeMap::new(), names, places };
+        let mut plan = Self {
+            directories: directories.collect(),
+            groups,
+            absent,
+            held,
+            restore: None,
+            offsets: BTreeMap::new(),
+            names,
+            places,
+        };
         plan.offsets = plan.alone().filter_map(|(id, alone)| Some((id, offsets(given, id, alone)?))).collect();
+        plan.restore = is_restore.then(|| Restore {
+            excluded: plan.alone().map(|(id, alone)| (id, alone.removed.clone())).collect(),
+            last_group: ids.last().copied().unwrap_or_default(),
+        });
         Ok(plan)
     }
 
@@ -241,7 +275,7 @@ struct Decided {
 
 impl Decided {
     /// Directories that are `lenders` have payloads for others, and nothing else.
-    fn new(given: &[Directory], lenders: &BTreeSet<usize>) -> Self {
+    fn new(given: &[Directory], lenders: &BTreeSet<usize>, is_restore: bool) -> Self {
         let mut image = metadata::committed_image(given);
         let ids: BTreeSet<GroupId> = given.iter().flat_map(Directory::groups).map(|(group, _)| *group).collect();
         let mut places = BTreeMap::new();
@@ -253,12 +287,17 @@ impl Decided {
             }
             let here = given.iter().enumerate().filter_map(|(number, directory)| {
                 let group = directory.content.as_ref().ok()?.get(&id)?;
+                // Another history of the metadata may have given this id to another topic.
+                let topic = image.topic_of_group(id).map(|(topic, index)| (topic.id, index));
+                if topic.is_some() && topic != group.creation.topic {
+                    return None;
+                }
                 places.insert((id, group.start.replica), directory.identity.node);
                 let belongs = !is_replaced(directory, &image) && !lenders.contains(&number);
                 Some(Copy { is_cut: directory.cut.is_some(), ..copy(number, belongs, group) })
             });
             let copies: Vec<Copy<'_>> = here.collect();
-            let group = decide(id, &copies);
+            let group = if is_restore { decide_restored(id, &copies) } else { decide(id, &copies) };
             if let (GroupId::METADATA, Verdict::Alone(alone)) = (id, &group.verdict) {
                 image = metadata::image_at(given, alone.directory, alone.end.0);
             }
@@ -390,7 +429,15 @@ pub fn carry_out(
     logger: &Logger,
 ) -> Result<BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>, (usize, Exit)> {
     let mut done = BTreeMap::new();
-    for (number, directory) in directories.iter().enumerate() {
+    let start = |number: usize, disks: &mut Disks<'_>| {
+        let config = node_config(&directories[number].identity, number, disks);
+        let mut driver = Driver { now: Now { monotonic: Monotonic(0), wall }, pending: Vec::new() };
+        driver.drive(Startup::new(config, logger.clone()), number, disks).map(|start| (driver, start))
+    };
+    // The metadata comes first, so that no restored partition is without its new target after a crash.
+    let mut ordered: Vec<_> = directories.iter().enumerate().collect();
+    ordered.rotate_left(plan.alone().next().map_or(0, |(_, alone)| alone.directory));
+    for (number, directory) in ordered {
         let here = plan.alone().filter(|(_, alone)| alone.directory == number);
         let orders: Vec<RecoveryOrder> = here
             .map(|(group, alone)| RecoveryOrder {
@@ -400,6 +447,7 @@ pub fn carry_out(
                 term: alone.term,
                 fills: alone.fills.clone(),
                 removed: alone.removed.clone(),
+                restore: plan.restore.as_ref().filter(|_| group == GroupId::METADATA).cloned(),
             })
             .collect();
         let retried: Vec<GroupId> =
@@ -411,10 +459,22 @@ pub fn carry_out(
         if let Some(cut) = &directory.cut {
             cut.carry_out(number, disks).map_err(failed)?;
         }
-        let config = node_config(&directory.identity, number, disks);
-        let mut driver = Driver { now: Now { monotonic: Monotonic(0), wall }, pending: Vec::new() };
-        let start = driver.drive(Startup::new(config, logger.clone()), number, disks).map_err(failed)?;
+        let (mut driver, start) = start(number, disks).map_err(failed)?;
         done.extend(driver.drive(QuorumLossRecovery::new(start, orders, &retried), number, disks).map_err(failed)?);
+    }
+    for number in 0..directories.len() {
+        let rebuilt = plan.alone().filter(|(group, _)| matches!(done.get(group), Some(Ok(_))));
+        let demoted: Vec<_> = rebuilt.filter(|(_, alone)| alone.demoted.contains(&number)).collect();
+        if demoted.is_empty() {
+            continue;
+        }
+        let failed = |exit| (number, exit);
+        let (mut driver, start) = start(number, disks).map_err(failed)?;
+        let mut recovery = QuorumLossRecovery::new(start, [], &[]);
+        for (group, alone) in demoted {
+            recovery.demote(group, alone.replica);
+        }
+        driver.drive(recovery, number, disks).map_err(failed)?;
     }
     Ok(done)
 }

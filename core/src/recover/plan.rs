@@ -3,6 +3,7 @@
 //! A pure function. Invariants: a group of which a majority of voters is left and can be brought to run is left alone,
 //! because Raft loses nothing then; otherwise the copy whose intact log ends latest, in Raft's order of terms and then
 //! indexes, goes on alone, and nothing of it is given up but what no copy can fill.
+//! Directories from snapshots have lost acknowledged entries, so their majorities count for nothing: see [`decide_restored`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,6 +68,8 @@ pub struct GroupPlan {
     /// Up to here entries are known to be committed.
     pub commit: LogIndex,
     pub verdict: Verdict,
+    /// The copies cannot be those of a cluster that has just stopped: some disks went back in time.
+    pub is_rolled_back: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,6 +103,8 @@ pub struct Alone {
     pub followers: Vec<usize>,
     /// Directories whose copies of the group are given up.
     pub given_up: Vec<usize>,
+    /// Directories whose copies could elect a leader among themselves, and become learners.
+    pub demoted: Vec<usize>,
 }
 
 impl Copy<'_> {
@@ -124,8 +129,29 @@ impl Copy<'_> {
     /// Whether it can follow a group that goes on behind `end` of `best`: what it may have applied is kept there.
     fn can_follow(&self, best: &Self, end: LogIndex) -> bool {
         let commit = self.commit();
-        let is_kept = || commit <= best.start.log.truncated_index() || best.term_of(commit) == self.term_of(commit);
-        self.belongs && !self.unfinished && !self.is_cut && commit <= end && is_kept()
+        self.belongs && !self.unfinished && !self.is_cut && commit <= end && !self.differs_from(best, commit)
+    }
+
+    /// Whether the two logs are known to have different entries at or before `index`. Terms can repeat after a restore.
+    fn differs_from(&self, other: &Self, index: LogIndex) -> bool {
+        let first = self.start.log.truncated_index().max(other.start.log.truncated_index());
+        let crc = |copy: &Self, index| copy.start.log.location(index).map(|location| location.crc);
+        (first.0..=index.min(self.last()).min(other.last()).0).map(LogIndex).any(|index| {
+            self.term_of(index) != other.term_of(index)
+                || index > first && crc(self, index).zip(crc(other, index)).is_some_and(|(ours, theirs)| ours != theirs)
+        })
+    }
+
+    /// Whether these copies have enough votes to elect this one.
+    fn can_be_elected_by(&self, copies: &[&Self]) -> bool {
+        let has_majority = |voters: &BTreeSet<ReplicaId>| {
+            voters.is_empty()
+                || 2 * copies.iter().filter(|copy| voters.contains(&copy.start.replica)).count() > voters.len()
+        };
+        self.membership.is_voter(self.start.replica)
+            && !self.unfinished
+            && has_majority(&self.membership.voters)
+            && has_majority(&self.membership.voters_outgoing)
     }
 
     fn damaged(&self) -> impl Iterator<Item = LogIndex> + '_ {
@@ -183,8 +209,32 @@ fn finding(copy: &Copy<'_>, copies: &[Copy<'_>]) -> CopyFinding {
     }
 }
 
+/// Whether copies have committed different entries, or could elect a leader that lacks an entry which `newest` has committed.
+fn is_rolled_back(newest: &Copy<'_>, copies: &[Copy<'_>]) -> bool {
+    let whole = copies.iter().filter(|copy| copy.belongs && !copy.is_cut && copy.knows_anything());
+    let committed = (newest.term_of(newest.commit()), newest.commit());
+    let behind: Vec<&Copy<'_>> =
+        whole.clone().filter(|copy| (copy.term_of(copy.last()), copy.last()) < committed).collect();
+    let mut members = whole.filter(|copy| newest.membership.contains(copy.start.replica));
+    // Replicas that have moved away are behind too. Those that an interrupted recovery has left are far behind.
+    let counts = |copy: &Copy<'_>| {
+        copy.membership == newest.membership || copy.term_of(copy.last()).0 + TERMS_SKIPPED <= committed.0.0
+    };
+    behind.iter().any(|copy| counts(copy) && copy.can_be_elected_by(&behind))
+        || members.any(|copy| copy.differs_from(newest, copy.commit().min(newest.commit())))
+}
+
 /// `copies`: all of this group in directories that can be read. At least one.
 pub fn decide(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
+    decide_group(group, copies, false)
+}
+
+/// The same for copies from snapshots: the newest one continues even if a majority is here.
+pub fn decide_restored(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
+    decide_group(group, copies, true)
+}
+
+fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupPlan {
     let newest = copies
         .iter()
         .filter(|copy| copy.knows_anything())
@@ -218,7 +268,7 @@ pub fn decide(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
         |voters: &BTreeSet<ReplicaId>| voters.iter().filter(|replica| is_sound(replica)).count() > voters.len() / 2;
     let has_quorum = has_majority(&membership.voters)
         && (membership.voters_outgoing.is_empty() || has_majority(&membership.voters_outgoing));
-    let verdict = if has_quorum {
+    let verdict = if has_quorum && !is_restore {
         Verdict::Sound
     } else {
         let candidates = membership.members().into_iter().filter_map(copy_of);
@@ -239,15 +289,22 @@ pub fn decide(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
         });
         match best {
             Some((copy, usable)) => {
-                let others = membership.members().into_iter().filter_map(copy_of);
+                // After an interrupted restore, the followers are no members.
+                let others: Vec<&Copy<'_>> = if is_restore {
+                    copies.iter().filter(|other| !copy.start.removed.contains(&other.start.replica)).collect()
+                } else {
+                    others
+                };
                 let followers = others
+                    .into_iter()
                     .filter(|other| other.start.replica != copy.start.replica && other.can_follow(copy, usable.end));
                 Verdict::Alone(alone(copy, &usable, copies, &members, &followers.collect::<Vec<_>>()))
             }
             None => Verdict::NoCopy,
         }
     };
-    GroupPlan { group, members, commit, verdict }
+    let is_rolled_back = newest.is_some_and(|newest| is_rolled_back(newest, copies));
+    GroupPlan { group, members, commit, verdict, is_rolled_back }
 }
 
 fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Member], followers: &[&Copy<'_>]) -> Alone {
@@ -266,6 +323,9 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
         other.directory != copy.directory && other.knows_anything() && !followers.contains(&other.directory)
     };
     let given_up = copies.iter().filter(is_given_up).map(|other| other.directory).collect();
+    let others: Vec<&Copy<'_>> =
+        copies.iter().filter(|other| other.directory != copy.directory && other.belongs && !other.is_cut).collect();
+    let demoted = others.iter().filter(|other| other.can_be_elected_by(&others)).map(|other| other.directory).collect();
     Alone {
         directory: copy.directory,
         replica: own,
@@ -277,5 +337,6 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
         removed,
         followers,
         given_up,
+        demoted,
     }
 }

@@ -49,7 +49,7 @@ pub fn take_back(directory: &Directory, number: usize, disks: &mut Disks<'_>) ->
     Ok(identity)
 }
 
-fn write_identity(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> Result<(), DiskError> {
+pub(super) fn write_identity(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> Result<(), DiskError> {
     let mut run = |action| disks(number, action);
     let (file, bytes) = (FileName::IdentityNew, identity.encode());
     run(DiskAction::Create { file, size: 0 })?;

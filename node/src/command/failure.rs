@@ -146,6 +146,8 @@ pub(crate) enum Failure {
     DamageFound(usize),
     #[error("--data-dir: a node runs on {}; stop it first", path.display())]
     NodeRuns { path: PathBuf },
+    #[error("--data-dir: {} belongs to no cluster yet; leave it out", path.display())]
+    InNoCluster { path: PathBuf },
     #[error("--data-dir: {} and {} are the same directory, or one is a copy of the other; give one of them", first.display(), second.display())]
     SameDirectory { first: PathBuf, second: PathBuf },
     #[error("--data-dir: {} and {} belong to different clusters", first.display(), second.display())]
@@ -202,6 +204,7 @@ impl Failure {
             | Self::OtherCluster { .. }
             | Self::Ports { .. }
             | Self::SameDirectory { .. }
+            | Self::InNoCluster { .. }
             | Self::DirectoriesOfClusters { .. }
             | Self::DataDirectory(DataDirectoryError::NotADirectory { .. }) => 2,
             Self::NodeRuns { .. }

@@ -29,7 +29,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Clears the screen, and goes to its beginning.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
-/// Looks at a cluster as a whole
+/// Looks at a cluster as a whole, or gives a copy of one a new id
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri cluster status\n  kauri cluster status --watch")]
 pub(super) struct ClusterCommand {
@@ -40,6 +40,7 @@ pub(super) struct ClusterCommand {
 #[derive(Debug, Subcommand)]
 enum Action {
     Status(Show),
+    NewId(super::recover::NewId),
 }
 
 /// Shows nodes, what they lead, and partitions that lack something
@@ -63,8 +64,10 @@ struct Show {
 
 impl ClusterCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
-        let Action::Status(show) = self.action;
-        block_on(show.run())
+        match self.action {
+            Action::Status(show) => block_on(show.run()),
+            Action::NewId(new_id) => new_id.run(),
+        }
     }
 }
 

@@ -6,7 +6,10 @@
 //! Invariant: group ids, replica ids and producer ids come from counters that only grow, so that none is ever given
 //! out twice, not even after its owner was deleted.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
@@ -38,6 +41,15 @@ pub struct MetadataState {
     pub(super) next_producer_id: i64,
     /// New groups start in this term.
     pub(super) first_term: Term,
+}
+
+/// What `kauri recover` has decided about data directories from snapshots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restore {
+    /// The groups that continue from one copy, and the replicas that each has excluded.
+    pub excluded: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
+    /// The highest id in any directory.
+    pub last_group: GroupId,
 }
 
 /// What the leader of the metadata group has to propose before it serves.
@@ -80,6 +92,26 @@ impl MetadataState {
     pub fn skip_ids(&mut self) {
         self.next_replica = self.next_replica.saturating_add(IDS_SKIPPED);
         self.next_producer_id = self.next_producer_id.saturating_add(IDS_SKIPPED.cast_signed());
+    }
+
+    /// Gives all restored groups a new target, so that their leaders add the other replicas again. An excluded replica gets
+    /// a new id: its node deletes what it has, and never creates it with the group's first membership.
+    pub fn continue_after(&mut self, restore: &Restore, version: ImageVersion) {
+        // Such groups come from another history of the metadata. A new topic must not inherit their records.
+        if restore.last_group.0 >= self.next_group {
+            Arc::make_mut(&mut self.image.deleted).insert(GroupId(self.next_group), restore.last_group);
+            self.next_group = restore.last_group.0 + 1;
+        }
+        for (group, excluded) in &restore.excluded {
+            let Some(mut partition) = self.image.partition_of_group(*group).cloned() else { continue };
+            partition.created = partition.created_with().to_vec();
+            for replica in partition.replicas.iter_mut().filter(|replica| excluded.contains(&replica.id)) {
+                replica.id = self.take_replica_id();
+            }
+            partition.assignment = self.take_assignment_number();
+            self.change_topic(*group, version, |topic, index| topic.partitions[index] = partition);
+        }
+        self.reassign_metadata(version);
     }
 
     pub(super) fn member(&self, node: NodeId) -> Result<&Arc<Node>, Refusal> {

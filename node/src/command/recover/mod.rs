@@ -3,6 +3,7 @@
 //! Says what is kept and what is lost, and does it only when told so. What is to be done is decided by
 //! [`kauri_core::recover`]; here directories are found, locked and read, and sentences made.
 
+mod new_id;
 mod report;
 
 use std::{
@@ -18,13 +19,14 @@ use kauri_core::{
 };
 use slog::{Discard, Logger, o};
 
+pub(super) use self::new_id::NewId;
 use super::{failure::Failure, log::node_paths, say};
 use crate::{
     driver::{Clock, DataDirectory, DataDirectoryError, Disk},
     identity_file,
 };
 
-/// Goes on with what is left after a majority of disks was lost for good
+/// Goes on with what is left after a majority of disks was lost for good, or restored from snapshots
 #[derive(Debug, Args)]
 #[command(after_help = "Give every data directory that is left, of all nodes; none of them may run.\n\
                         Without --yes nothing is changed.\n\n\
@@ -32,6 +34,7 @@ use crate::{
                         kauri recover --data-dir /var/lib/kauri --dry-run\n  \
                         kauri recover --data-dir /mnt/node1 --data-dir /mnt/node4 --json --dry-run\n  \
                         kauri recover --data-dir /mnt/node1 --data-dir /mnt/node4 --yes\n  \
+                        kauri recover --data-dir /mnt/1 --data-dir /mnt/2 --data-dir /mnt/3 --restored --yes\n  \
                         kauri recover --data-dir /var/lib/kauri --take-back\n\n\
                         Exits with 0 if there was nothing to do, if it was done, or after --dry-run;\n\
                         with 1 if it failed; with 3 if there is something to do and --yes was not\n\
@@ -43,6 +46,9 @@ pub(super) struct Recover {
     /// Apply the plan; data that it reports as lost is lost permanently
     #[arg(long)]
     yes: bool,
+    /// The directories come from snapshots: every partition continues from its newest copy
+    #[arg(long)]
+    restored: bool,
     /// Only say what would be done
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
@@ -50,7 +56,7 @@ pub(super) struct Recover {
     #[arg(long)]
     json: bool,
     /// Restore directories to their state before their nodes abandoned them, if no other node has filled them since
-    #[arg(long, conflicts_with_all = ["yes", "dry_run", "json"])]
+    #[arg(long, conflicts_with_all = ["yes", "dry_run", "json", "restored"])]
     take_back: bool,
 }
 
@@ -64,17 +70,7 @@ struct Opened {
 impl Recover {
     pub(super) fn run(self) -> Result<(), Failure> {
         let logger = Logger::root(Discard, o!());
-        let mut opened: Vec<Opened> = Vec::new();
-        for path in &self.data_dir {
-            for path in node_paths(path)? {
-                // Its lock would say that it is in use, which is true and no help.
-                let is_same = |other: &&Opened| fs::canonicalize(&other.path).ok() == fs::canonicalize(&path).ok();
-                if let Some(other) = opened.iter().find(is_same) {
-                    return Err(Failure::SameDirectory { first: other.path.clone(), second: path });
-                }
-                opened.push(Opened::new(&path)?);
-            }
-        }
+        let opened = Opened::all(&self.data_dir)?;
         let mut disks = |number: usize, action: DiskAction| opened[number].carry_out(action);
         let mut directories = Vec::new();
         for (number, node) in opened.iter().enumerate() {
@@ -90,7 +86,8 @@ impl Recover {
             }
             return Ok(());
         }
-        let plan = Plan::new(&directories).map_err(|unfit| report::unfit(&unfit, &paths))?;
+        let plan = if self.restored { Plan::restored(&directories) } else { Plan::new(&directories) };
+        let plan = plan.map_err(|unfit| report::unfit(&unfit, &paths))?;
         let is_needed = plan.is_needed();
         let outcomes = if self.yes && is_needed {
             if !self.json {
@@ -119,6 +116,21 @@ impl Recover {
 }
 
 impl Opened {
+    fn all(paths: &[PathBuf]) -> Result<Vec<Self>, Failure> {
+        let mut opened: Vec<Self> = Vec::new();
+        for path in paths {
+            for path in node_paths(path)? {
+                // Its lock would say that it is in use, which is true and no help.
+                let is_same = |other: &&Self| fs::canonicalize(&other.path).ok() == fs::canonicalize(&path).ok();
+                if let Some(other) = opened.iter().find(is_same) {
+                    return Err(Failure::SameDirectory { first: other.path.clone(), second: path });
+                }
+                opened.push(Self::new(&path)?);
+            }
+        }
+        Ok(opened)
+    }
+
     fn new(path: &Path) -> Result<Self, Failure> {
         let locked = DataDirectory::open(path).map_err(|error| match error {
             DataDirectoryError::Locked { path } => Failure::NodeRuns { path },

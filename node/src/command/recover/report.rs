@@ -62,7 +62,11 @@ fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
         writeln!(out)?;
     }
     let sound = plan.groups.iter().filter(|group| group.verdict == Verdict::Sound).count();
-    writeln!(out, "{sound} of {} groups have a majority here and need nothing.", plan.groups.len())?;
+    if plan.is_restore() {
+        writeln!(out, "These directories were restored from snapshots: every group continues from its newest copy.")?;
+    } else {
+        writeln!(out, "{sound} of {} groups have a majority here and need nothing.", plan.groups.len())?;
+    }
     for group in &plan.groups {
         match &group.verdict {
             Verdict::Sound => {}
@@ -109,7 +113,9 @@ fn write_held(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
 
 fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Result {
     let hosts: BTreeSet<usize> = plan.alone().map(|(_, alone)| alone.directory).collect();
-    let given_up: BTreeSet<usize> = plan.alone().flat_map(|(_, alone)| alone.given_up.iter().copied()).collect();
+    // After a restore, the nodes replace such copies of partitions by themselves.
+    let by_hand = plan.alone().filter(|(group, _)| !plan.is_restore() || *group == GroupId::METADATA);
+    let given_up: BTreeSet<usize> = by_hand.flat_map(|(_, alone)| alone.given_up.iter().copied()).collect();
     let list = |numbers: &BTreeSet<usize>| {
         let all = numbers
             .iter()
@@ -208,6 +214,13 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
     for number in &alone.followers {
         writeln!(out, "  {} keeps its copy, and gets what that lacks", paths[*number].display())?;
     }
+    for number in alone.given_up.iter().filter(|_| plan.is_restore()) {
+        writeln!(
+            out,
+            "  GIVEN UP: the copy in {} does not fit this one, and will be deleted",
+            paths[*number].display()
+        )?;
+    }
     if !alone.fills.is_empty() {
         let indexes: Vec<LogIndex> = alone.fills.keys().copied().collect();
         let from: BTreeSet<String> =
@@ -227,6 +240,9 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
         )?;
     }
     match (alone.all_here, alone.dropped.is_some() || group.commit > end) {
+        _ if plan.is_restore() => {
+            writeln!(out, "  MAY BE LOST: whatever was acknowledged after the snapshot of this copy")?
+        }
         (true, true) => {}
         (true, false) => writeln!(out, "  lost: nothing; every member is here, and this copy ends latest")?,
         (false, _) => {
@@ -303,7 +319,7 @@ pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) ->
                 "records_given_up": plan.offsets(group.group).map(|offsets| offsets.given_up),
                 "committed_lost": (group.commit > alone.end.0).then(|| json!([alone.end.0.0 + 1, group.commit.0])),
                 "given_up": alone.dropped.map(|(first, last)| json!([first.0, last.0])),
-                "more_may_be_lost": !alone.all_here,
+                "more_may_be_lost": !alone.all_here || plan.is_restore(),
                 "filled": alone.fills.iter().map(|(index, (number, _))| json!({"index": index.0, "path": path(*number)}))
                     .collect::<Vec<Value>>(),
                 "copies_that_follow": alone.followers.iter().map(|number| path(*number)).collect::<Vec<_>>(),
@@ -332,6 +348,7 @@ pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) ->
             "stands_still": held.is_paused,
         })).collect::<Vec<Value>>(),
         "needed": plan.is_needed(),
+        "restored": plan.is_restore(),
     });
     if let Some(outcomes) = outcomes {
         let outcomes = outcomes.iter().map(|(group, outcome)| match outcome {

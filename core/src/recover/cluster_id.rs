@@ -1,0 +1,39 @@
+//! Gives copies of data directories a cluster id of their own.
+//!
+//! Peers and clients learn the id from the identity file, so nothing else changes. Invariant: a directory has its old id or
+//! the new one, also after a crash.
+
+use super::{Disks, take_back::write_identity};
+use crate::{ids::ClusterId, io::DiskError, log::identity::Identity, metadata::formation::FormationRecord};
+
+/// Why the id was not set. The numbers are those of directories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdNotSet {
+    /// It has no readable record of a cluster's formation.
+    NoCluster(usize),
+    /// It comes from another cluster than the first directory.
+    OtherCluster(usize),
+    Disk(usize, DiskError),
+}
+
+/// Sets the cluster id of these directories. They may have different ids, as an interrupted call leaves them.
+///
+/// # Errors
+///
+/// [`IdNotSet`]; nothing was changed unless a disk failed.
+pub fn set_cluster_id(identities: &[Identity], cluster: ClusterId, disks: &mut Disks<'_>) -> Result<(), IdNotSet> {
+    let mut changed: Vec<Identity> = Vec::new();
+    for (number, identity) in identities.iter().enumerate() {
+        let record = FormationRecord::decode(&identity.formation).map_err(|_| IdNotSet::NoCluster(number))?;
+        let formation = FormationRecord { cluster, ..record }.encode();
+        if changed.first().is_some_and(|first| first.formation != formation) {
+            return Err(IdNotSet::OtherCluster(number));
+        }
+        // The metadata still has the addresses of the original, even if the copy's own addresses read the same.
+        changed.push(Identity { cluster: Some(cluster), formation, home: None, ..identity.clone() });
+    }
+    for (number, identity) in changed.iter().enumerate() {
+        write_identity(identity, number, disks).map_err(|error| IdNotSet::Disk(number, error))?;
+    }
+    Ok(())
+}
