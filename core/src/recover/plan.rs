@@ -103,7 +103,7 @@ pub struct Alone {
     pub followers: Vec<usize>,
     /// Directories whose copies of the group are given up.
     pub given_up: Vec<usize>,
-    /// Directories whose copies could elect a leader among themselves, and become learners.
+    /// Directories whose copies become learners, so that they cannot elect a leader among themselves.
     pub demoted: Vec<usize>,
 }
 
@@ -325,7 +325,11 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
     let given_up = copies.iter().filter(is_given_up).map(|other| other.directory).collect();
     let others: Vec<&Copy<'_>> =
         copies.iter().filter(|other| other.directory != copy.directory && other.belongs && !other.is_cut).collect();
-    let demoted = others.iter().filter(|other| other.can_be_elected_by(&others)).map(|other| other.directory).collect();
+    // A follower also takes a member that its snapshot lacks for removed, and followers are added one after the other.
+    let is_one_of_several =
+        |other: &Copy<'_>| followers.len() > 1 && followers.contains(&other.directory) && other.knows_anything();
+    let demoted = others.iter().filter(|other| other.can_be_elected_by(&others) || is_one_of_several(other));
+    let demoted = demoted.map(|other| other.directory).collect();
     Alone {
         directory: copy.directory,
         replica: own,

@@ -1,6 +1,6 @@
 //! The metadata group (group 0): topics, nodes, ids, placement.
 //!
-//! Owns the replicated state of the cluster ([`state::{MetadataState, Restore}`]), the immutable image that the rest of a node
+//! Owns the replicated state of the cluster ([`state::MetadataState`]), the immutable image that the rest of a node
 //! reads ([`image::MetadataImage`]), how a cluster comes into being ([`formation`]), where replicas are placed
 //! ([`placement`]) and moved to ([`balancer`]), and the gossip of who leads what ([`leaders`]), which deliberately does not pass through the
 //! replicated state. Invariant: an image never changes, and a later one never shows less than an earlier one did.
