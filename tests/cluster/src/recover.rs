@@ -18,10 +18,10 @@ use kauri_core::{
     },
 };
 
-const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+pub(super) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// The disks of these nodes, as an operator would hand them to the command.
-fn plan(world: &mut World, nodes: &[NodeId]) -> (Vec<Directory>, Plan) {
+pub(super) fn plan(world: &mut World, nodes: &[NodeId]) -> (Vec<Directory>, Plan) {
     let logger = Logger::root(Discard, o!());
     let mut directories = Vec::new();
     for (number, node) in nodes.iter().enumerate() {
@@ -43,15 +43,25 @@ fn run(world: &mut World, node: NodeId, action: DiskAction) -> Result<DiskOutput
 }
 
 /// Carries the plan out; at most so many disk operations.
-fn recover(world: &mut World, nodes: &[NodeId], operations_max: usize) -> Result<usize, Exit> {
+pub(super) fn recover(world: &mut World, nodes: &[NodeId], operations_max: usize) -> Result<usize, Exit> {
     let (directories, plan) = plan(world, nodes);
+    carry_out_plan(world, nodes, &directories, &plan, operations_max)
+}
+
+pub(super) fn carry_out_plan(
+    world: &mut World,
+    nodes: &[NodeId],
+    directories: &[Directory],
+    plan: &Plan,
+    operations_max: usize,
+) -> Result<usize, Exit> {
     let mut operations = 0;
     let now = world.clocks().wall;
     let mut disks = |number: usize, action: DiskAction| {
         operations += 1;
         if operations > operations_max { Err(DiskError::Io { errno: 5 }) } else { run(world, nodes[number], action) }
     };
-    let done = carry_out(&plan, &directories, &mut disks, now, &Logger::root(Discard, o!()));
+    let done = carry_out(plan, directories, &mut disks, now, &Logger::root(Discard, o!()));
     let done = done.map_err(|(_, exit)| exit)?;
     assert_eq!(done.len(), plan.alone().count());
     for (group, outcome) in done {
@@ -87,7 +97,7 @@ impl World {
         std::mem::take(&mut self.nodes.get_mut(&node).unwrap().disk)
     }
 
-    fn run_until_three_vote(&mut self, group: GroupId) {
+    pub(super) fn run_until_three_vote(&mut self, group: GroupId) {
         self.run_until("three replicas vote", |world| {
             let groups = NODES.map(|node| world.groups(node).remove(&group));
             groups.iter().all(|found| {

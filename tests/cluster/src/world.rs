@@ -14,7 +14,7 @@ use slog::{Discard, Logger, o};
 use super::disk::Disk;
 use kauri_core::{
     broker::{Depth, GroupInspection, Inspection},
-    config::{NodeConfig, PeerConfig},
+    config::{Endpoint, NodeConfig, PeerConfig},
     ids::{ConnectionId, GroupId, LinkId, NodeId},
     io::{DiskOperation, Effects, Exit, Input, PeerSend, Urgency},
     limits,
@@ -39,12 +39,16 @@ pub(super) struct World {
     /// Pairs between which nothing gets through, in this direction.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
     pub(super) clients: BTreeMap<ConnectionId, Client>,
+    /// Who has ever dialled whom.
+    pub(super) dialled: BTreeSet<(NodeId, NodeId)>,
     next_link: u64,
     next_connection: u64,
     /// Slices of everything that a node writes to its WAL and sends to peers and clients, while somebody looks.
     pub(super) seen: Option<(NodeId, Seen)>,
     /// Nodes that were started with the addresses of all others to join.
     joined: BTreeSet<NodeId>,
+    /// See [`World::add_machine`].
+    unlisted: BTreeSet<NodeId>,
     pub(super) change_config: fn(&mut NodeConfig),
     /// Messages find no room now and then although there is some: nothing but the next turn sends them.
     pub(super) windows_lie: bool,
@@ -65,8 +69,18 @@ pub(super) struct Node {
     pub(super) exit: Option<Exit>,
     /// It starts as a build that knows only the first feature level.
     pub(super) has_old_build: bool,
+    pub(super) place: Option<Place>,
     starts: u64,
     pub(super) polls: u64,
+}
+
+/// Overrides the node id and the addresses in a machine's configuration.
+#[derive(Clone)]
+pub(super) struct Place {
+    pub(super) node: NodeId,
+    pub(super) advertised: Endpoint,
+    pub(super) peers: Vec<PeerConfig>,
+    pub(super) join: Vec<String>,
 }
 
 #[derive(Default)]
@@ -105,10 +119,12 @@ impl World {
             links: BTreeMap::new(),
             cuts: BTreeSet::new(),
             clients: BTreeMap::new(),
+            dialled: BTreeSet::new(),
             next_link: 1,
             next_connection: 1,
             seen: None,
             joined: BTreeSet::new(),
+            unlisted: BTreeSet::new(),
             change_config,
             windows_lie: false,
             byte_takes: Duration::ZERO,
@@ -128,6 +144,13 @@ impl World {
         self.nodes.insert(node, Node::default());
         self.joined.insert(node);
         self.start(node);
+    }
+
+    /// Adds a machine that does not run yet. No other machine's configuration names it.
+    pub(super) fn add_machine(&mut self, id: NodeId) -> &mut Node {
+        self.unlisted.insert(id);
+        // Its seeds differ from those of other machines with the same node id.
+        self.nodes.entry(id).or_insert_with(|| Node { starts: 1000, ..Node::default() })
     }
 
     /// A cluster that serves clients on every node.
@@ -155,13 +178,17 @@ impl World {
     fn config(&self, node: NodeId) -> NodeConfig {
         let joins = self.joined.contains(&node);
         let address = |node: &NodeId| format!("n{node}:1");
-        let named =
-            self.nodes.keys().filter(|other| if joins { **other == node } else { !self.joined.contains(other) });
+        let listed = || self.nodes.keys().filter(|other| !self.unlisted.contains(other));
+        let named = listed().filter(|other| if joins { **other == node } else { !self.joined.contains(other) });
         let peers = named.map(|node| PeerConfig { node: *node, address: address(node), voter: !joins });
         let advertised = format!("host{node}:9092").parse().unwrap();
         let seed = 7 + self.nodes[&node].starts;
         let mut config = NodeConfig::new(node, peers.collect(), advertised, seed);
-        config.join = self.nodes.keys().filter(|_| joins).map(address).collect();
+        config.join = listed().filter(|_| joins).map(address).collect();
+        if let Some(Place { node, advertised, peers, join }) = self.nodes[&node].place.clone() {
+            config = NodeConfig::new(node, peers, advertised, seed);
+            config.join = join;
+        }
         config.preferred_leader_after = Duration::from_secs(2);
         config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
         if !self.nodes[&node].has_old_build {
@@ -373,6 +400,7 @@ impl World {
         node.operations.extend(effects.disk);
         for dial in effects.peer_dials {
             let to = NodeId(dial.address[1..].split(':').next().unwrap().parse().unwrap());
+            self.dialled.insert((id, to));
             let reachable = self.nodes[&to].shard.is_some() && !self.cuts.contains(&(id, to));
             if reachable {
                 let link = LinkId(self.next_link);

@@ -1,0 +1,237 @@
+//! Copies of data directories that run beside the live cluster, and nodes that really move.
+//!
+//! Machine 10 + N runs a copy of node N.
+
+use std::time::Duration;
+
+use kauri_core::{
+    config::PeerConfig,
+    ids::{ClusterId, GroupId, NodeId, Uuid},
+    io::FileName,
+    log::identity::Identity,
+    recover::{IdNotSet, set_cluster_id},
+};
+use kauri_protocol::error::ErrorCode;
+
+use super::{
+    client::*,
+    world::{Place, World},
+};
+
+const LIVE: [i32; 4] = [1, 2, 3, 4];
+const A_WHILE: Duration = Duration::from_secs(8);
+
+/// Three founders and node 4, which has joined. All have the record "a".
+fn live_cluster() -> World {
+    let mut world = World::formed(3);
+    world.join(NodeId(4));
+    world.run_until_formed();
+    world.create_topic(4);
+    write(&mut world, 1, "a");
+    world.run_for(Duration::from_secs(1));
+    world
+}
+
+/// The configuration of a node that says it is on `machine`, with these machines in `[[nodes]]` and in `join`.
+fn place(machine: i32, nodes: &[i32], join: &[i32]) -> Option<Place> {
+    let address = |machine: &i32| format!("n{machine}:1");
+    let peer = |at: &i32| PeerConfig { node: NodeId(at % 10), address: address(at), voter: join.is_empty() };
+    Some(Place {
+        node: NodeId(machine % 10),
+        advertised: format!("host{machine}:9092").parse().unwrap(),
+        peers: nodes.iter().map(peer).collect(),
+        join: join.iter().map(address).collect(),
+    })
+}
+
+fn copy(world: &mut World, node: i32) {
+    let disk = world.nodes[&NodeId(node)].disk.clone();
+    world.add_machine(NodeId(10 + node)).disk = disk;
+}
+
+fn restart(world: &mut World, machine: i32, place: Option<Place>) {
+    world.kill(NodeId(machine));
+    world.nodes.get_mut(&NodeId(machine)).unwrap().place = place;
+    world.start(NodeId(machine));
+}
+
+fn start_copied_founders(world: &mut World) {
+    (11..=13).for_each(|machine| restart(world, machine, place(machine, &[11, 12, 13], &[])));
+}
+
+/// The machines that clients of this one are told.
+fn brokers(world: &mut World, machine: i32) -> Vec<i32> {
+    let brokers = world.metadata(NodeId(machine), &[]).brokers;
+    brokers.iter().map(|broker| broker.host.as_str()["host".len()..].parse().unwrap()).collect()
+}
+
+/// Produces to the leader that this machine names.
+fn write(world: &mut World, machine: i32, value: &str) {
+    let leader = world.metadata(NodeId(machine), &[TOPIC]).topics[0].partitions[0].leader_id;
+    let leader = brokers(world, machine).into_iter().find(|machine| machine % 10 == leader).expect("a leader");
+    let connection = world.connect(NodeId(leader));
+    assert_eq!(world.produce(connection, batch(&[value])).error_code, ErrorCode::None);
+}
+
+/// These machines are one cluster, and all of them get a new record. Then the others stop, and it is read.
+fn assert_cluster(world: &mut World, machines: &[i32], before: &[&str]) {
+    world.run_for(A_WHILE);
+    write(world, machines[0], "z");
+    world.run_for(Duration::from_secs(1));
+    for machine in machines {
+        assert_eq!(brokers(world, *machine), machines, "on machine {machine}");
+        let content = world.groups(NodeId(*machine)).remove(&GROUP).unwrap().content.unwrap();
+        assert_eq!(content.next_offset.0, before.len() as i64 + 1, "on machine {machine}");
+    }
+    let others: Vec<NodeId> = world.nodes.keys().copied().filter(|other| !machines.contains(&other.0)).collect();
+    others.into_iter().for_each(|other| world.kill(other));
+    world.run_until_equal(GroupId::METADATA);
+    world.run_until_equal(GROUP);
+    assert_eq!(world.read_all(), [before, &["z"]].concat());
+}
+
+fn assert_no_contact(world: &World) {
+    let across: Vec<_> = world.dialled.iter().filter(|(from, to)| (from.0 > 10) != (to.0 > 10)).collect();
+    assert!(across.is_empty(), "{across:?}");
+}
+
+#[test]
+fn copies_of_the_founders_leave_a_joined_node_alone() {
+    for restarts in [false, true] {
+        let mut world = live_cluster();
+        (1..=3).for_each(|node| copy(&mut world, node));
+        if restarts {
+            world.kill(NodeId(4));
+        }
+        // At their second start the copies have registered their new addresses.
+        for _ in 0..2 {
+            start_copied_founders(&mut world);
+            world.run_for(A_WHILE);
+            assert_eq!(brokers(&mut world, 11), [11, 12, 13]);
+            write(&mut world, 11, "drill");
+        }
+        if restarts {
+            world.start(NodeId(4));
+        }
+        assert_cluster(&mut world, &LIVE, &["a"]);
+        assert_no_contact(&world);
+    }
+}
+
+#[test]
+fn an_empty_node_that_joins_the_copies_does_not_use_the_live_addresses() {
+    let mut world = live_cluster();
+    (1..=3).for_each(|node| copy(&mut world, node));
+    start_copied_founders(&mut world);
+    world.add_machine(NodeId(15));
+    for _ in 0..2 {
+        restart(&mut world, 15, place(15, &[15], &[11]));
+        world.run_for(A_WHILE);
+        assert_eq!(brokers(&mut world, 15), [11, 12, 13, 15]);
+    }
+    assert_no_contact(&world);
+}
+
+#[test]
+fn copies_without_a_controller_name_no_live_broker() {
+    let mut world = live_cluster();
+    (1..=4).for_each(|node| copy(&mut world, node));
+    restart(&mut world, 11, place(11, &[11, 12, 13], &[]));
+    restart(&mut world, 14, place(14, &[14], &[11]));
+    for machine in [11, 14] {
+        world.run_for(A_WHILE);
+        assert!(brokers(&mut world, machine).iter().all(|named| *named > 10));
+    }
+    assert_no_contact(&world);
+}
+
+#[test]
+fn one_copy_whose_configuration_names_the_live_cluster_does_not_displace_its_original() {
+    // With addresses of its own, and as a clone of the whole machine.
+    let founder = [(1, place(11, &[11, 2, 3], &[])), (1, place(1, &[1, 2, 3], &[]))];
+    for (node, place) in founder.into_iter().chain([(4, place(14, &[14], &[2])), (4, place(4, &[4], &[2]))]) {
+        let mut world = live_cluster();
+        copy(&mut world, node);
+        write(&mut world, 1, "b");
+        restart(&mut world, 10 + node, place);
+        // A peer forgets which process it knew. Then the original gets the boot number of its copy.
+        for restarted in [2, node] {
+            world.run_for(A_WHILE);
+            let metadata = world.metadata(NodeId(3), &[TOPIC]);
+            assert_eq!(metadata.topics[0].partitions[0].isr_nodes.len(), 4);
+            world.kill(NodeId(restarted));
+            world.run_for(Duration::from_secs(3));
+            world.start(NodeId(restarted));
+        }
+        assert_cluster(&mut world, &LIVE, &["a", "b"]);
+    }
+}
+
+#[test]
+fn copies_with_a_majority_cannot_write_to_a_live_node_that_they_name() {
+    let mut world = live_cluster();
+    [1, 2, 4].into_iter().for_each(|node| copy(&mut world, node));
+    [1, 2].into_iter().for_each(|node| world.kill(NodeId(node)));
+    [11, 12].into_iter().for_each(|machine| restart(&mut world, machine, place(machine, &[11, 12, 3], &[])));
+    restart(&mut world, 14, place(14, &[14], &[11]));
+    world.run_for(A_WHILE);
+    write(&mut world, 11, "drill");
+    [1, 2].into_iter().for_each(|node| world.start(NodeId(node)));
+    assert_cluster(&mut world, &LIVE, &["a"]);
+}
+
+#[test]
+fn a_copy_with_a_new_id_is_a_cluster_of_its_own() {
+    let mut world = live_cluster();
+    (1..=4).for_each(|node| copy(&mut world, node));
+    let identity =
+        |world: &World, at| Identity::decode(&world.nodes[&NodeId(at)].disk.bytes(FileName::Identity)).unwrap();
+    let id = ClusterId(Uuid([7; 16]));
+    let mixed = [identity(&world, 11), identity(&World::formed(1), 1)];
+    assert_eq!(set_cluster_id(&mixed, id, &mut |_, _| panic!("nothing changes")), Err(IdNotSet::OtherCluster(1)));
+    // The first run is interrupted after two directories.
+    for (last, id) in [(12, ClusterId(Uuid([6; 16]))), (14, id)] {
+        let identities: Vec<Identity> = (11..=last).map(|machine| identity(&world, machine)).collect();
+        let mut disks = |number, action| world.nodes.get_mut(&NodeId(11 + number as i32)).unwrap().disk.run(action);
+        set_cluster_id(&identities, id, &mut disks).unwrap();
+    }
+    // With the old id, the copy of node 4 would count as node 4 after a move.
+    world.kill(NodeId(4));
+    start_copied_founders(&mut world);
+    restart(&mut world, 14, place(14, &[14], &[1, 11]));
+    world.run_for(A_WHILE);
+    assert_eq!(world.metadata(NodeId(14), &[]).cluster_id.unwrap().as_str(), id.to_string());
+    assert!(!world.dialled.contains(&(NodeId(1), NodeId(14))));
+    assert_cluster(&mut world, &[11, 12, 13, 14], &["a"]);
+}
+
+#[test]
+fn nodes_move_one_after_the_other() {
+    let mut world = live_cluster();
+    world.kill(NodeId(4));
+    copy(&mut world, 4);
+    restart(&mut world, 14, place(14, &[14], &[2]));
+    assert_cluster(&mut world, &[1, 2, 3, 14], &["a"]);
+
+    world.kill(NodeId(1));
+    copy(&mut world, 1);
+    for machine in [11, 2, 3] {
+        restart(&mut world, machine, place(machine, &[11, 2, 3], &[]));
+        world.run_for(Duration::from_secs(2));
+    }
+    assert_cluster(&mut world, &[11, 2, 3, 14], &["a", "z"]);
+}
+
+#[test]
+fn a_whole_cluster_moves_and_then_needs_no_join_address() {
+    let mut world = live_cluster();
+    for node in LIVE {
+        world.kill(NodeId(node));
+        copy(&mut world, node);
+    }
+    for (join, before) in [(13, &["a"][..]), (1, &["a", "z"])] {
+        start_copied_founders(&mut world);
+        restart(&mut world, 14, place(14, &[14], &[join]));
+        assert_cluster(&mut world, &[11, 12, 13, 14], before);
+    }
+}
