@@ -505,6 +505,7 @@ fn node_config(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> Nod
     let nowhere = Endpoint { host: "localhost".to_owned(), port: 1 };
     let own = PeerConfig { node: identity.node, address: nowhere.to_string(), voter: true };
     let mut config = NodeConfig::new(identity.node, vec![own], nowhere, 0);
+    config.newest_level = config.newest_level.max(identity.level);
     config.wal_file_bytes = wal_file_bytes(number, disks);
     config.wal_budget_bytes = budget_bytes(config.wal_file_bytes);
     config
