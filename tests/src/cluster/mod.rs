@@ -20,7 +20,7 @@ use tempfile::TempDir;
 pub use self::{
     apache_kafka::ApacheKafka,
     node::Node,
-    power::{DiskKind, Keep, PowerDisk},
+    power::{Keep, PowerDisk},
 };
 use crate::{
     kafka::{self, Connection},
@@ -41,8 +41,8 @@ pub struct Setup {
     pub configuration: String,
     /// The addresses that the nodes tell clients, in the order of their ids. Without them they tell their own.
     pub advertised: Vec<String>,
-    /// Whether the power of its disks can be cut, and what they are like then.
-    pub disks: Option<DiskKind>,
+    /// Whether the power of its disks can be cut.
+    pub has_power_disks: bool,
     /// Whether node N is in the rack `rack-N`.
     pub racks: bool,
     /// Another binary than the usual one.

@@ -58,7 +58,7 @@ impl Node {
         let own = peers.iter().find(|(peer, _)| *peer == id);
         Self {
             id,
-            disk: setup.disks.map(|kind| PowerDisk::mount(&data_directory, kind)),
+            disk: setup.has_power_disks.then(|| PowerDisk::mount(&data_directory)),
             address,
             peer_address: own.map(|(_, port)| format!("127.0.0.1:{port}")).unwrap_or_default(),
             metrics,

@@ -40,32 +40,6 @@ impl Keep {
     }
 }
 
-/// What lasts on a disk beyond what was synced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskKind {
-    /// Names last after a sync of their directory, data after one of the file, and nothing else lasts.
-    Posix,
-    /// What ext4 does beyond its duty, with Linux's usual times: names last after any sync and after 5 seconds, data after
-    /// 30 seconds, and what replaces a file by a rename at once.
-    Ext4,
-}
-
-impl DiskKind {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Posix => "posix",
-            Self::Ext4 => "ext4",
-        }
-    }
-
-    fn options(self) -> &'static [&'static str] {
-        match self {
-            Self::Posix => &["--like", "posix"],
-            Self::Ext4 => &["--like", "ext4", "--commit", "5", "--write-back", "30"],
-        }
-    }
-}
-
 #[derive(Debug)]
 pub struct PowerDisk {
     socket: PathBuf,
@@ -74,7 +48,7 @@ pub struct PowerDisk {
 
 impl PowerDisk {
     /// Mounts an empty disk at `mountpoint`, which is made. What is durable lies in a directory beside it.
-    pub fn mount(mountpoint: &Path, kind: DiskKind) -> Self {
+    pub fn mount(mountpoint: &Path) -> Self {
         let backing = mountpoint.with_extension("durable");
         let socket = mountpoint.with_extension("power");
         fs::create_dir(&backing).expect("a temporary directory takes directories");
@@ -86,7 +60,6 @@ impl PowerDisk {
             .arg("--control")
             .arg(&socket)
             .args(["--sync-delay", SYNC_MILLISECONDS, "--while-input"])
-            .args(kind.options())
             .stdin(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| panic!("{} cannot be started: {error}", binary().display()));

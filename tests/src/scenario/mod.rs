@@ -21,7 +21,6 @@ mod many_groups;
 mod members;
 mod memory;
 mod metrics;
-mod nats;
 mod partitions;
 mod power_cut;
 mod proxy;
@@ -65,7 +64,6 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "recover", about: "two of three data directories lost for good", run: recover::run },
     Scenario { name: "power-cut", about: "power cuts of one, two and all nodes under writers", run: power_cut::run },
     Scenario { name: "power-cut-planted", about: "what power cuts do to a planted bug", run: power_cut::planted },
-    Scenario { name: "power-cut-nats", about: "the same power cuts for NATS JetStream", run: nats::run },
     Scenario {
         name: "sdk",
         about: "what applications do with the SDK, also while a node restarts",

@@ -15,7 +15,7 @@ use super::{
     writer::{Kept, Writer},
 };
 use crate::{
-    cluster::{Cluster, DiskKind, Keep, Node, PowerDisk, Setup},
+    cluster::{Cluster, Keep, Node, PowerDisk, Setup},
     kafka::Client,
 };
 
@@ -29,22 +29,22 @@ const CONFIGURATION: &str = "wal_file_bytes = 41943040\nsegment_bytes = 4194304"
 
 /// One cut.
 #[derive(Clone, Debug)]
-pub(super) struct Cut {
-    pub(super) number: usize,
+struct Cut {
+    number: usize,
     /// Whose power is cut, as places in the cluster.
-    pub(super) victims: Vec<usize>,
-    pub(super) keep: Keep,
+    victims: Vec<usize>,
+    keep: Keep,
 }
 
 impl Cut {
     /// One, two and all of the nodes, other ones each time, with each way to keep something.
-    pub(super) fn nth(number: usize) -> Self {
+    fn nth(number: usize) -> Self {
         let count = number % NODES + 1;
         let victims = (0..count).map(|victim| (number / NODES + victim) % NODES).collect();
         Self { number, victims, keep: Keep::ALL[(number + number / NODES) % Keep::ALL.len()] }
     }
 
-    pub(super) fn seed(&self, victim: usize) -> u64 {
+    fn seed(&self, victim: usize) -> u64 {
         (self.number * NODES + victim) as u64
     }
 }
@@ -54,7 +54,7 @@ pub(super) fn run(extent: Extent) {
         Extent::Quick => 6,
         Extent::Full => 50,
     };
-    let setup = Setup { configuration: CONFIGURATION.to_owned(), disks: Some(DiskKind::Posix), ..Setup::default() };
+    let setup = Setup { configuration: CONFIGURATION.to_owned(), has_power_disks: true, ..Setup::default() };
     let mut cluster = Cluster::start_as(NODES, &setup);
     Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
@@ -108,7 +108,7 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&Kept) -> bool) 
     let binary = binary.expect("KAURI_MUTANTS names a kauri built with --features mutants");
     let setup = Setup {
         configuration: CONFIGURATION.to_owned(),
-        disks: Some(DiskKind::Posix),
+        has_power_disks: true,
         binary: Some(binary),
         environment: bug.iter().map(|bug| ("PLANTED_BUG", (*bug).to_owned())).collect(),
         ..Setup::default()
