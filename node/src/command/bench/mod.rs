@@ -38,6 +38,9 @@ enum Action {
 
 impl Bench {
     pub(super) fn run(self) -> Result<(), Failure> {
+        if cfg!(debug_assertions) {
+            eprintln!("kauri: this build is not optimised: measure with `cargo build --release -p kauri`");
+        }
         block_on(async {
             match self.action {
                 Action::Produce(produce) => produce.run().await,
