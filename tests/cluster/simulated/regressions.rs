@@ -1,7 +1,7 @@
 //! Plans that led to bugs of the product, each cured since: `sim/regressions/*.plan`, named after what was wrong.
 //!
 //! A seed leads to another plan whenever the generator learns something new; the plan itself stays. Together these plans also
-//! show that faults bite which the small core of `tests/world.rs` cannot have.
+//! show that faults bite which the small core of `world.rs` cannot have.
 
 use std::{fs, path::Path};
 
@@ -15,7 +15,7 @@ use slog::{Logger, o};
 
 #[test]
 fn what_was_wrong_once_is_not_wrong_again() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../sim/regressions");
     let mut files: Vec<_> =
         fs::read_dir(directory).expect("it is there").map(|file| file.expect("it can be listed").path()).collect();
     files.sort();

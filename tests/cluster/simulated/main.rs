@@ -1,0 +1,10 @@
+//! Tests that run the simulator. They are one program, so that shared code is compiled and linked once.
+
+mod every_boundary;
+mod history;
+mod own;
+mod regressions;
+mod scenarios;
+#[path = "../../../sim/template/simulation.rs"]
+mod template;
+mod world;
