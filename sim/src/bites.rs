@@ -66,6 +66,10 @@ kinds! {
     CrashAll = "crash_all",
     /// Most disks were gone at once, and `kauri recover` went on with the rest.
     Disaster = "disaster",
+/// Several disks were put back from copies during a full stop.
+Restore = "restore",
+/// A node found that a replica has another history than its group.
+Diverged = "diverged",
     /// Inputs waited for a paused process.
     Pause = "pause",
     /// A turn took longer because its node was slow.
@@ -183,6 +187,7 @@ impl Fault {
             Self::Reset { .. } => Bite::Reset,
             Self::Poison { .. } => Bite::Held,
             Self::Disaster { .. } => Bite::Disaster,
+            Self::Restore { .. } => Bite::Restore,
             Self::ClockJump { .. } => Bite::ClockJump,
             Self::LowDisk { .. } => Bite::LowDisk,
             Self::Operator(Operation::Reassign { .. }) => Bite::Reassigned,

@@ -65,6 +65,8 @@ impl Core for Shard {
             repaired,
             lost,
             damaged,
+            given_up,
+            conflicting,
             missing_segments,
             ..
         }) = self.inspect(inspection_depth(depth))
@@ -75,6 +77,7 @@ impl Core for Shard {
         view.states_received = received;
         view.entries_repaired = repaired;
         view.lost = lost;
+        view.diverged = given_up.iter().map(|replica| replica.group).chain(conflicting).collect();
         view.damaged = damaged;
         view.missing_segments = missing_segments;
         view.held = groups.iter().filter(|group| group.held.is_some()).count() as u64;

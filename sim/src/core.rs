@@ -82,6 +82,8 @@ pub struct NodeView {
     pub held: u64,
     /// Groups of which the node says that an entry is nowhere any more.
     pub lost: Vec<GroupId>,
+    /// Groups in which the node has given up a replica, or that have stopped, because histories differ.
+    pub diverged: Vec<GroupId>,
     /// Partitions whose segments are damaged, as far as it knows: whoever reads what is gone gets an error.
     pub damaged: usize,
     /// Segments whose files were gone when the process started.

@@ -266,6 +266,7 @@ impl<C: Core> World<C> {
             Exit::DiskFailed { error: DiskError::Io { .. }, .. } => process.told_errors.io,
             Exit::DiskFailed { error: DiskError::Full, .. } => process.told_errors.full,
             Exit::DiskFailed { error: DiskError::NotFound, .. } | Exit::Damaged { .. } | Exit::Refused(_) => is_hurt,
+            Exit::Restart(_) => is_hurt || self.aftermath.has_come || self.copies.is_over_budget(),
             Exit::Stopped => false,
         }
     }
@@ -301,7 +302,7 @@ impl<C: Core> World<C> {
         node.queue.disk_mut().forget_false_pages();
         node.loud = Some(exit.to_string());
         match exit {
-            Exit::DiskFailed { .. } | Exit::Stopped => RESTART,
+            Exit::DiskFailed { .. } | Exit::Restart(_) | Exit::Stopped => RESTART,
             // A supervisor gives up more and more; what is damaged stays so until someone else repairs it.
             Exit::Damaged { .. } | Exit::Refused(_) => RESTART_DAMAGED,
         }
@@ -329,7 +330,9 @@ impl<C: Core> World<C> {
 
     /// Whether every node that lost its disk has its replicas again.
     pub(crate) fn is_refilled(&self) -> Result<(), Failure> {
-        if self.lost.is_empty() {
+        if self.restore.has_come() {
+            self.have_one_history()?;
+        } else if self.lost.is_empty() {
             return Ok(());
         }
         let members = |node: &Node<C>| node.process.as_ref().map(|process| process.core.members()).unwrap_or_default();

@@ -117,6 +117,10 @@ impl<C: Core> World<C> {
             Fault::LowDisk { lasting, .. } => Some(lasting),
             // The operator is a client, and reads the plan itself.
             Fault::Operator(_) => None,
+            Fault::Restore { .. } => {
+                self.schedule.after(Span::ZERO, Event::Restore { entry });
+                None
+            }
             Fault::Disaster { .. } => {
                 self.schedule.after(Span::ZERO, Event::Disaster { entry });
                 None
@@ -208,6 +212,7 @@ impl<C: Core> World<C> {
             | Fault::Clog { .. }
             | Fault::Reset { .. }
             | Fault::Disaster { .. }
+            | Fault::Restore { .. }
             | Fault::ClockJump { .. } => unreachable!("these end by themselves"),
         }
     }

@@ -28,6 +28,7 @@ pub mod page;
 mod panic;
 pub mod plan;
 pub mod real;
+mod restore;
 pub mod run;
 pub mod schedule;
 mod security;

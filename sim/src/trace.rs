@@ -207,7 +207,7 @@ impl Event {
             | Self::Replica { node, .. }
             | Self::Durable { node, .. } => *node == wanted,
             Self::Note { node, .. } => *node == Some(wanted),
-            Self::FaultBegan { fault: Fault::Disaster { .. }, .. } => true,
+            Self::FaultBegan { fault: Fault::Disaster { .. } | Fault::Restore { .. }, .. } => true,
             Self::FaultBegan { fault, .. } | Self::FaultOver { fault, .. } => fault.sites().contains(&wanted),
             Self::Message { from, to, .. } => *from == wanted || *to == wanted,
             Self::Healed => true,

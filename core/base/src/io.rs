@@ -236,6 +236,8 @@ pub enum PreviousFiles {
     RemoveGroup(GroupId),
     /// Remove `previous/`.
     RemoveAll,
+    /// Give the files of a group second names in `diverged/<group>-<replica>/`, so that they outlast their removal.
+    KeepDiverged { group: GroupId, replica: ReplicaId },
 }
 
 impl PreviousFiles {
@@ -277,6 +279,8 @@ pub enum Directory {
     Groups,
     /// `groups/<group>/`
     Group(GroupId),
+    /// `diverged/`: replicas that were given up. Only an operator removes them.
+    Diverged,
 }
 
 /// A file below the data directory.
@@ -297,6 +301,20 @@ pub enum FileName {
     Segment { group: GroupId, base: Offset, kind: SegmentFile },
     /// `groups/<group>/<replica>-<number>.compacted`: what compaction left of the beginning of a partition.
     Compacted { group: GroupId, replica: ReplicaId, number: u64 },
+    /// `diverged/<group>-<replica>-<from>-<to>.rest`: the unapplied batches of a replica that was given up, or the state of
+    /// one without records.
+    Diverged(GivenUp),
+}
+
+/// A replica that was given up because its history differed from that of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct GivenUp {
+    pub group: GroupId,
+    pub replica: ReplicaId,
+    /// The first offset that the group does not share. In a group without records, the index of an entry.
+    pub from: u64,
+    /// The one after the replica's last.
+    pub to: u64,
 }
 
 /// The two files of a segment.
@@ -309,14 +327,16 @@ pub enum SegmentFile {
 }
 
 impl Directory {
-    /// Together they hold every file but the identity.
+    /// Together they hold every file but the identity and those in `diverged/`.
     pub const DATA: [Self; 4] = [Self::Wal, Self::Checkpoints, Self::Images, Self::Groups];
 
     /// Whether [`DiskAction::List`] of this directory names the file.
     pub fn lists(self, file: FileName) -> bool {
         match self {
             Self::Groups => matches!(file.directory(), Self::Group(_)),
-            Self::Root | Self::Wal | Self::Checkpoints | Self::Images | Self::Group(_) => file.directory() == self,
+            Self::Root | Self::Wal | Self::Checkpoints | Self::Images | Self::Group(_) | Self::Diverged => {
+                file.directory() == self
+            }
         }
     }
 
@@ -328,6 +348,7 @@ impl Directory {
             Self::Checkpoints => "checkpoints".to_owned(),
             Self::Images => "images".to_owned(),
             Self::Groups => "groups".to_owned(),
+            Self::Diverged => "diverged".to_owned(),
             Self::Group(group) => format!("groups/{group}"),
         }
     }
@@ -340,6 +361,7 @@ impl FileName {
             Self::Wal(_) => Directory::Wal,
             Self::Checkpoint(_) => Directory::Checkpoints,
             Self::Image { .. } => Directory::Images,
+            Self::Diverged(_) => Directory::Diverged,
             Self::Segment { group, .. } | Self::Compacted { group, .. } => Directory::Group(group),
         }
     }
@@ -354,6 +376,7 @@ impl FileName {
             Self::Image { group, checkpoint } => format!("{:020}-{:016}.image", group.0, checkpoint.0),
             Self::Segment { base, kind, .. } => format!("{:020}.{}", base.0, kind.extension()),
             Self::Compacted { replica, number, .. } => format!("{:020}-{number:016}.compacted", replica.0),
+            Self::Diverged(GivenUp { group, replica, from, to }) => format!("{group}-{replica}-{from}-{to}.rest"),
         }
     }
 
@@ -382,6 +405,11 @@ impl FileName {
                 }
             }
             Directory::Checkpoints | Directory::Images => return None,
+            Directory::Diverged => {
+                let numbers: Vec<u64> = stem.split('-').map_while(|number| number.parse().ok()).collect();
+                let [group, replica, from, to] = numbers[..] else { return None };
+                Self::Diverged(GivenUp { group: GroupId(group), replica: ReplicaId(replica), from, to })
+            }
             Directory::Group(group) if extension == "compacted" => {
                 let (replica, number) = stem.split_once('-')?;
                 Self::Compacted { group, replica: ReplicaId(replica.parse().ok()?), number: number.parse().ok()? }
@@ -440,6 +468,9 @@ pub enum Exit {
     /// The data directory belongs to another node or cluster, or is unknown for this node id.
     #[error("{0}")]
     Refused(String),
+    /// The node has changed its directory in a way that only a start takes up. The driver starts it again at once.
+    #[error("the node has to start again: {0}")]
+    Restart(&'static str),
 }
 
 impl Exit {
@@ -462,6 +493,7 @@ mod tests {
             FileName::Wal(FileSequence(17)),
             FileName::Checkpoint(CheckpointNumber(18)),
             FileName::Image { group, checkpoint: CheckpointNumber(19) },
+            FileName::Diverged(GivenUp { group, replica: ReplicaId(4), from: 100, to: 150 }),
             FileName::Segment { group, base: Offset(1234), kind: SegmentFile::Log },
             FileName::Segment { group, base: Offset(0), kind: SegmentFile::Checksums },
             FileName::Segment { group, base: Offset(i64::MAX), kind: SegmentFile::Checksums },

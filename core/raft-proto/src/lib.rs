@@ -19,8 +19,8 @@ pub use change::{ConfChangeI, conf_state_eq, new_conf_change_single};
 /// The messages by the path that raft-rs uses.
 pub mod eraftpb {
     pub use crate::messages::{
-        ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
-        HardState, Message, MessageType, Snapshot, SnapshotMetadata,
+        Anchor, ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry,
+        EntryType, HardState, Message, MessageType, Snapshot, SnapshotMetadata,
     };
 }
 

@@ -133,6 +133,27 @@ pub struct Message {
     pub commit_term: u64,
     #[prost(int64, tag = "16")]
     pub priority: i64,
+    /// Kauri's own field; raft-rs neither sets nor reads it.
+    #[prost(message, optional, tag = "100")]
+    pub anchor: Option<Anchor>,
+}
+
+/// An entry of the sender's log, by which the receiver can tell whether both have the same history.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Anchor {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// Of all entries up to `index`.
+    #[prost(fixed64, tag = "3")]
+    pub hash: u64,
+    /// The hash at the last milestone up to `index`, for a receiver that has compacted the entry.
+    #[prost(fixed64, tag = "4")]
+    pub milestone: u64,
+    /// The sender's term when the message left. The message may have waited for the disk since an earlier one.
+    #[prost(uint64, tag = "5")]
+    pub sender_term: u64,
 }
 
 /// What a replica has to remember for ever; the commit index only for convenience.

@@ -31,6 +31,7 @@ fn append() -> Message {
         reject_hint: 39,
         context: Bytes::from_static(b"ctx"),
         priority: -1,
+        anchor: None,
         ..Message::default()
     };
     message.set_msg_type(MessageType::MsgAppend);

@@ -44,6 +44,7 @@ impl Broker {
         }
         if let Some(creation) = self.joining.creation()
             && let Some(replica) = creation.replica_on(self.config.node, self.identity.directory)
+            && !self.creations.was_destroyed(GroupId::METADATA, replica)
         {
             self.create_group(now, creation, replica);
         }

@@ -100,7 +100,7 @@ impl Broker {
         // Whoever had this node id before may have asked as well, and its replica is not ours.
         let is_own = |member: &GroupMember| (member.replica, member.directory) == (own, directory);
         if self.replicas.contains_key(&GroupId::METADATA)
-            || self.creations.was_destroyed(GroupId::METADATA, own)
+            || self.divergences.must_restart()
             || !members.iter().any(is_own)
         {
             return;

@@ -20,7 +20,10 @@ use super::{
 use crate::{
     ids::{GroupId, ImageVersion, NodeId},
     io::{Effects, Exit, Notice},
-    metadata::{MetadataCommand, MetadataOutcome},
+    metadata::{
+        MetadataCommand, MetadataOutcome,
+        commands::{MoveReport, ReportMoves},
+    },
     replication::group::ReadToken,
     time::Now,
 };
@@ -103,6 +106,11 @@ impl Broker {
                 self.peers.set_seeds(now, &[]);
                 self.follow_confirmed_addresses(now);
                 self.notices.push(Notice::Serving);
+                self.give_up_orphans(now, self.replicas.keys().copied().collect());
+            }
+            Action::SkipBoots(registered) => {
+                self.keeper.skip_boots(registered);
+                self.distrusted.get_or_insert(Exit::Restart("its data directory is a copy from before its last start"));
             }
             Action::Rejected(reason) => {
                 self.exit.get_or_insert(Exit::Refused(reason));
@@ -145,6 +153,12 @@ impl Broker {
                 if let Forwarded::Applied(response) = &result
                     && let Ok(MetadataOutcome::NodeRegistered { replica, members }) = &response.result
                 {
+                    if self.creations.was_destroyed(GroupId::METADATA, *replica) {
+                        // It had diverged. The registration is repeated until it names a new replica.
+                        let report = (GroupId::METADATA, MoveReport::Spent(*replica));
+                        self.controller_client.report_moves(now.monotonic, ReportMoves(vec![report]));
+                        return self.controller_client.on_result(call, Forwarded::Lost, self.image.version());
+                    }
                     self.on_registered(now, response.version, *replica, members.clone());
                 }
                 self.controller_client.on_result(call, result, self.image.version());

@@ -291,6 +291,7 @@ impl Broker {
             *leader != self.config.node
                 && replica.group.membership().is_voter(own)
                 && replica.places.node_of(own).is_some()
+                && replica.group.is_history_confirmed()
                 && replica.group.leader_silence() < STALE_AFTER
                 && self.peers.is_up(*leader)
                 && self.leaders.leader(group).is_none_or(|known| known.term <= replica.group.term())

@@ -34,6 +34,10 @@ pub struct Inspection {
     pub repaired: u64,
     /// Groups that stand still because no replica holds an entry any more, as far as this node knows.
     pub lost: Vec<GroupId>,
+    /// Replicas that were given up because their history differed.
+    pub given_up: Vec<crate::io::GivenUp>,
+    /// Groups that have stopped because no majority shares a history.
+    pub conflicting: Vec<GroupId>,
     /// Groups with damage that is not repaired yet, and what was found and repaired since the start.
     pub damaged: usize,
     /// Segments whose files were gone when the process started: only a disk that lost them explains that.
@@ -197,6 +201,8 @@ impl Broker {
             received: self.transfers.received,
             repaired: self.repairs.repaired,
             lost: self.repairs.lost().collect(),
+            given_up: self.divergences.given_up().copied().collect(),
+            conflicting: self.divergences.stopped().collect(),
             damaged: self.logs.damaged_replicas(&self.replicas),
             missing_segments: partitions().map(|partition| partition.log.missing_segments()).sum(),
             repairs: self.logs.counts().repairs,

@@ -51,6 +51,7 @@ impl Broker {
         self.recall_stranded_consumers(now);
         #[cfg(feature = "simulation")]
         self.move_leaders(now);
+        self.watch_histories(now);
         self.reconcile_memberships(now);
         self.creations.retry_deferred(self.wal.durable());
         self.hand_over_for_maintenance();
@@ -76,7 +77,13 @@ impl Broker {
     fn announce_in_sync(&mut self, now: Now) {
         for (id, replica) in self.schedule.active(&self.replicas) {
             if replica.is_serving() {
-                self.leaders.announce(*id, replica.group.term(), in_sync(&self.peers, replica, now), voters(replica));
+                self.leaders.announce(
+                    *id,
+                    replica.creation.origin(),
+                    replica.group.term(),
+                    in_sync(&self.peers, replica, now),
+                    voters(replica),
+                );
             }
         }
     }
@@ -84,7 +91,13 @@ impl Broker {
     /// A leader of this node serves: everybody may send clients to it.
     pub(super) fn announce_leader(&mut self, now: Now, id: GroupId) {
         let Some(replica) = self.replicas.get(&id) else { return };
-        self.leaders.announce(id, replica.group.term(), in_sync(&self.peers, replica, now), voters(replica));
+        self.leaders.announce(
+            id,
+            replica.creation.origin(),
+            replica.group.term(),
+            in_sync(&self.peers, replica, now),
+            voters(replica),
+        );
         self.reveal_partition(now, id);
     }
 
@@ -157,7 +170,7 @@ pub(super) fn in_sync(peers: &Peers, replica: &Replica, now: Now) -> Vec<NodeId>
     let progress = replica.group.progress();
     let voters = progress.iter().filter(|member| replica.group.membership().is_voter(member.replica));
     let keeps_up = voters.filter_map(|member| {
-        let node = replica.node_of(member.replica)?;
+        let node = replica.node_of(member.replica).filter(|_| !replica.group.differs(member.replica))?;
         let keeps_up = if member.matched.0 == 0 { is_new } else { has_most(replica, member.matched) };
         (member.replica == replica.group.replica() || keeps_up && peers.is_up(node)).then_some(node)
     });

@@ -35,6 +35,7 @@ impl Broker {
         }
         families.push(up);
         self.follower_fetch.measure(families);
+        self.divergences.measure(&self.image, families);
         families.push(self.security.audit.measure());
     }
 

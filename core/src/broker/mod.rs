@@ -22,6 +22,7 @@ mod controller;
 pub mod controller_client;
 mod coordinators;
 mod decompression_budget;
+mod divergence;
 mod early_votes;
 mod event;
 mod feature_level;
@@ -102,6 +103,7 @@ use self::{
         joining::Joining,
     },
     decompression_budget::DecompressionBudget,
+    divergence::Divergences,
     early_votes::EarlyVotes,
     fetch_sessions::FetchSessions,
     follower_fetch::FollowerFetch,
@@ -209,6 +211,7 @@ pub struct Broker {
     transfers: Transfers,
     repairs: Repairs,
     quarantines: Quarantines,
+    divergences: Divergences,
     producer_expiry: ProducerExpiry,
     /// The end of the last turn brought something that was wanted earlier in it.
     needs_another_turn: bool,
@@ -315,6 +318,7 @@ impl Broker {
             transfers: Transfers::default(),
             repairs: Repairs::default(),
             quarantines: Quarantines::default(),
+            divergences: Divergences::default(),
             producer_expiry: ProducerExpiry::new(now.monotonic, config.producer_id_expiration_check),
             needs_another_turn: false,
             shutdown: Shutdown::default(),
@@ -389,6 +393,7 @@ impl Broker {
             || self.finish_leftover_removal(operation, &result)?
             || self.finish_checkpoint_operation(operation, &result)?
             || self.quarantines.handle(operation, &result)
+            || self.divergences.handle(now.monotonic, operation, &result)?
         {
             return Ok(());
         }
@@ -421,6 +426,7 @@ impl Broker {
             self.advance_coordinators(now);
             self.advance_groups(now);
             self.advance_quarantines(effects);
+            self.advance_divergences(now, effects);
             self.advance_repairs(now);
             self.advance_transfers(now);
             self.with_logs(|logs, host| logs.poll(host, now));
@@ -446,6 +452,7 @@ impl Broker {
         if let Some(exit) = &self.exit {
             match exit {
                 Exit::Stopped => info!(self.logger, "stopped"),
+                Exit::Restart(why) => warn!(self.logger, "the node starts again"; "reason" => why),
                 Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) => {
                     error!(self.logger, "the node ends"; "reason" => %exit);
                 }

@@ -5,7 +5,7 @@ use slog::{info, warn};
 use super::{
     Broker, balancing,
     controller_client::{calls, joining, read_index},
-    follower_fetch, full_disks,
+    divergence, follower_fetch, full_disks,
     logs::PartitionLogs,
     preferred_leader, repair, security, traffic_meter, transactions, transfer,
 };
@@ -93,6 +93,7 @@ impl Broker {
                     preferred_leader::ELECT_PREFERRED => self.heard_election(from, &bytes),
                     full_disks::FULL_DISK => self.heard_full_disk(from, &bytes),
                     balancing::LOAD => self.receive_load(from, &bytes),
+                    divergence::VERDICT => self.receive_verdict(now, from, &bytes),
                     traffic_meter::REPORT => self.receive_traffic(from, &bytes),
                     unknown => {
                         warn!(self.logger, "a message of an unknown kind"; "from" => from.0, "kind" => unknown.0);

@@ -257,6 +257,13 @@ impl Broker {
         self.checkpoints.changed = true;
         replica.hold = Some(Hold { index: *index, build, found: None });
         replica.suspended = true;
+        self.stand_down(now, id);
+        self.quarantines.waiting.insert(id, Waiting { write, is_intact });
+    }
+
+    /// Takes a replica that was just paused for good out of its group, and fails everybody who waits for it.
+    pub(super) fn stand_down(&mut self, now: Now, id: GroupId) {
+        let replica = self.replicas.get_mut(&id).expect("the caller paused it");
         replica.campaign = None;
         replica.group.stand_down();
         let confirming = std::mem::take(&mut replica.confirming);
@@ -278,7 +285,6 @@ impl Broker {
         self.waits.wake(id);
         self.report_proposed(id);
         self.transfers.forget(id);
-        self.quarantines.waiting.insert(id, Waiting { write, is_intact });
     }
 
     /// Goes on with making states again.

@@ -26,7 +26,7 @@ use crate::{
         record::{EntryKind, EntryLocation, WalRecord},
     },
     metadata::Restore,
-    replication::group::Membership,
+    replication::group::{History, Membership},
     time::Now,
 };
 
@@ -108,6 +108,8 @@ pub(crate) struct QuorumLossRecovery {
 struct NewState {
     /// The index and the term of its state machine.
     position: (LogIndex, Term),
+    /// Of the entries up to there.
+    history: History,
     term: Term,
     membership: Membership,
     removed: BTreeSet<ReplicaId>,
@@ -149,9 +151,10 @@ impl QuorumLossRecovery {
         let (applied, assignment) = (replica.group.applied(), replica.group.membership().assignment);
         let membership = Membership { assignment, ..Membership::new([voter], [replica.group.replica()]) };
         let position = (applied, replica.group.log().log_term(applied));
+        let history = replica.group.log().history(applied);
         // The switch forgets the vote, which is safe only in a new term.
         let (term, removed) = (Term(replica.group.term().0 + 1), replica.group.removed().clone());
-        self.demoted.push_back((group, NewState { position, term, membership, removed }));
+        self.demoted.push_back((group, NewState { position, history, term, membership, removed }));
     }
 
     /// # Errors
@@ -344,13 +347,14 @@ impl QuorumLossRecovery {
         let membership = Membership { assignment, ..Membership::new([order.replica], []) };
         let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
         let (term, removed) = (order.term, order.removed.clone());
-        self.switch(order.group, NewState { position: (end.next(), term), term, membership, removed });
+        let history = replica.group.log().history(end).followed_by_snapshot(end.next(), term);
+        self.switch(order.group, NewState { position: (end.next(), term), history, term, membership, removed });
         Ok(Rebuilt { end, next_offset })
     }
 
     /// Appends the records that replace a replica's Raft state. Its applied batches must be on the disk.
     fn switch(&mut self, group: GroupId, state: NewState) {
-        let NewState { position: (index, truncated_term), term, membership, removed } = state;
+        let NewState { position: (index, truncated_term), history, term, membership, removed } = state;
         let replica = self.start.replicas.get_mut(&group).expect("the caller looked it up");
         let log = replica.partition_mut().map(|partition| {
             let mut slices = Vec::new();
@@ -370,6 +374,7 @@ impl QuorumLossRecovery {
             applied: index,
             truncated: index,
             truncated_term,
+            history: history.encode(),
             membership: membership.encode().into(),
             introduced: BTreeSet::new(),
             removed,

@@ -41,6 +41,8 @@ pub(crate) struct Replica {
     pub(super) suspended: bool,
     /// An entry cannot be applied here: the group is left alone for as long as this process runs.
     pub(super) hold: Option<Hold>,
+    /// Its history differs from that of its group: it is left alone until it is removed.
+    pub(super) has_diverged: bool,
     /// The machine's image that a transfer brought, until a checkpoint holds one that is as new.
     pub(super) transferred: Option<Transferred>,
     pub(super) queue: ProposalQueue,
@@ -120,6 +122,7 @@ impl Replica {
             machine,
             suspended: false,
             hold: None,
+            has_diverged: false,
             transferred: None,
             queue: ProposalQueue::default(),
             proposed: BTreeMap::new(),
@@ -148,7 +151,7 @@ impl Replica {
 
     /// Neither ticks, nor votes, nor takes anything.
     pub(super) fn is_paused(&self) -> bool {
-        self.suspended || self.hold.is_some()
+        self.suspended || self.hold.is_some() || self.has_diverged
     }
 
     /// The machine is not what the entries up to the applied one made of it.

@@ -66,7 +66,7 @@ impl Creations {
         self.destroyed.retain(|(group, _)| !is_gone(*group));
     }
 
-    fn is_ending(&self, group: GroupId, durable: WriteNumber) -> bool {
+    pub(super) fn is_ending(&self, group: GroupId, durable: WriteNumber) -> bool {
         self.ending.get(&group).is_some_and(|write| *write > durable)
     }
 

@@ -52,6 +52,10 @@ impl Broker {
         if first || !delta.nodes.is_empty() {
             self.follow_nodes(now);
         }
+        let partitions = delta.changed.iter().chain(&delta.created).flat_map(|topic| {
+            topic.partitions.iter().skip(earlier.topic(topic.id).map_or(0, |before| before.partitions.len()))
+        });
+        self.give_up_orphans(now, partitions.map(|partition| partition.group).collect());
         let placed = delta.creations(self.config.node, self.identity.directory).map(|(creation, _)| creation.group);
         self.creations.add(placed.filter(|group| !self.replicas.contains_key(group)));
         self.create_replicas(now);
@@ -106,7 +110,11 @@ impl Broker {
         let here = metadata::Replica { id: own, node: self.config.node, directory: self.identity.directory };
         // After `kauri recover` this may be the last copy, whatever the metadata says.
         let is_alone = !membership.is_joint() && membership.voters.iter().eq([&own]);
-        if !partition.has_retired(here) || is_alone || planted!(RemovalUnheard) && membership.contains(own) {
+        if !partition.has_retired(here)
+            || is_alone
+            || replica.has_diverged
+            || planted!(RemovalUnheard) && membership.contains(own)
+        {
             return;
         }
         sometimes!(ReplicaMovedAway);
@@ -175,6 +183,7 @@ impl Broker {
         self.transfers.forget(id);
         self.repairs.forget(id);
         self.quarantines.forget(id);
+        self.divergences.forget(id);
         if let Machine::Partition(partition) = replica.machine {
             self.logs.removals().add(write, partition.log.remove());
         }

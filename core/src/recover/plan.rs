@@ -134,12 +134,7 @@ impl Copy<'_> {
 
     /// Whether the two logs are known to have different entries at or before `index`. Terms can repeat after a restore.
     fn differs_from(&self, other: &Self, index: LogIndex) -> bool {
-        let first = self.start.log.truncated_index().max(other.start.log.truncated_index());
-        let crc = |copy: &Self, index| copy.start.log.location(index).map(|location| location.crc);
-        (first.0..=index.min(self.last()).min(other.last()).0).map(LogIndex).any(|index| {
-            self.term_of(index) != other.term_of(index)
-                || index > first && crc(self, index).zip(crc(other, index)).is_some_and(|(ours, theirs)| ours != theirs)
-        })
+        !self.start.log.shares_history(&other.start.log, index.min(self.last()).min(other.last()))
     }
 
     /// Whether these copies have enough votes to elect this one.

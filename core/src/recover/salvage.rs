@@ -53,6 +53,7 @@ impl Cut {
                 | FileName::IdentityNew
                 | FileName::Checkpoint(_)
                 | FileName::Image { .. }
+                | FileName::Diverged(_)
                 | FileName::Segment { .. }
                 | FileName::Compacted { .. } => {}
             }

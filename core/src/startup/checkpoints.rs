@@ -243,6 +243,7 @@ impl Candidates {
                         | FileName::IdentityNew
                         | FileName::Wal(_)
                         | FileName::Image { .. }
+                        | FileName::Diverged(_)
                         | FileName::Segment { .. }
                         | FileName::Compacted { .. } => None,
                     })
@@ -262,6 +263,7 @@ impl Candidates {
                         | FileName::IdentityNew
                         | FileName::Checkpoint(_)
                         | FileName::Image { .. }
+                        | FileName::Diverged(_)
                         | FileName::Segment { .. }
                         | FileName::Compacted { .. } => None,
                     })

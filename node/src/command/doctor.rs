@@ -11,7 +11,7 @@ use std::{
 
 use clap::Args;
 use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations};
-use kauri_protocol::messages::describe_replicas::{METADATA_TOPIC, ReplicaReport, VoterReport};
+use kauri_protocol::messages::describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -149,6 +149,7 @@ impl Doctor {
         for (id, address, response) in asked.collect::<Vec<_>>() {
             let node = match response.await.expect("asking a node does not panic") {
                 Ok(response) => {
+                    seen.given_up.insert(id, response.given_up);
                     for report in response.replicas {
                         if let Some(partition) =
                             seen.partitions.get_mut(&(report.topic.to_string(), report.partition_index))
@@ -183,6 +184,8 @@ struct Seen {
     nodes: BTreeMap<i32, NodeSeen>,
     /// The metadata group is one of them.
     partitions: BTreeMap<Place, PartitionSeen>,
+    /// By node.
+    given_up: BTreeMap<i32, Vec<GivenUpReport>>,
 }
 
 fn metadata_place() -> Place {
@@ -255,6 +258,8 @@ enum Cause {
     MajorityLost,
     /// No replica has an intact copy of an entry.
     EntryLost,
+    /// No majority of its running replicas shares a history.
+    HistoriesDiffer { down: Vec<i32> },
     /// So many of the nodes that hold it are down that the others are no majority.
     NoMajority { down: Vec<i32>, of: usize },
     /// Too many of its replicas cannot apply an entry.
@@ -267,6 +272,8 @@ enum Cause {
     DisksFull { nodes: Vec<i32> },
     /// Its leader has a majority, and its entries are not committed and applied.
     Stalled { nodes: Vec<i32> },
+    /// A node has given up replicas whose history differed, and still has their files.
+    GivenUp { node: i32, ranges: Vec<String> },
     /// It can be written, and lacks a replica.
     NotInSync { nodes: Vec<i32> },
     /// It can be written, and a transaction holds its last stable offset back.
@@ -291,6 +298,7 @@ impl Cause {
             self,
             Self::MajorityLost
                 | Self::EntryLost
+                | Self::HistoriesDiffer { .. }
                 | Self::Held { .. }
                 | Self::Stalled { .. }
                 | Self::NoMajority { .. }
@@ -304,6 +312,8 @@ impl Cause {
         match self {
             Self::MajorityLost => "majority-lost",
             Self::EntryLost => "entry-lost",
+            Self::HistoriesDiffer { .. } => "histories-differ",
+            Self::GivenUp { .. } => "offsets-given-up",
             Self::Held { .. } => "replicas-held",
             Self::Stalled { .. } => "writes-stalled",
             Self::NoMajority { .. } => "no-majority",
@@ -325,6 +335,13 @@ impl Cause {
         match self {
             Self::MajorityLost => "too many of their voters have lost their disks to ever elect a leader".to_owned(),
             Self::EntryLost => "an entry of their log is damaged on every replica that has it".to_owned(),
+            Self::HistoriesDiffer { down } => {
+                let down = if down.is_empty() { String::new() } else { format!(" without the nodes {}", list(down)) };
+                format!("their replicas have different histories, as after a restore, and none has a majority{down}")
+            }
+            Self::GivenUp { node, ranges } => {
+                format!("node {node} had another history than the cluster, and gave up {}", ranges.join("; "))
+            }
             Self::Held { nodes } => format!("the replicas on the nodes {} cannot apply an entry", list(nodes)),
             Self::Stalled { nodes } => format!("their leaders finish no write on the nodes {}", list(nodes)),
             Self::NoMajority { down, of } => {
@@ -367,6 +384,12 @@ impl Cause {
 
     fn advice(&self) -> &'static str {
         match self {
+            Self::HistoriesDiffer { .. } => {
+                "start the nodes that are down; if none is left, stop all nodes and run `kauri recover`"
+            }
+            Self::GivenUp { .. } => {
+                "save what you need of diverged/ in its data directory, then remove that: see docs/diverged-replicas.md"
+            }
             Self::MajorityLost | Self::EntryLost => {
                 "waiting does not help: keep every data directory, old ones too, stop all nodes, and run `kauri recover` \
                  as docs/recover.md describes"
@@ -416,7 +439,7 @@ struct Finding {
 }
 
 impl Seen {
-    /// What is wrong, the worst first. Each partition has one cause at most.
+    /// What is wrong, the worst first. Each partition has one cause at most, apart from what was given up of it.
     fn findings(&self) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<Place>> = BTreeMap::new();
         let mut of_metadata = None;
@@ -428,6 +451,13 @@ impl Seen {
                 Some(cause) => findings.entry(cause).or_default().push(place.clone()),
                 None => {}
             }
+        }
+        for (&node, reports) in self.given_up.iter().filter(|(_, reports)| !reports.is_empty()) {
+            let places = reports.iter().filter_map(|it| Some((it.topic.as_ref()?.to_string(), it.partition_index)));
+            findings.insert(
+                Cause::GivenUp { node, ranges: reports.iter().map(given_up_range).collect() },
+                places.collect(),
+            );
         }
         findings.into_iter().chain(of_metadata).map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
@@ -527,6 +557,8 @@ impl Seen {
             Cause::EntryLost
         } else if !down.is_empty() && !has_majority(report, runs) {
             Cause::NoMajority { down, of: nodes.len() }
+        } else if partition.reports.values().any(|report| report.has_conflict) {
+            Cause::HistoriesDiffer { down }
         } else if has_majority(report, runs) && !has_majority(report, |voter| runs(voter) && !is_held(voter)) {
             Cause::Held { nodes: voter_nodes(report, is_held) }
         } else {
@@ -558,6 +590,18 @@ impl Finding {
             "partitions": partitions.collect::<Vec<_>>(),
         })
     }
+}
+
+fn given_up_range(report: &GivenUpReport) -> String {
+    let GivenUpReport { topic, partition_index, has_records, first_offset, end_offset, path } = report;
+    let unit = if *has_records { "offsets" } else { "entries" };
+    let range = if first_offset < end_offset {
+        format!("{unit} {first_offset} to {}", end_offset - 1)
+    } else {
+        format!("no {unit}")
+    };
+    let name = topic.as_ref().map_or("a topic that is gone".to_owned(), |topic| format!("{topic}-{partition_index}"));
+    format!("{range} of {name} ({path})")
 }
 
 fn list(nodes: &[i32]) -> String {
@@ -603,6 +647,26 @@ mod tests {
 
     fn cause(nodes: [NodeSeen; 3], leader: Option<i32>, in_sync: &[i32]) -> Option<Cause> {
         only_cause(&seen(nodes, leader, in_sync, |_, _| {}))
+    }
+
+    #[test]
+    fn differing_histories_name_recover_or_the_offsets_that_were_given_up() {
+        let stopped =
+            only_cause(&seen([UP, UP, NodeSeen::Down], None, &[], |node, it| it.has_conflict = node == 2)).unwrap();
+        assert_eq!(stopped, Cause::HistoriesDiffer { down: vec![3] });
+        assert!(stopped.stops() && stopped.advice().contains("kauri recover"));
+
+        let mut refilled = seen([UP, UP, UP], Some(1), &[1, 2, 3], |_, _| {});
+        let report = GivenUpReport {
+            topic: Some("orders".into()),
+            has_records: true,
+            first_offset: 100,
+            end_offset: 150,
+            ..Default::default()
+        };
+        refilled.given_up.insert(3, vec![report]);
+        let cause = only_cause(&refilled).unwrap();
+        assert!(!cause.stops() && cause.why().contains("offsets 100 to 149 of orders-0"), "{}", cause.why());
     }
 
     const LOST: VoterReport = VoterReport { node_id: -1, is_up: false, is_in_sync: false, is_lost: true };

@@ -93,8 +93,8 @@ enum Command {
 pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 'static) -> ExitCode {
     let line = CommandLine::parse();
     let result = match line.command {
-        Command::Dev(dev) => dev.run(new_core),
-        Command::Server(server) => server.run(new_core),
+        Command::Dev(dev) => dev.run(new_core).map_err(running::restart_if_asked),
+        Command::Server(server) => server.run(new_core).map_err(running::restart_if_asked),
         Command::Topic(topic) => topic.run(),
         Command::Group(group) => group.run(),
         Command::Transaction(transaction) => transaction.run(),

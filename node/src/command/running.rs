@@ -3,7 +3,7 @@
 //! Invariant: however it goes, the process ends: a node that does not stop is given up after a bounded time, and
 //! another signal shortens even that. What signals a process and its group signals it twice; that is one request.
 
-use std::{io, net::TcpListener, sync::mpsc, thread::Builder, time::Duration};
+use std::{io, net::TcpListener, os::unix::process::CommandExt, sync::mpsc, thread::Builder, time::Duration};
 
 use kauri_core::{
     config::{Endpoint, NodeConfig},
@@ -257,6 +257,19 @@ impl Signals {
             _ = self.terminate.recv() => {}
         }
     }
+}
+
+/// Replaces this process by a new one with the same arguments and process id, if that is why a node ended. Otherwise, or if
+/// that fails, returns the failure.
+pub(super) fn restart_if_asked(failure: Failure) -> Failure {
+    let mut arguments = std::env::args_os();
+    if let Failure::NodeEnded { end: NodeEnd::Exit(Exit::Restart(_)), .. } = failure
+        && let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next())
+    {
+        // The failure says that the node has to be started again.
+        drop(std::process::Command::new(program).arg0(name).args(arguments).exec());
+    }
+    failure
 }
 
 /// Binds a listener, or says which flag to change.

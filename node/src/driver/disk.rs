@@ -260,6 +260,14 @@ impl Disk {
             PreviousFiles::RemoveGroup(group) => fs::read_dir(previous)?
                 .try_for_each(|incarnation| remove_tree(&incarnation?.path().join(Directory::Group(group).path()))),
             PreviousFiles::RemoveAll => remove_tree(&previous),
+            PreviousFiles::KeepDiverged { group, replica } => {
+                let kept = self.directory_path(Directory::Diverged).join(format!("{group}-{replica}"));
+                create_durably(&kept)?;
+                for (file, _) in self.list_one(Directory::Group(group))? {
+                    link_or_copy(&self.file_path(file), &kept.join(file.name()))?;
+                }
+                File::open(kept)?.sync_all()
+            }
         }
     }
 
@@ -343,6 +351,17 @@ impl Disk {
     fn file_path(&self, file: FileName) -> PathBuf {
         self.directory.path().join(file.path())
     }
+}
+
+/// Gives a file a second name, or copies it on a file system without hard links. Retention may have removed it meanwhile.
+fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    let unless_gone = |result: io::Result<()>| match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    };
+    // An earlier attempt may have left half a copy.
+    unless_gone(fs::remove_file(to))?;
+    unless_gone(fs::hard_link(from, to).or_else(|_| fs::copy(from, to).and_then(|_| File::open(to)?.sync_all())))
 }
 
 impl OpenFiles {

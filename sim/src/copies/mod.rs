@@ -205,6 +205,7 @@ impl<'a> Platters<'a> {
             },
             // An older one may do instead, but what this budget knows of a node's entries comes from its WAL alone.
             FileName::Checkpoint(_) | FileName::Image { .. } => Hit::Node("a checkpoint is damaged"),
+            FileName::Diverged(_) => Hit::Nothing,
             FileName::Identity | FileName::IdentityNew => {
                 let half = self.disks[node].platter(file, 0, usize::MAX).map_or(0, |bytes| bytes.len() / 2);
                 let other = if at < half as u64 { half as u64 } else { 0 };

@@ -146,6 +146,8 @@ impl Disk {
                 }
             }
             PreviousFiles::RemoveAll => self.previous.clear(),
+            // No node reads these files again.
+            PreviousFiles::KeepDiverged { .. } => {}
         }
         self.forget_unlinked();
     }

@@ -90,7 +90,7 @@ impl Plan {
             return if changes { Err(PlanError::NotElastic) } else { Ok(()) };
         }
         let joins_as_voter = self.nodes.iter().any(|node| node.voter && node.joins.is_some());
-        if joins_as_voter || self.budget.over || has(|fault| matches!(fault, Fault::Disaster { .. })) {
+        if joins_as_voter || self.budget.over || has(Fault::loses_records) {
             return Err(PlanError::Elastic);
         }
         Ok(())
@@ -99,7 +99,7 @@ impl Plan {
     fn check_faults(&self) -> Result<(), PlanError> {
         let Workload { keepers, trimmers, updaters, members, committers, pipelined, transactors, .. } = &self.workload;
         let know_nothing = keepers.is_empty() && trimmers.is_empty() && updaters.is_empty() && pipelined.is_empty();
-        let disasters = self.faults.iter().filter(|fault| matches!(fault.fault, Fault::Disaster { .. })).count();
+        let disasters = self.faults.iter().filter(|fault| fault.fault.loses_records()).count();
         if disasters > 1 {
             return Err(PlanError::Disasters);
         }
@@ -136,6 +136,10 @@ impl Fault {
     /// The nodes and the sites it names.
     fn places(&self) -> (Vec<usize>, Vec<usize>) {
         match self {
+            Self::Restore { copied, started, .. } => (
+                copied.iter().chain(started.iter().filter(|node| !copied.contains(node))).copied().collect(),
+                Vec::new(),
+            ),
             Self::Crash { nodes, .. } | Self::Poison { nodes, .. } | Self::Disaster { left: nodes } => {
                 (nodes.clone(), Vec::new())
             }

@@ -1,4 +1,4 @@
-//! Disasters: all machines go down at once, and most disks are gone for good.
+//! Disasters: all machines go down at once, and most disks are gone for good or are restored from a backup.
 //!
 //! Invariant: a plan has at most one, and then nothing else that damages disks, so that what may be lost is exactly what
 //! the disks that are left do not hold. Its topics have replicas enough that every partition has one on them.
@@ -23,11 +23,31 @@ pub(super) fn draw(dice: &mut Dice, nodes: usize) -> Option<TimedFault> {
     (!left.is_empty()).then_some(TimedFault { at, fault: Fault::Disaster { left } })
 }
 
+pub(super) fn draw_restore(dice: &mut Dice, nodes: usize) -> TimedFault {
+    let mut copied: Vec<usize> = (0..nodes).collect();
+    dice.shuffle(&mut copied);
+    // If the oldest copies start first, they outvote the newest.
+    let mut started = copied.clone();
+    if dice.below(2) == 0 {
+        dice.shuffle(&mut started);
+    }
+    copied.truncate(nodes.saturating_sub(*dice.pick(&[0, 0, 0, 1, 1, 2])).max(1));
+    let apart = Span::milliseconds(*dice.pick(&[100, 2_000, 10_000, 30_000]) / nodes as u64);
+    let late = Span::milliseconds(*dice.pick(&[0, 1_000, 10_000, 20_000]) / nodes as u64);
+    TimedFault {
+        at: dice.span(Span::seconds(25), Span::seconds(45)),
+        fault: Fault::Restore { copied, apart, started, late },
+    }
+}
+
 impl Plan {
     /// Of a disaster and other damage, which most plans have, takes one out of `faults`, and gives every topic the replicas
     /// that a disaster needs. Whether there is other damage.
     pub(super) fn settle_disaster(&mut self, faults: &mut Vec<TimedFault>, is_damage: fn(&TimedFault) -> bool) -> bool {
-        let is_disaster = |fault: &TimedFault| matches!(fault.fault, Fault::Disaster { .. });
+        let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
+        if faults.iter().filter(|fault| is_disaster(fault)).count() > 1 {
+            faults.retain(|fault| !matches!(fault.fault, Fault::Restore { .. }));
+        }
         if faults.iter().any(is_disaster) && faults.iter().any(is_damage) {
             let prevails = Dice::new(self.seed, "plan disaster", 0, 0).below(4) == 0;
             faults.retain(|fault| if prevails { !is_damage(fault) } else { !is_disaster(fault) });

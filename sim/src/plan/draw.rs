@@ -58,7 +58,7 @@ impl Plan {
             plan.make_elastic(shape);
         }
         // Keepers and trimmers know what their topics hold, and a disaster may take that away.
-        let has_disaster = plan.faults.iter().any(|fault| matches!(fault.fault, Fault::Disaster { .. }));
+        let has_disaster = plan.faults.iter().any(|fault| fault.fault.loses_records());
         while has_disaster && !(plan.workload.keepers.is_empty() && plan.workload.trimmers.is_empty()) {
             plan = plan.without_client(plan.clients() - 1).expect("the last clients are keepers and trimmers");
         }

@@ -184,7 +184,9 @@ impl Shape {
     /// The kinds of damage that are left to such a seed. It is never over budget, and has no disaster.
     pub(super) fn narrow(self, swarm: &Swarm) -> Swarm {
         let is_harmless = |kind: &MediaKind| matches!(kind, MediaKind::FullDisk | MediaKind::Poison);
-        let is_left = |kind: &MediaKind| is_harmless(kind) || self.has_damage && *kind != MediaKind::Disaster;
+        let is_left = |kind: &MediaKind| {
+            is_harmless(kind) || self.has_damage && !matches!(kind, MediaKind::Disaster | MediaKind::Restore)
+        };
         Swarm { media: swarm.media.iter().copied().filter(is_left).collect(), one_over_budget_in: 0 }
     }
 }

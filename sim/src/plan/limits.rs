@@ -335,6 +335,10 @@ fn check_fault(timed: &TimedFault) -> Result<(), OutOfRange> {
             part.keep_time("for", *lasting)?;
         }
         Fault::Operator(operation) => part.keep_time("for", operation.lasting().unwrap_or_default())?,
+        Fault::Restore { copied: _, apart, started: _, late } => {
+            part.keep_time("apart", *apart)?;
+            part.keep_time("late", *late)?;
+        }
         Fault::Reset { a: _, b: _ } | Fault::Disaster { left: _ } => {}
         Fault::ClockJump { node: _, milliseconds } => part.keep("milliseconds", *milliseconds, CLOCK_MILLISECONDS)?,
     }

@@ -45,10 +45,12 @@ pub enum MediaKind {
     Disaster,
     /// Bit rot in what compaction left, and nowhere else.
     CompactedRot,
+    /// Several disks are put back from copies during a full stop.
+    Restore,
 }
 
 impl MediaKind {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::LateSyncError,
         Self::FullDisk,
         Self::SectorError,
@@ -68,11 +70,12 @@ impl MediaKind {
         Self::HeadRot,
         Self::Disaster,
         Self::CompactedRot,
+        Self::Restore,
     ];
 
     /// Kinds that the product is to survive today. Add one here when it does. The others make a disk lose what was safe
     /// without a trace: that is noticed only if a node that remembers it says so in time.
-    pub const DRAWN: [Self; 13] = [
+    pub const DRAWN: [Self; 14] = [
         Self::FullDisk,
         Self::SectorError,
         Self::BitRot,
@@ -86,6 +89,7 @@ impl MediaKind {
         Self::HeadRot,
         Self::Disaster,
         Self::CompactedRot,
+        Self::Restore,
     ];
 
     pub fn name(self) -> &'static str {
@@ -108,6 +112,7 @@ impl MediaKind {
             Self::ForkRot => "fork-rot",
             Self::HeadRot => "head-rot",
             Self::Disaster => "disaster",
+            Self::Restore => "restore",
             Self::CompactedRot => "compacted-rot",
         }
     }
@@ -184,7 +189,10 @@ impl Plan {
         let is_damage: fn(&TimedFault) -> bool = |fault| {
             !matches!(
                 fault.fault,
-                Fault::Disk { fault: DiskFault::Full { .. }, .. } | Fault::Poison { .. } | Fault::Disaster { .. }
+                Fault::Disk { fault: DiskFault::Full { .. }, .. }
+                    | Fault::Poison { .. }
+                    | Fault::Disaster { .. }
+                    | Fault::Restore { .. }
             )
         };
         let needs_copies = self.settle_disaster(&mut faults, is_damage);
@@ -220,6 +228,9 @@ impl Plan {
         }
         if kind == MediaKind::LateRot {
             return self.draw_late_rot(&mut dice);
+        }
+        if kind == MediaKind::Restore {
+            return vec![disaster::draw_restore(&mut dice, self.nodes.len())];
         }
         if kind == MediaKind::Disaster {
             return disaster::draw(&mut dice, self.nodes.len()).into_iter().collect();
@@ -334,7 +345,7 @@ fn draw_fault(kind: MediaKind, dice: &mut Dice, left: Span) -> DiskFault {
         }
         MediaKind::TwinRot => DiskFault::TwinRot { bits: u32::try_from(dice.range(1, 3)).expect("few"), draw },
         MediaKind::HeadRot => DiskFault::HeadRot { draw },
-        MediaKind::Poison | MediaKind::LateRot | MediaKind::ForkRot | MediaKind::Disaster => {
+        MediaKind::Poison | MediaKind::LateRot | MediaKind::ForkRot | MediaKind::Disaster | MediaKind::Restore => {
             unreachable!("they are drawn as a whole")
         }
         MediaKind::MisdirectedWrite => DiskFault::MisdirectedWrite { place, within, draw },

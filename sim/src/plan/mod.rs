@@ -407,6 +407,14 @@ pub enum Fault {
     Disaster {
         left: Vec<usize>,
     },
+    /// The disks of `copied` are copied in this order, `apart` from each other. As much later all nodes lose their power, and the
+    /// copies replace the disks. The nodes start in the order of `started`, each `late` after the one before.
+    Restore {
+        copied: Vec<usize>,
+        apart: Span,
+        started: Vec<usize>,
+        late: Span,
+    },
     /// A wall clock jumps.
     ClockJump {
         node: usize,
@@ -440,7 +448,15 @@ impl Fault {
             Self::Operator(operation) => operation.lasting().unwrap_or_default(),
             Self::Disk { fault, .. } => fault.lasting(),
             Self::Disaster { .. } | Self::Reset { .. } | Self::ClockJump { .. } => Span::ZERO,
+            Self::Restore { copied, apart, started, late } => {
+                *apart * copied.len() as u64 + crate::restore::DOWN + *late * started.len() as u64
+            }
         }
+    }
+
+    /// Whether acknowledged records may be gone afterwards. A plan has at most one such fault.
+    pub(crate) fn loses_records(&self) -> bool {
+        matches!(self, Self::Disaster { .. } | Self::Restore { .. })
     }
 }
 

@@ -32,7 +32,7 @@ impl Plan {
     /// Without a node. None if nothing would be left that forms a cluster.
     pub fn without_node(&self, node: usize) -> Option<Self> {
         // Which disks a disaster leaves was chosen for all of them.
-        let is_disaster = |fault: &TimedFault| matches!(fault.fault, Fault::Disaster { .. });
+        let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
         let mut plan = self.without_site(node)?;
         plan.nodes.remove(node);
         let nodes = u32::try_from(plan.founders()).expect("clusters are small");
@@ -162,6 +162,7 @@ impl Fault {
             !sites.is_empty()
         };
         let is_left = match &mut fault {
+            Self::Restore { copied, started, .. } => all(copied) && all(started),
             Self::Crash { nodes, .. } | Self::Poison { nodes, .. } | Self::Disaster { left: nodes } => all(nodes),
             Self::Aimed { node, .. }
             | Self::Shutdown { node, .. }

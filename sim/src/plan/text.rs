@@ -281,6 +281,9 @@ impl fmt::Display for Fault {
                 write!(f, "poison nodes={} number={number} for={lasting}", joined(nodes))
             }
             Self::Disaster { left } => write!(f, "disaster left={}", joined(left)),
+            Self::Restore { copied, apart, started, late } => {
+                write!(f, "restore copied={} apart={apart} started={} late={late}", joined(copied), joined(started))
+            }
             Self::LowDisk { node, free, lasting } => write!(f, "low-disk node={node} free={free} for={lasting}"),
             Self::Operator(operation) => write!(f, "{operation}"),
             Self::Reset { a, b } => write!(f, "reset a={a} b={b}"),
@@ -423,6 +426,12 @@ fn fault<'a>(kind: &str, words: impl Iterator<Item = &'a str>) -> Result<Fault, 
             Fault::Poison { nodes: f.take_with("nodes", list)?, number: f.take("number")?, lasting: f.take("for")? }
         }
         "disaster" => Fault::Disaster { left: f.take_with("left", list)? },
+        "restore" => Fault::Restore {
+            copied: f.take_with("copied", list)?,
+            apart: f.take("apart")?,
+            started: f.take_with("started", list)?,
+            late: f.take("late")?,
+        },
         "reset" => Fault::Reset { a: f.take("a")?, b: f.take("b")? },
         "clock-jump" => Fault::ClockJump { node: f.take("node")?, milliseconds: f.take("milliseconds")? },
         "low-disk" => Fault::LowDisk { node: f.take("node")?, free: f.take("free")?, lasting: f.take("for")? },

@@ -223,6 +223,7 @@ impl Nemesis {
             | Fault::Disk { .. }
             | Fault::Poison { .. }
             | Fault::Disaster { .. }
+            | Fault::Restore { .. }
             | Fault::LowDisk { .. }
             | Fault::Operator(_)
             | Fault::ClockJump { .. } => false,

@@ -32,6 +32,7 @@ use crate::{
     network::{Arrival, Network, Port, Socket, Wake},
     node::{Node, Owner},
     plan::{Fault, Plan, TimedFault},
+    restore::Restore,
     schedule::{Alarm, Schedule},
     security,
     time::{Instant, Span},
@@ -91,6 +92,10 @@ pub(crate) enum Event {
     Disaster {
         entry: usize,
     },
+    /// The next step of a restore from backup.
+    Restore {
+        entry: usize,
+    },
     /// Something may be left to do after a disaster.
     Aftermath,
     /// The chaos is over.
@@ -124,6 +129,7 @@ pub struct World<C> {
     /// Replicas that lay on disks that were wiped.
     pub(crate) lost: BTreeSet<(GroupId, ReplicaId)>,
     pub(crate) aftermath: Aftermath,
+    pub(crate) restore: Restore,
     pub(crate) elasticity: Elasticity,
     pub(crate) builds: Builds,
     /// Entries of the plan that have begun and will end.
@@ -178,6 +184,7 @@ impl<C: Core> World<C> {
             copies: Copies::new(plan.budget),
             lost: BTreeSet::new(),
             aftermath: Aftermath::default(),
+            restore: Restore::default(),
             elasticity: Elasticity::new(plan.nodes.len()),
             builds: Builds::new(plan.nodes.len()),
             in_force: BTreeSet::new(),
@@ -283,6 +290,7 @@ impl<C: Core> World<C> {
             Event::Unclog { entry, way } => self.unclog(entry, way),
             Event::Disaster { entry } => self.disaster(entry)?,
             Event::Aftermath => self.aftermath(),
+            Event::Restore { entry } => self.advance_restore(entry)?,
             Event::DiskReport => {
                 self.report_disks();
                 self.look_at_followers().map_err(|failure| failure.at(self.schedule.now()))?;

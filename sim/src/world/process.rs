@@ -199,9 +199,11 @@ impl<C: Core> World<C> {
         let before = std::mem::take(&mut node.view.states_received);
         let held = std::mem::take(&mut node.view.held);
         let repaired = std::mem::take(&mut node.view.entries_repaired);
+        let diverged = node.view.diverged.len();
         process.core.view(depth, &mut node.view);
         (repaired..node.view.entries_repaired).for_each(|_| self.bites.add(Bite::EntryRepaired));
         (held..node.view.held).for_each(|_| self.bites.add(Bite::Held));
+        (diverged..node.view.diverged.len()).for_each(|_| self.bites.add(Bite::Diverged));
         (before..node.view.states_received).for_each(|_| self.bites.add(Bite::StateTransfer));
         if self.plan.elastic.is_some() {
             self.elasticity.moves.look(index, &node.view).map_err(|failure| failure.at(self.schedule.now()))?;
@@ -209,7 +211,11 @@ impl<C: Core> World<C> {
         let now = self.schedule.now();
         self.inside.markers_are_written.look(index, now, &node.view).map_err(|failure| failure.at(now))?;
         let is_damaged = self.copies.is_hurt(index) || self.copies.is_over_budget();
-        self.inside.look(index, &node.view, is_damaged).map_err(|failure| failure.at(now))
+        let judged = self.restore.without_restored(&node.view);
+        self.inside
+            .look(index, judged.as_ref().unwrap_or(&node.view), is_damaged)
+            .map_err(|failure| failure.at(now))?;
+        self.check_given_up(index)
     }
 
     fn carry_out(&mut self, index: usize) -> Result<(), Failure> {
@@ -338,7 +344,7 @@ impl<C: Core> World<C> {
                 Ok(())
             }
             // Every other end is the core's own.
-            Exit::Stopped | Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) => {
+            Exit::Stopped | Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) | Exit::Restart(_) => {
                 Err(Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}")).at(now))
             }
         }

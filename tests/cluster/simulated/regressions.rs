@@ -43,6 +43,7 @@ fn what_was_wrong_once_is_not_wrong_again() {
         Bite::EntryRepaired,
         Bite::Held,
         Bite::Disaster,
+        Bite::Diverged,
     ];
     let idle: Vec<&str> = common.iter().filter(|bite| bites.of(**bite) == 0).map(|bite| bite.name()).collect();
     assert!(idle.is_empty(), "these never changed an outcome: {idle:?}");

@@ -407,6 +407,8 @@ fn every_kind_of_fault_bites_in_some_seed() {
         Bite::EntryRepaired,
         Bite::Held,
         Bite::Disaster,
+        Bite::Restore,
+        Bite::Diverged,
         Bite::IncarnationBegan,
         // Its nodes and replicas stay where they are.
         Bite::LowDisk,

@@ -34,6 +34,7 @@ mod reassignments;
 mod recover;
 mod requests;
 mod restarts;
+mod restored_disks;
 mod restores;
 mod retention;
 mod segment_repair;

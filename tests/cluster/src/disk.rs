@@ -14,6 +14,8 @@ pub(super) struct Disk {
     files: BTreeMap<FileName, Vec<u8>>,
     /// The directories in `previous/`.
     pub(super) previous: BTreeMap<(BootNumber, Directory), BTreeMap<FileName, Vec<u8>>>,
+    /// The contents of the segment files in `diverged/`.
+    pub(super) diverged: Vec<Vec<u8>>,
     /// Syncs of files of partitions, and of their directories.
     pub(super) partition_syncs: u32,
     /// This byte of a file is read wrongly once.
@@ -118,6 +120,10 @@ impl Disk {
                     .for_each(|files| files.retain(|file, _| !Directory::Group(group).lists(*file)));
             }
             DiskAction::Previous(PreviousFiles::RemoveAll) => self.previous.clear(),
+            DiskAction::Previous(PreviousFiles::KeepDiverged { group, .. }) => {
+                let files = self.files.iter().filter(|(file, _)| Directory::Group(group).lists(**file));
+                self.diverged.extend(files.map(|(_, bytes)| bytes.clone()));
+            }
             DiskAction::Remove { file } => {
                 self.files.remove(&file);
             }

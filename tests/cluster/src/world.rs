@@ -374,6 +374,9 @@ impl World {
     fn carry_out(&mut self, id: NodeId, effects: Effects) {
         if let Some(exit) = effects.exit {
             self.kill(id);
+            if let Exit::Restart(_) = exit {
+                return self.start(id);
+            }
             self.nodes.get_mut(&id).unwrap().exit = Some(exit);
             return;
         }

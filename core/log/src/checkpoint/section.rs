@@ -34,6 +34,8 @@ pub struct GroupSection {
     /// The index before the first of `entries`, and its term. Not behind `applied`.
     pub truncated: LogIndex,
     pub truncated_term: Term,
+    /// The encoded running hash of the entries up to `truncated`.
+    pub history: Bytes,
     /// An encoded membership, the one as of `applied`.
     pub membership: Bytes,
     /// Replicas that may speak although the membership does not name them.
@@ -186,6 +188,7 @@ impl GroupSection {
         });
         out.put_counted(&self.creation);
         out.put_counted(&self.membership);
+        out.put_counted(&self.history);
         for replicas in [&self.introduced, &self.removed] {
             out.write(|out| {
                 out.put_u32_le(length32(replicas.len()));
@@ -267,6 +270,7 @@ impl GroupSection {
         FIXED_BYTES
             + small(&self.creation)
             + small(&self.membership)
+            + small(&self.history)
             + image
             + log
             + self.entries.len() * ENTRY_BYTES_MAX
@@ -290,6 +294,7 @@ impl GroupSection {
             truncated_term: Term(from.u64()?),
             creation: from.counted()?,
             membership: from.counted()?,
+            history: from.counted()?,
             introduced: from.replicas()?,
             removed: from.replicas()?,
             image: from.image()?,
@@ -472,6 +477,7 @@ mod tests {
             applied: LogIndex(7),
             truncated: LogIndex(5),
             truncated_term: Term(2),
+            history: Bytes::from_static(b"h"),
             membership: Bytes::from_static(b"members"),
             introduced: replicas(&[9]),
             removed: replicas(&[10, 11]),
@@ -500,7 +506,7 @@ mod tests {
         #[rustfmt::skip]
         let golden: Vec<u8> = [
             &[1][..], &eight(1), &eight(2), &eight(3), &eight(4), &eight(5), &eight(6), &eight(7), &eight(5), &eight(2),
-            &[7, 0, 0, 0], b"created", &[7, 0, 0, 0], b"members",
+            &[7, 0, 0, 0], b"created", &[7, 0, 0, 0], b"members", &[1, 0, 0, 0], b"h",
             &[1, 0, 0, 0], &eight(9), &[2, 0, 0, 0], &eight(10), &eight(11),
             &[0, 5, 0, 0, 0], b"image", &[1, 3, 0, 0, 0], b"log",
             &[3, 0, 0, 0],

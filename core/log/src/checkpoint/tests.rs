@@ -106,6 +106,7 @@ fn section(group: u64, payload: &Bytes) -> GroupSection {
         applied: LogIndex(7),
         truncated: LogIndex(7),
         truncated_term: Term(2),
+        history: Bytes::from_static(b"h"),
         membership: Bytes::from_static(b"members"),
         introduced: BTreeSet::new(),
         removed: BTreeSet::new(),

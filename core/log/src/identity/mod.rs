@@ -225,6 +225,12 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").home = home;
     }
 
+    /// The next start gets a number above `boot`. The node must end when this is durable.
+    pub fn skip_boots(&mut self, boot: BootNumber) {
+        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        wanted.boot = wanted.boot.max(boot);
+    }
+
     /// See [`Identity::is_needed`].
     pub fn set_needed(&mut self, is_needed: bool) {
         self.wanted.as_mut().expect("the start is counted first").is_needed = is_needed;

@@ -316,6 +316,7 @@ pub fn damage(files: &[WalFile], base: Option<FileSequence>, newest: Option<&Che
         | FileName::IdentityNew
         | FileName::Checkpoint(_)
         | FileName::Image { .. }
+        | FileName::Diverged(_)
         | FileName::Segment { .. }
         | FileName::Compacted { .. } => true,
     };

@@ -225,6 +225,7 @@ impl Recovery {
                         | FileName::IdentityNew
                         | FileName::Checkpoint(_)
                         | FileName::Image { .. }
+                        | FileName::Diverged(_)
                         | FileName::Segment { .. }
                         | FileName::Compacted { .. } => None,
                     })

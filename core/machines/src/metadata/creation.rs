@@ -53,6 +53,12 @@ impl GroupCreation {
         self.members.iter().find(|member| member.replica == replica)
     }
 
+    /// The lowest id of its first replicas. If a rollback of the metadata gives a group id out twice, the later group has the
+    /// higher origin.
+    pub fn origin(&self) -> ReplicaId {
+        self.members.iter().map(|member| member.replica).min().unwrap_or_default()
+    }
+
     /// The replica that should lead when all are well.
     pub fn preferred_leader(&self) -> Option<ReplicaId> {
         self.members.iter().find(|member| member.voter).map(|member| member.replica)

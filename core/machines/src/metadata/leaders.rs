@@ -21,6 +21,8 @@ use super::image::MetadataImage;
 /// What is known of a group's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
+    /// See [`GroupCreation::origin`](super::GroupCreation::origin). Terms of different origins say nothing about each other.
+    origin: ReplicaId,
     pub term: Term,
     /// Counts what the leader said in this term.
     pub sequence: u32,
@@ -51,8 +53,8 @@ impl Leader {
         LeaderEpoch::from_term(self.term)
     }
 
-    fn position(&self) -> (Term, u32) {
-        (self.term, self.sequence)
+    fn position(&self) -> (ReplicaId, Term, u32) {
+        (self.origin, self.term, self.sequence)
     }
 }
 
@@ -79,22 +81,39 @@ impl Leaders {
 
     /// A replica of this node leads `group`, with these nodes in sync. Called when it starts to lead and whenever the
     /// in-sync nodes or the voters change.
-    pub fn announce(&mut self, group: GroupId, term: Term, mut in_sync: Vec<NodeId>, voters: Vec<ReplicaId>) {
+    pub fn announce(
+        &mut self,
+        group: GroupId,
+        origin: ReplicaId,
+        term: Term,
+        mut in_sync: Vec<NodeId>,
+        voters: Vec<ReplicaId>,
+    ) {
         in_sync.sort_unstable();
         in_sync.dedup();
-        self.say(group, term, true, in_sync, voters);
+        self.say(group, origin, term, true, in_sync, voters);
     }
 
     /// A replica of this node that led `group` in `term` does so no longer.
     pub fn withdraw(&mut self, group: GroupId, term: Term) {
-        self.say(group, term, false, Vec::new(), Vec::new());
+        if let Some(known) = self.known.get(&group).filter(|known| known.node == self.own) {
+            self.say(group, known.origin, term, false, Vec::new(), Vec::new());
+        }
     }
 
-    fn say(&mut self, group: GroupId, term: Term, leads: bool, in_sync: Vec<NodeId>, voters: Vec<ReplicaId>) {
+    fn say(
+        &mut self,
+        group: GroupId,
+        origin: ReplicaId,
+        term: Term,
+        leads: bool,
+        in_sync: Vec<NodeId>,
+        voters: Vec<ReplicaId>,
+    ) {
         let sequence = match self.known.get(&group) {
             // Gossip was faster than the group's own messages: somebody leads in a later term already.
-            Some(known) if known.term > term => return,
-            Some(known) if known.term == term => {
+            Some(known) if (known.origin, known.term) > (origin, term) => return,
+            Some(known) if (known.origin, known.term) == (origin, term) => {
                 assert_eq!(known.node, self.own, "a term has one leader");
                 if known.leads == leads && known.in_sync == in_sync && known.voters == voters {
                     return;
@@ -104,7 +123,7 @@ impl Leaders {
             Some(_) | None if !leads => return,
             Some(_) | None => 0,
         };
-        self.known.insert(group, Leader { term, sequence, node: self.own, leads, in_sync, voters });
+        self.known.insert(group, Leader { origin, term, sequence, node: self.own, leads, in_sync, voters });
         self.unsent.insert(group);
         self.generation += 1;
     }
@@ -143,6 +162,7 @@ impl Leaders {
             out.put_count(records.len());
             for (group, leader) in records {
                 out.put_u64(group.0);
+                out.put_u64(leader.origin.0);
                 out.put_u64(leader.term.0);
                 out.put_u32(leader.sequence);
                 out.put_bool(leader.leads);
@@ -182,8 +202,9 @@ fn decode(sender: NodeId, message: &[u8]) -> Result<Vec<(GroupId, Leader)>, Code
     if NodeId(from.i32()?) != sender {
         return Err(CodecError::Value("the sender of a message about leaders"));
     }
-    let records = from.list(29, |from| {
+    let records = from.list(37, |from| {
         let group = GroupId(from.u64()?);
+        let origin = ReplicaId(from.u64()?);
         let term = Term(from.u64()?);
         let sequence = from.u32()?;
         let leads = from.bool()?;
@@ -193,7 +214,7 @@ fn decode(sender: NodeId, message: &[u8]) -> Result<Vec<(GroupId, Leader)>, Code
         if i32::try_from(term.0).is_err() || in_sync.len() > CLUSTER_NODES_MAX {
             return Err(CodecError::Value("a record about a leader"));
         }
-        Ok((group, Leader { term, sequence, node: sender, leads, in_sync, voters }))
+        Ok((group, Leader { origin, term, sequence, node: sender, leads, in_sync, voters }))
     })?;
     from.finish()?;
     Ok(records)
@@ -219,11 +240,11 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(3), nodes(&[2, 1, 2]), vec![ReplicaId(9)]);
+        one.announce(GROUP, ReplicaId(1), Term(3), nodes(&[2, 1, 2]), vec![ReplicaId(9)]);
         #[rustfmt::skip]
         let golden = [
             &[1][..], &[0, 0, 0, 1], &[0, 0, 0, 1],
-            &[0, 0, 0, 0, 0, 0, 0, 7], &[0, 0, 0, 0, 0, 0, 0, 3], &[0; 4], &[1],
+            &[0, 0, 0, 0, 0, 0, 0, 7], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0; 4], &[1],
             &[0, 0, 0, 2], &[0, 0, 0, 1], &[0, 0, 0, 2],
             &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 9],
         ]
@@ -236,13 +257,13 @@ mod tests {
         let mut one = Leaders::new(NodeId(1));
         let mut two = Leaders::new(NodeId(2));
         let mut three = Leaders::new(NodeId(3));
-        one.announce(GROUP, Term(4), nodes(&[1, 2]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1, 2]), Vec::new());
         let first = one.take_delta();
         assert_eq!(tell(&first, 1, &mut three), [GROUP]);
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(1));
         assert_eq!(three.leader(GROUP).unwrap().epoch(), LeaderEpoch(4));
 
-        two.announce(GROUP, Term(5), nodes(&[2]), Vec::new());
+        two.announce(GROUP, ReplicaId(1), Term(5), nodes(&[2]), Vec::new());
         tell(&two.take_delta(), 2, &mut three);
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(2));
         assert!(tell(&first, 1, &mut three).is_empty(), "an old message changes nothing");
@@ -250,7 +271,7 @@ mod tests {
 
         // The one who was replaced hears of it before its own replica does.
         tell(&two.digest(), 2, &mut one);
-        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         one.withdraw(GROUP, Term(4));
         assert_eq!(one.leader(GROUP).unwrap().node, NodeId(2));
         assert!(one.take_delta().is_empty());
@@ -261,7 +282,7 @@ mod tests {
     fn who_steps_down_is_no_leader_and_its_term_is_remembered() {
         let mut one = Leaders::new(NodeId(1));
         let mut two = Leaders::new(NodeId(2));
-        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         let announced = one.take_delta();
         one.withdraw(GROUP, Term(4));
         tell(&one.take_delta(), 1, &mut two);
@@ -276,13 +297,13 @@ mod tests {
     #[test]
     fn only_changes_are_told() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(4), nodes(&[1, 2]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1, 2]), Vec::new());
         one.take_delta();
         let generation = one.generation();
-        one.announce(GROUP, Term(4), nodes(&[2, 1]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[2, 1]), Vec::new());
         assert!(one.take_delta().is_empty());
         assert_eq!(one.generation(), generation);
-        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         assert_eq!(one.take_delta().len(), 1);
         assert_ne!(one.generation(), generation);
     }
@@ -290,7 +311,7 @@ mod tests {
     #[test]
     fn deleted_groups_do_not_come_back() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         let announced = one.take_delta();
         let mut image = MetadataImage::empty();
         std::sync::Arc::make_mut(&mut image.deleted).insert(GROUP, GROUP);
@@ -305,7 +326,7 @@ mod tests {
     fn a_large_digest_comes_in_pieces() {
         let mut one = Leaders::new(NodeId(1));
         for group in 0..LEADER_RECORDS_MAX as u64 + 1 {
-            one.announce(GroupId(group), Term(1), nodes(&[1]), Vec::new());
+            one.announce(GroupId(group), ReplicaId(1), Term(1), nodes(&[1]), Vec::new());
         }
         let digest = one.digest();
         assert_eq!(digest.len(), 2);
@@ -316,7 +337,7 @@ mod tests {
     #[test]
     fn a_node_speaks_for_itself_only() {
         let mut one = Leaders::new(NodeId(1));
-        one.announce(GROUP, Term(4), nodes(&[1]), Vec::new());
+        one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         let mut two = Leaders::new(NodeId(2));
         assert!(two.merge(NodeId(3), &one.take_delta()[0], &MetadataImage::empty()).is_err());
         assert_eq!(two.record(GROUP), None);
@@ -343,7 +364,7 @@ mod tests {
                 if steps_down {
                     tables[node].withdraw(id, Term(terms[group]));
                 } else {
-                    tables[node].announce(id, Term(terms[group]), nodes(&[node as i32]), Vec::new());
+                    tables[node].announce(id, ReplicaId(1), Term(terms[group]), nodes(&[node as i32]), Vec::new());
                 }
                 sent.extend(tables[node].take_delta().into_iter().map(|message| (node as i32, message)));
             }

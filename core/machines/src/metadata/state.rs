@@ -41,6 +41,8 @@ pub struct MetadataState {
     pub(super) next_producer_id: i64,
     /// New groups start in this term.
     pub(super) first_term: Term,
+    /// See [`MetadataState::skip_ids_until`]. Zero before the first node starts.
+    ids_skipped_until: Wall,
 }
 
 /// What `kauri recover` has decided about data directories from snapshots.
@@ -64,6 +66,10 @@ const TERMS_SKIPPED: u64 = 16;
 const FIRST_TERM_MAX: u64 = 1 << 30;
 /// Far more than any log that can be lost gives out, and few of the 2^63 that there are.
 const IDS_SKIPPED: u64 = 1 << 32;
+/// More than a cluster gives out on average. The 43 bits of a producer id last for 69 years at this rate.
+const IDS_SKIPPED_PER_SECOND: i64 = 4000;
+/// A clock that is far ahead must not use up the ids.
+const SECONDS_SKIPPED_MAX: i64 = 365 * 24 * 3600;
 
 impl Default for MetadataState {
     fn default() -> Self {
@@ -80,6 +86,7 @@ impl MetadataState {
             next_replica: 1,
             next_producer_id: 0,
             first_term: Term::default(),
+            ids_skipped_until: Wall(0),
         }
     }
 
@@ -112,6 +119,20 @@ impl MetadataState {
             self.change_topic(*group, version, |topic, index| topic.partitions[index] = partition);
         }
         self.reassign_metadata(version);
+    }
+
+    /// Lets the counters of replica and producer ids grow with time. Disks may have been restored from a backup, and
+    /// partitions and clients may know ids that were given out after it. Nobody can tell that here, but time has passed.
+    fn skip_ids_until(&mut self, now: Wall) {
+        let seconds = now.0.saturating_sub(self.ids_skipped_until.0) / 1000;
+        if self.ids_skipped_until == Wall(0) {
+            self.ids_skipped_until = now;
+        } else if seconds > 0 {
+            self.ids_skipped_until.0 += seconds * 1000;
+            let skipped = seconds.min(SECONDS_SKIPPED_MAX) * IDS_SKIPPED_PER_SECOND;
+            self.next_replica = self.next_replica.saturating_add(skipped.unsigned_abs());
+            self.next_producer_id = self.next_producer_id.saturating_add(skipped);
+        }
     }
 
     pub(super) fn member(&self, node: NodeId) -> Result<&Arc<Node>, Refusal> {
@@ -295,6 +316,16 @@ impl StateMachine for MetadataState {
         let command = MetadataCommand::decode(entry.header.kind, &entry.data)
             .expect("committed commands were encoded by a leader of a level that this replica understands");
         let version = ImageVersion(entry.index.0);
+        // A node that starts sends these first.
+        if matches!(
+            command,
+            MetadataCommand::RegisterNode(_)
+                | MetadataCommand::ReplaceNode(_)
+                | MetadataCommand::JoinNode(_)
+                | MetadataCommand::AllocateProducerIds(_)
+        ) {
+            self.skip_ids_until(entry.header.stamp);
+        }
         let result = command.apply(self, version);
         if self.image.version == version {
             let is_upgraded = self.image.common_level() > self.image.level;
@@ -341,6 +372,7 @@ impl StateMachine for MetadataState {
         out.put_u64(self.next_replica);
         out.put_i64(self.next_producer_id);
         out.put_u64(self.first_term.0);
+        out.put_i64(self.ids_skipped_until.0);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -389,6 +421,7 @@ impl StateMachine for MetadataState {
             next_replica: from.u64()?,
             next_producer_id: from.i64()?,
             first_term: Term(from.u64()?),
+            ids_skipped_until: Wall(from.i64()?),
         };
         if !state.is_consistent() {
             return Err(CodecError::Value("the ids of an image of the metadata"));

@@ -22,6 +22,23 @@ message! {
         error_code: ErrorCode [0..],
         is_disk_full: bool [0..],
         replicas: Vec<ReplicaReport> [0..],
+        /// The replicas whose files are in the node's directory `diverged/`.
+        given_up: Vec<GivenUpReport> [0..],
+    }
+}
+
+structure! {
+    pub struct GivenUpReport {
+        /// Null if the metadata does not have the partition any more.
+        topic: Option<Str> [0..],
+        partition_index: i32 [0..],
+        /// Otherwise the next two fields are indexes of the Raft log.
+        has_records: bool [0..],
+        /// The first offset that the partition does not share, and the one after the replica's last.
+        first_offset: i64 [0..],
+        end_offset: i64 [0..],
+        /// Relative to the data directory.
+        path: Str [0..],
     }
 }
 
@@ -42,6 +59,8 @@ structure! {
         is_held: bool [0..],
         /// It needs an entry that no member has intact.
         has_lost_entry: bool [0..],
+        /// It has no leader, because no majority of the running voters shares a history.
+        has_conflict: bool [0..],
         /// The nodes that should have a voter. Empty during a move.
         required_node_ids: Vec<i32> [0..],
         /// As of the applied entries. Empty until a new replica has been filled.

@@ -16,8 +16,8 @@ use slog::{Drain, Level, Logger, o};
 
 use super::{
     GroupStart, HardState, LogView, Membership, MembershipApplied, Payload, Role, RoleChange, SnapshotOffer,
-    StartError, election_timeout::ElectionTimeout, faulty::Faulty, hibernation::Hibernation, log_reads::LogReads,
-    persist_queue::PersistQueue, read_index::ReadIndex,
+    StartError, divergence::Divergence, election_timeout::ElectionTimeout, faulty::Faulty, hibernation::Hibernation,
+    log_reads::LogReads, persist_queue::PersistQueue, read_index::ReadIndex,
 };
 
 /// One replica of one group. After any call, [`Group::poll`] hands out what there is to do.
@@ -46,6 +46,7 @@ pub struct Group {
     pub(super) reads: ReadIndex,
     pub(super) log_reads: LogReads,
     pub(super) faulty: Faulty,
+    pub(super) divergence: Divergence,
     pub(super) hibernation: Hibernation,
     pub(super) snapshot_offer: Option<SnapshotOffer>,
     pub(super) lease_ignored: bool,
@@ -109,6 +110,7 @@ impl Group {
         let mut group = Self {
             group: start.group,
             replica: start.replica,
+            divergence: Divergence::new(commit, LogIndex(node.raft.raft_log.last_index())),
             last_at_membership: LogIndex(node.raft.raft_log.last_index()),
             node,
             logger,

@@ -20,7 +20,7 @@ use raft::{
     prelude::{Entry, EntryType, Snapshot},
 };
 
-use super::{Payload, StartError, TERM_AT_CREATION, term_runs::TermRuns};
+use super::{History, Payload, StartError, TERM_AT_CREATION, history::Hashes, term_runs::TermRuns};
 
 /// What an entry costs in a message beside its payload, generously.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
@@ -29,6 +29,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 32;
 pub struct LogView {
     truncated: LogIndex,
     terms: TermRuns,
+    hashes: Hashes,
     /// `items[i]` is the entry at `truncated + 1 + i`.
     items: VecDeque<Item>,
     /// Payloads of the newest entries: the last one belongs to the last entry.
@@ -115,9 +116,10 @@ impl Item {
 }
 
 impl LogView {
-    /// A log that was truncated at `index`, where the term was `term`.
-    pub fn new(index: LogIndex, term: Term) -> Self {
+    /// A log that was truncated at `index`, where the term was `term`. `history`: of the entries up to there.
+    pub fn new(index: LogIndex, term: Term, history: History) -> Self {
         Self {
+            hashes: Hashes::starting_at(index, history),
             truncated: index,
             terms: TermRuns::starting_at(index, term),
             items: VecDeque::new(),
@@ -134,12 +136,12 @@ impl LogView {
 
     /// The log of a replica that its group was created with.
     pub fn at_creation() -> Self {
-        Self::new(LogIndex::TRUNCATED_AT_CREATION, TERM_AT_CREATION)
+        Self::new(LogIndex::TRUNCATED_AT_CREATION, TERM_AT_CREATION, History::default())
     }
 
     /// The log of a replica that was added later: it knows nothing, not even the creation.
     pub fn of_newcomer() -> Self {
-        Self::new(LogIndex(0), Term(0))
+        Self::new(LogIndex(0), Term(0), History::default())
     }
 
     /// Adds an entry found on disk, in the order of the WAL. Entries that were already compacted are skipped; an entry
@@ -173,6 +175,7 @@ impl LogView {
             kind,
         });
         self.unapplied_bytes += location.context_length as usize + location.data_length as usize;
+        self.hash_placed();
         Ok(())
     }
 
@@ -303,6 +306,7 @@ impl LogView {
         }
         drop(self.faulty.split_off(&index));
         self.terms.truncate(self.last_log_index().next());
+        self.hashes.truncate(self.last_log_index());
     }
 
     /// What lies behind a place, if the log holds that very entry; for a state that has applied everything up to there.
@@ -312,7 +316,7 @@ impl LogView {
         if !holds {
             return None;
         }
-        let mut rest = Self::new(index, term);
+        let mut rest = Self::new(index, term, self.history(index));
         for index in (index.0 + 1..=self.last_log_index().0).map(LogIndex) {
             let item = self.item(index);
             let location = item.location().expect("everything is on disk");
@@ -332,6 +336,7 @@ impl LogView {
             return;
         }
         self.terms.compact(index);
+        self.hashes.compact(index);
         while self.truncated < index {
             if self.recent.len() == self.items.len() {
                 let payload = self.recent.pop_front().expect("as many as there are entries");
@@ -359,6 +364,37 @@ impl LogView {
         item.file = PackedFile::new(location.file);
         item.offset = location.offset;
         item.crc = location.crc;
+        self.hash_placed();
+    }
+
+    /// Extends the running hash over the entries whose checksums the WAL has computed.
+    fn hash_placed(&mut self) {
+        while self.hashes.last() < self.last_log_index() {
+            let index = self.hashes.last().next();
+            let item = *self.item(index);
+            if item.file == PackedFile::NONE {
+                return;
+            }
+            self.hashes.push(self.terms.term(index), item.crc, item.kind == EntryKind::Normal && item.bytes() > 0);
+        }
+    }
+
+    pub(super) fn hashes(&self) -> &Hashes {
+        &self.hashes
+    }
+
+    /// The history up to the truncated index, or up to an entry that is on the disk.
+    pub fn history(&self, index: LogIndex) -> History {
+        self.hashes.history(index)
+    }
+
+    /// Whether this log has or had the same entries as `other` up to `index`. For logs that are completely on a disk.
+    /// Entries that are older than the milestones of one of them count as equal.
+    pub fn shares_history(&self, other: &Self, index: LogIndex) -> bool {
+        let (ours, theirs) = (&self.hashes, &other.hashes);
+        let milestones = || ours.milestone_at(index).zip(theirs.milestone_at(index));
+        let hashes = ours.at(index).zip(theirs.at(index)).or_else(milestones);
+        index <= ours.last().min(theirs.last()) && hashes.is_none_or(|(ours, theirs)| ours == theirs)
     }
 
     pub(super) fn apply_to(&mut self, index: LogIndex) {

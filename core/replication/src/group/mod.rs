@@ -13,6 +13,7 @@
 
 mod apply;
 mod changes;
+mod divergence;
 mod election_timeout;
 mod faulty;
 mod follower_reads;
@@ -20,6 +21,7 @@ mod follower_reads;
 mod group;
 mod held;
 mod hibernation;
+mod history;
 mod log_reads;
 mod log_view;
 mod membership;
@@ -46,6 +48,7 @@ pub use changes::{MembershipError, MembershipStep};
 pub use faulty::{Copy, Damage, FaultyEntry};
 pub use group::Group;
 pub use held::Stored;
+pub use history::{History, Milestone};
 pub use log_view::LogView;
 pub use membership::{Membership, MembershipDecodeError};
 pub use output::{Fetch, GroupOutput, MembershipApplied, ReadyNumber, Role, RoleChange, Write};

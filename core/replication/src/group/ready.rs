@@ -24,6 +24,7 @@ impl Group {
         }
         self.hold_back();
         self.offer_hibernation();
+        self.anchor_messages();
         // raft-rs walks over a hash map of members; for each of them, though, its order counts.
         self.outbox.sort_by_key(|message| message.to);
         out.messages.append(&mut self.outbox);

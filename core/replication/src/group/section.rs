@@ -18,7 +18,8 @@ use kauri_log::{
 };
 
 use super::{
-    Group, GroupStart, HardState, LogView, Membership, MembershipDecodeError, Payload, ReplicationState, StartError,
+    Group, GroupStart, HardState, History, LogView, Membership, MembershipDecodeError, Payload, ReplicationState,
+    StartError,
 };
 
 /// What a group's caller adds to its section.
@@ -48,6 +49,8 @@ pub enum SectionStartError {
     Membership(#[from] MembershipDecodeError),
     #[error(transparent)]
     Start(#[from] StartError),
+    #[error("its history is malformed")]
+    History,
     #[error("the entry {index} is not applied, and lies in {file}, which is gone")]
     Gone { index: LogIndex, file: EntryFileName },
 }
@@ -88,6 +91,7 @@ impl Group {
             applied: self.applied,
             truncated,
             truncated_term: log.log_term(truncated),
+            history: log.history(truncated).encode(),
             membership: self.membership.encode().into(),
             introduced: self.known.difference(&members).copied().collect(),
             removed: self.removed.clone(),
@@ -159,7 +163,7 @@ impl GroupStart {
     ) -> Result<(Self, Vec<InlineEntry>), SectionStartError> {
         let section = &found.section;
         let index_of = |place: usize| LogIndex(section.truncated.0 + 1 + place as u64);
-        let mut truncated = (section.truncated, section.truncated_term);
+        let mut truncated = section.truncated;
         for (place, entry) in section.entries.iter().enumerate() {
             let SectionPayload::Located(location) = &entry.payload else { continue };
             let index = index_of(place);
@@ -169,9 +173,10 @@ impl GroupStart {
             if index > section.applied {
                 return Err(SectionStartError::Gone { index, file: EntryFileName(location.file) });
             }
-            truncated = (index, entry.term);
+            truncated = index;
         }
-        let mut log = LogView::new(truncated.0, truncated.1);
+        let history = History::decode(&section.history, section.truncated).map_err(|_| SectionStartError::History)?;
+        let mut log = LogView::new(section.truncated, section.truncated_term, history);
         let mut inline = Vec::new();
         let mut placed = found.placed.iter();
         for (place, entry) in section.entries.iter().enumerate() {
@@ -191,6 +196,9 @@ impl GroupStart {
             };
             log.recover(index, term, kind, location)?;
         }
+        // Only now, because the running hash needs the entries whose files are gone.
+        log.apply_to(truncated);
+        log.compact(truncated);
         let start = Self {
             group: section.group,
             replica: section.replica,

@@ -13,7 +13,7 @@ use raft::{
     prelude::{Message, MessageType, Snapshot, SnapshotMetadata},
 };
 
-use super::{Group, GroupStart, HardState, Invalid, LogView, Membership, Refused};
+use super::{Group, GroupStart, HardState, History, Invalid, LogView, Membership, Refused};
 
 /// A leader wants to send its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +134,7 @@ impl Group {
     pub fn switch(
         &self,
         position: SnapshotPosition,
+        history: History,
         membership: Membership,
         removed: &BTreeSet<ReplicaId>,
     ) -> GroupStart {
@@ -146,7 +147,7 @@ impl Group {
             group: self.group,
             replica: self.replica,
             hard_state: HardState { commit: position.index, ..self.written },
-            log: LogView::new(position.index, position.term),
+            log: LogView::new(position.index, position.term, history),
             applied: position.index,
             membership,
             introduced,
@@ -167,7 +168,7 @@ impl Group {
             group: self.group,
             replica: self.replica,
             hard_state: HardState { commit: position.index, ..self.written },
-            log: LogView::new(position.index, position.term),
+            log: LogView::new(position.index, position.term, self.log().history(position.index)),
             applied: position.index,
             membership: self.membership.clone(),
             introduced: &self.known - &self.removed,

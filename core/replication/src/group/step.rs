@@ -25,6 +25,10 @@ pub enum Refused {
     /// A replica that lost a payload must not lead.
     #[error("an entry of the log is lost here")]
     Faulty,
+    #[error("the sender has another history")]
+    OtherHistory,
+    #[error("the sender's history cannot be compared yet")]
+    NotComparable,
 }
 
 impl Group {
@@ -38,6 +42,7 @@ impl Group {
             is_leader: self.is_leader(),
         };
         let message_type = receiver.check(&message)?;
+        self.check_history(&message)?;
         if !self.step_hibernation(&message, message_type) {
             return Ok(());
         }

@@ -14,7 +14,7 @@ use kauri_base::{
 };
 
 use crate::{
-    group::{Membership, SnapshotPosition},
+    group::{History, Membership, SnapshotPosition},
     rpc::{self, offset},
 };
 
@@ -96,6 +96,8 @@ pub struct SnapshotHead {
     pub image_bytes: u64,
     /// CRC-32C of the whole image.
     pub image_crc: u32,
+    /// Of the entries up to `position`.
+    pub history: History,
 }
 
 /// Why a question is not answered.
@@ -270,6 +272,7 @@ impl SnapshotHead {
         self.end.encode(out);
         out.put_u64(self.image_bytes);
         out.put_u32(self.image_crc);
+        out.put_counted(&self.history.encode());
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -285,7 +288,8 @@ impl SnapshotHead {
         if image_bytes > TRANSFER_IMAGE_BYTES_MAX as u64 || log_start > end.next_offset {
             return Err(CodecError::Value("the bounds of a snapshot"));
         }
-        Ok(Self { snapshot, position, membership, removed, log_start, end, image_bytes, image_crc })
+        let history = History::decode(from.counted()?, position.index)?;
+        Ok(Self { snapshot, position, membership, removed, log_start, end, image_bytes, image_crc, history })
     }
 }
 

@@ -141,6 +141,7 @@ mod tests {
 
     fn head(number: u64, index: u64, image: &Bytes) -> SnapshotHead {
         SnapshotHead {
+            history: crate::group::History::default(),
             snapshot: SnapshotNumber(number),
             position: SnapshotPosition { index: LogIndex(index), term: Term(1) },
             membership: Membership::new([ReplicaId(1), LAGGARD], []),

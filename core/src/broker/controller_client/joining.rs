@@ -3,6 +3,8 @@
 //! Carries out what [`Formation`] decides. Invariants: the formation is durable before another node hears of it, and the
 //! known members never go back to an older metadata version. Creates no replica.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use slog::{Logger, warn};
 
@@ -179,6 +181,18 @@ impl Joining {
         &self.members
     }
 
+    /// Whether these members are newer than the known ones. A node whose metadata has diverged may have told a version that
+    /// the cluster has not reached. Its new replica id shows which members are newer then.
+    fn compare(&self, version: ImageVersion, members: &[GroupMember]) -> Ordering {
+        let replaced = members.iter().filter_map(|member| {
+            let known =
+                self.members.iter().find(|known| (known.node, known.directory) == (member.node, member.directory))?;
+            (known.replica != member.replica).then_some((member.replica, known.replica))
+        });
+        let newest = replaced.max_by_key(|(offered, known)| *offered.max(known));
+        newest.map_or(version.cmp(&self.members_version), |(offered, known)| offered.cmp(&known))
+    }
+
     /// Returns false if newer members are known.
     pub(in crate::broker) fn set_members(
         &mut self,
@@ -186,7 +200,7 @@ impl Joining {
         members: Vec<GroupMember>,
         addresses: Addresses,
     ) -> bool {
-        let is_current = version >= self.members_version;
+        let is_current = self.compare(version, &members).is_ge();
         if is_current {
             (self.members_version, self.members) = (version, members);
             self.addresses.update(addresses);
@@ -207,7 +221,7 @@ impl Joining {
                 for (node, address) in &addresses {
                     self.addresses.confirm(*node, address, None);
                 }
-                version > self.members_version && self.set_members(version, members, addresses)
+                self.compare(version, &members).is_gt() && self.set_members(version, members, addresses)
             }
             Err(error) => {
                 warn!(self.logger, "malformed metadata membership message"; "from" => from.0, "reason" => %error);

@@ -28,10 +28,10 @@ use self::{
 };
 use crate::{
     broker::Event,
-    ids::{ImageVersion, NodeId, ProducerId, RequestId, UserId, Waiter},
+    ids::{BootNumber, ImageVersion, NodeId, ProducerId, RequestId, UserId, Waiter},
     limits::METADATA_TIMEOUT,
     metadata::{
-        MetadataCommand, MetadataOutcome,
+        MetadataCommand, MetadataOutcome, Refusal,
         commands::{AllocateProducerIds, JoinNode, RegisterNode, ReplaceNode, ReportMoves},
     },
     time::Monotonic,
@@ -56,6 +56,8 @@ pub(crate) struct ControllerClient {
     reads: MetadataReadIndex,
     producer_ids: ProducerIds,
     is_reporting_moves: bool,
+    /// See [`Action::SkipBoots`].
+    later_boot: Option<BootNumber>,
 }
 
 /// How a data directory comes into the cluster.
@@ -102,6 +104,8 @@ pub(super) enum Action {
     Registered,
     /// The cluster will never accept this data directory.
     Rejected(String),
+    /// The metadata knows a later start of this directory, so it was rolled back. It can register only with a higher number.
+    SkipBoots(BootNumber),
 }
 
 impl ControllerClient {
@@ -119,6 +123,7 @@ impl ControllerClient {
             reads: MetadataReadIndex::new(directory, boot),
             producer_ids: ProducerIds::default(),
             is_reporting_moves: false,
+            later_boot: None,
         }
     }
 
@@ -225,6 +230,7 @@ impl ControllerClient {
     /// `controller`: its node, if that can be reached. `image`: the version of the metadata that this node serves.
     pub(super) fn poll(&mut self, now: Monotonic, controller: Option<NodeId>, image: ImageVersion) -> Vec<Action> {
         let (mut steps, mut actions) = (Vec::new(), Vec::new());
+        actions.extend(self.later_boot.take().map(Action::SkipBoots));
         self.calls.image_moved(image);
         if self.calls.are_open() {
             self.calls.poll(now, self.registration.node, controller, &mut steps);
@@ -294,7 +300,12 @@ impl ControllerClient {
     /// What became of a command. `image`: a version that this node's image has at the next poll.
     pub(super) fn on_result(&mut self, call: u64, result: Forwarded, image: ImageVersion) {
         match result {
-            Forwarded::Applied(response) => self.calls.answered(call, response, image),
+            Forwarded::Applied(response) => {
+                if let Err(Refusal::StaleBoot { registered, .. }) = response.result {
+                    self.later_boot = Some(registered);
+                }
+                self.calls.answered(call, response, image);
+            }
             Forwarded::NotProposed => self.calls.not_proposed(call),
             Forwarded::Lost => self.calls.lost(call),
         }

@@ -144,7 +144,10 @@ fn standing(broker: &Broker, assignment: &Assignment, may_be_successor: bool) ->
         Some(leader) if is_announced && !group.membership().is_joint() => {
             if !leader.in_sync.contains(&node) {
                 Standing::Behind
-            } else if leader.term == group.term() && group.commit_is_current_term() {
+            } else if leader.term == group.term()
+                && group.commit_is_current_term()
+                && (group.is_leader() || group.is_history_confirmed())
+            {
                 Standing::Confirmed
             } else {
                 // A new leader assumes that replicas are in sync. Only an entry of its term proves it.

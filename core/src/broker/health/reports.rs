@@ -4,13 +4,14 @@
 
 use kauri_protocol::messages::{
     DescribeReplicasResponse,
-    describe_replicas::{METADATA_TOPIC, ReplicaReport, VoterReport},
+    describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport},
 };
 
 use super::Assignment;
 use crate::{
-    broker::{Broker, leadership::in_sync},
-    ids::{LeaderEpoch, ReplicaId},
+    broker::{Broker, divergence::partition_of, leadership::in_sync},
+    ids::{GroupId, LeaderEpoch, MachineKind, ReplicaId},
+    io::{Directory, GivenUp},
     time::Now,
 };
 
@@ -25,7 +26,26 @@ pub(crate) fn describe_replicas(broker: &Broker, now: Now, only: Option<&str>) -
             replicas.extend(report(broker, now, (topic.name.as_str(), index), &Assignment::of_partition(partition)));
         }
     }
-    DescribeReplicasResponse { is_disk_full: broker.has_full_disk(), replicas, ..Default::default() }
+    let given_up = broker.divergences.given_up().map(|given_up| given_up_report(broker, given_up));
+    let given_up =
+        given_up.filter(|it| only.is_none() || [only, Some(METADATA_TOPIC)].contains(&it.topic.as_deref())).collect();
+    DescribeReplicasResponse { is_disk_full: broker.has_full_disk(), replicas, given_up, ..Default::default() }
+}
+
+fn given_up_report(broker: &Broker, given_up: &GivenUp) -> GivenUpReport {
+    let (topic, partition_index, has_records) = match partition_of(&broker.image, given_up) {
+        Some((topic, index)) => (Some(topic.name.as_str()), index.0, topic.machine == MachineKind::PARTITION),
+        None if given_up.group == GroupId::METADATA => (Some(METADATA_TOPIC), 0, false),
+        None => (None, -1, true),
+    };
+    GivenUpReport {
+        topic: topic.map(Into::into),
+        partition_index,
+        has_records,
+        first_offset: i64::try_from(given_up.from).unwrap_or(i64::MAX),
+        end_offset: i64::try_from(given_up.to).unwrap_or(i64::MAX),
+        path: format!("{}/{}-{}", Directory::Diverged.path(), given_up.group, given_up.replica).into(),
+    }
 }
 
 fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &Assignment) -> Option<ReplicaReport> {
@@ -55,6 +75,7 @@ fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &A
         is_leader: replica.is_serving(),
         is_held: replica.hold.is_some(),
         has_lost_entry: group.is_faulty() && broker.repairs.lost().any(|lost| lost == assignment.group),
+        has_conflict: group.has_unresolved_conflict(),
         required_node_ids: assignment.required.iter().map(|node| node.0).collect(),
         voters: group.membership().voters.iter().map(voter).collect(),
         outgoing_voters: group.membership().voters_outgoing.iter().map(voter).collect(),

@@ -22,7 +22,7 @@ use crate::{
     },
     ids::{GroupId, Term, UserId, Waiter},
     limits::{TRANSACTION_WAIT, TRANSACTION_WAITING_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX},
-    participant::ProducerIdentity,
+    participant::{OpenTransaction, ProducerIdentity},
     time::{Monotonic, Now},
 };
 
@@ -175,6 +175,15 @@ impl Broker {
             }
         }
         let Join { tag, writes, .. } = self.transactions.joins.take(&key).expect("it was just looked at");
+        let newest = self.participant(group).and_then(|state| {
+            let open = state.open_of(producer.id).map(|open| open.tag.number);
+            open.max(state.last_marker(producer.id).map(|marker| marker.number))
+        });
+        if let Some(newest) = newest.filter(|newest| number.is_some_and(|number| number < *newest)) {
+            // The response is late, or the coordinator has lost transactions in a restore. It can tell which.
+            let tag = TransactionTag { number: newest, ..tag };
+            self.resolve(now, group, OpenTransaction { producer, tag, since: now.wall, written: () }, None);
+        }
         for (place, write) in writes.into_iter().enumerate() {
             match number {
                 Some(number) => self.propose_write(writer, TransactionTag { number, ..tag }, write),

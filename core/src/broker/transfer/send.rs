@@ -89,7 +89,9 @@ impl Broker {
         let others_lead = !replica.group.is_leader() && replica.group.leader().is_some();
         let reply = if others_lead {
             // The image proves that the replica is wanted. This follower may not have applied its addition yet.
-            let is_intact = !replica.suspended && !self.transfers.is_receiving(question.group);
+            let is_intact = !replica.suspended
+                && replica.group.is_history_confirmed()
+                && !self.transfers.is_receiving(question.group);
             if let Ask::Batches { from: offset, upper, bytes_max } = question.ask
                 && is_intact
                 && self.is_for_move(question.group, question.from)
@@ -98,7 +100,7 @@ impl Broker {
             } else {
                 Some(Reply::Refused(Refusal::NotLeader))
             }
-        } else if replica.suspended {
+        } else if replica.suspended || replica.has_diverged {
             Some(Reply::Refused(Refusal::Busy))
         } else if !replica.group.membership().contains(question.from) {
             Some(Reply::Refused(Refusal::NotMember))
@@ -253,6 +255,7 @@ impl Broker {
             end,
             image_bytes: image.len() as u64,
             image_crc: crc32c::crc32c(&image),
+            history: replica.group.log().history(index),
         };
         let sender = self.transfers.senders.get_mut(&id).expect("whoever asks is remembered");
         sender.keep(now, asking, &head, Bytes::from(image));

@@ -78,7 +78,7 @@ impl Broker {
             receiver.discard(now.monotonic);
             return;
         }
-        let start = replica.group.switch(position, head.membership, &head.removed);
+        let start = replica.group.switch(position, head.history, head.membership, &head.removed);
         self.append_switch(id, position, start, (state, image), true);
     }
 
@@ -137,6 +137,7 @@ impl Broker {
             applied: position.index,
             truncated: position.index,
             truncated_term: position.term,
+            history: start.log.history(position.index).encode(),
             membership: start.membership.encode().into(),
             introduced: start.introduced.clone(),
             removed: start.removed.clone(),

@@ -29,7 +29,7 @@ use crate::{
     client::{Client, ClientEffects, ClientInput},
     dice::{Chance, Dice},
     history::{History, Partition, SendNumber, Value},
-    plan::{Fault, Plan, ProducerPlan},
+    plan::{Plan, ProducerPlan},
     time::{Instant, Span},
 };
 
@@ -128,7 +128,7 @@ impl Writer {
         // What is left after a disaster may not know the producer, and then takes any sequence number; so do partitions that
         // forgot it.
         let may_be_unknown = plan.configuration.producers_expire.is_some()
-            || plan.faults.iter().any(|fault| matches!(fault.fault, Fault::Disaster { .. }));
+            || plan.faults.iter().any(|fault| fault.fault.loses_records());
         let overtakes = *dice.pick(&[Chance::NEVER, Chance::percent(20)]);
         Self {
             number: u32::try_from(number).expect("few producers"),

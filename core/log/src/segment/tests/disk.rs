@@ -175,7 +175,7 @@ impl Disk {
     fn is_durable(&self, directory: Directory) -> bool {
         match directory {
             Directory::Root => true,
-            Directory::Wal | Directory::Checkpoints | Directory::Images | Directory::Groups => {
+            Directory::Wal | Directory::Checkpoints | Directory::Images | Directory::Groups | Directory::Diverged => {
                 self.durable_directories.contains(&directory)
             }
             Directory::Group(_) => {
@@ -225,9 +225,11 @@ impl Disk {
                 self.durable_names.extend(queued.names.iter().filter(|(file, _)| file.directory() == directory));
                 let inside = |child: &Directory| match child {
                     Directory::Root => false,
-                    Directory::Wal | Directory::Checkpoints | Directory::Images | Directory::Groups => {
-                        directory == Directory::Root
-                    }
+                    Directory::Wal
+                    | Directory::Checkpoints
+                    | Directory::Images
+                    | Directory::Groups
+                    | Directory::Diverged => directory == Directory::Root,
                     Directory::Group(_) => directory == Directory::Groups,
                 };
                 self.durable_directories.extend(queued.directories.into_iter().filter(inside));

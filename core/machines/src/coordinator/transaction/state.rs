@@ -90,7 +90,11 @@ impl TransactionsState {
             }
             Action::End { producer, is_commit, spare } => return known.end(producer, is_commit, spare, term),
             Action::Resolve { number, aborts, .. } => {
-                if aborts {
+                if number > known.number {
+                    // This coordinator was restored from an older backup than the participant. Its next epochs and numbers are used up.
+                    known.expire(known.number, term);
+                    known.retire_producer();
+                } else if aborts {
                     known.expire(number, term);
                 }
                 return Ok(known.result_of(number));

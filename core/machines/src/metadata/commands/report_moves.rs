@@ -17,7 +17,7 @@ pub struct ReportMoves(pub Vec<(GroupId, MoveReport)>);
 pub enum MoveReport {
     /// The membership is this target and carries its number, so no leader follows an older target again.
     Reached(AssignmentNumber),
-    /// The target names a replica that the group has removed. Its node needs a new one.
+    /// The target names a replica that the group has removed, or that its node has given up. Its node needs a new one.
     Spent(ReplicaId),
 }
 
@@ -49,10 +49,12 @@ impl ReportMoves {
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> MetadataOutcome {
         for (group, report) in self.0 {
-            let partition = state.image.partition_of_group(group);
-            let Some(partition) = partition.filter(|partition| partition.moving.is_some()) else { continue };
+            if let (GroupId::METADATA, MoveReport::Spent(id)) = (group, report) {
+                replace_metadata_replica(state, id, version);
+            }
+            let Some(partition) = state.image.partition_of_group(group) else { continue };
             match report {
-                MoveReport::Reached(number) if number == partition.assignment => {
+                MoveReport::Reached(number) if number == partition.assignment && partition.moving.is_some() => {
                     state.change_topic(group, version, |topic, index| {
                         (topic.partitions[index].moving, topic.partitions[index].settled) = (None, number);
                     });
@@ -70,4 +72,13 @@ impl ReportMoves {
         }
         MetadataOutcome::MovesReported
     }
+}
+
+fn replace_metadata_replica(state: &mut MetadataState, spent: ReplicaId, version: ImageVersion) {
+    let Some(node) = state.image.nodes().find(|node| node.metadata_replica == spent).map(|node| node.id) else {
+        return;
+    };
+    let new = state.take_replica_id();
+    state.change_node(node, version, |node| node.metadata_replica = new);
+    state.reassign_metadata(version);
 }

@@ -10,7 +10,7 @@ use kauri_log::{
 };
 
 use super::{
-    super::{GroupStart, HardState, LogView, Membership, Payload},
+    super::{GroupStart, HardState, History, LogView, Membership, Payload},
     member::State,
 };
 
@@ -20,6 +20,7 @@ pub(super) struct Image {
     pub(super) applied: LogIndex,
     pub(super) truncated: LogIndex,
     pub(super) truncated_term: Term,
+    pub(super) history: History,
     pub(super) membership: Membership,
     pub(super) introduced: BTreeSet<ReplicaId>,
     pub(super) removed: BTreeSet<ReplicaId>,
@@ -180,7 +181,9 @@ impl Disk {
                 // What lies behind it in the log before is kept.
                 Item::Switch(image) => {
                     let (index, term) = (image.truncated, image.truncated_term);
-                    log = log.and_then(|log| log.behind(index, term)).or_else(|| Some(LogView::new(index, term)));
+                    log = log
+                        .and_then(|log| log.behind(index, term))
+                        .or_else(|| Some(LogView::new(index, term, image.history.clone())));
                 }
                 Item::Records(records) => {
                     let log = log.as_mut().expect("every disk starts with an image");
@@ -215,6 +218,7 @@ impl Image {
         let mut bytes = Vec::new();
         bytes.extend(self.state.hash.to_le_bytes());
         bytes.extend(self.state.commands.to_le_bytes());
+        bytes.extend(self.history.encode());
         Bytes::from(bytes)
     }
 

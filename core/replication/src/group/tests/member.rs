@@ -14,8 +14,8 @@ use slog::{Discard, Logger};
 
 use super::{
     super::{
-        Committed, Fetch, Group, GroupOutput, GroupStart, Membership, MembershipApplied, ReadToken, RoleChange,
-        SnapshotOffer,
+        Committed, Fetch, Group, GroupOutput, GroupStart, History, Membership, MembershipApplied, ReadToken,
+        RoleChange, SnapshotOffer,
     },
     disk::{Disk, Image},
 };
@@ -84,6 +84,7 @@ pub(super) fn created_image(membership: &Membership) -> Image {
         applied: start.applied,
         truncated: start.log.truncated_index(),
         truncated_term: start.hard_state.term,
+        history: History::default(),
         membership: membership.clone(),
         introduced: BTreeSet::new(),
         removed: BTreeSet::new(),
@@ -96,6 +97,7 @@ fn newcomer_image(introduced: BTreeSet<ReplicaId>) -> Image {
         applied: LogIndex(0),
         truncated: LogIndex(0),
         truncated_term: Term(0),
+        history: History::default(),
         membership: Membership::default(),
         introduced,
         removed: BTreeSet::new(),
@@ -279,6 +281,7 @@ impl Member {
             applied,
             truncated,
             truncated_term: group.log().log_term(truncated),
+            history: group.log().history(truncated),
             membership: group.membership().clone(),
             introduced: group.known.clone(),
             removed: group.removed().clone(),
@@ -310,13 +313,15 @@ impl Member {
         }
         let group = self.group.take().expect("the replica runs");
         let leader = group.leader();
-        let mut start = group.switch(offer.position, offer.membership.clone(), &BTreeSet::new());
+        let history = History::decode(&offer.data[16..], offer.position.index).unwrap();
+        let mut start = group.switch(offer.position, history.clone(), offer.membership.clone(), &BTreeSet::new());
         start.keep_behind(group.log(), group.commit_index());
         let state = Image::state_from_bytes(&offer.data);
         self.disk.switch(Image {
             applied: offer.position.index,
             truncated: offer.position.index,
             truncated_term: offer.position.term,
+            history,
             membership: start.membership.clone(),
             introduced: start.introduced.clone(),
             removed: start.removed.clone(),

@@ -11,6 +11,7 @@ mod chaos;
 mod elections;
 mod faulty;
 mod hibernation;
+mod histories;
 mod log_reads;
 mod memberships;
 mod messages;

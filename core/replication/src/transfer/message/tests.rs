@@ -18,6 +18,7 @@ fn answer(reply: Reply) -> PeerResponse {
 
 fn head() -> SnapshotHead {
     SnapshotHead {
+        history: History::default(),
         snapshot: SnapshotNumber(7),
         position: PLACE,
         membership: Membership::new([ReplicaId(2), ReplicaId(3)], [ReplicaId(9)]),
@@ -77,7 +78,8 @@ fn the_encoding_of_version_1_is_this_for_ever() {
         000000100100000000000000000a020203120109\
         000000010000000000000001\
         000000000000000500000000000003040000000000000506\
-        0000000000000708090a0b0c";
+        0000000000000708090a0b0c\
+        0000000c000000000000000000000000";
     let bodies = [
         "0100000000000000020000000000000304000000000000050662617463686573",
         snapshot,

@@ -101,6 +101,7 @@ impl Pair {
 
     fn head(&self, index: LogIndex) -> SnapshotHead {
         SnapshotHead {
+            history: crate::group::History::default(),
             snapshot: SnapshotNumber(self.snapshots),
             position: SnapshotPosition { index, term: Term(1) },
             membership: Membership::new([ReplicaId(1), ReplicaId(2), OWN], []),

@@ -1,0 +1,259 @@
+//! Disks that are put back from copies of different ages while the cluster is stopped, without `kauri recover`.
+
+use std::time::Duration;
+
+use kauri_protocol::{
+    ErrorCode,
+    messages::{FetchRequest, FindCoordinatorRequest, InitProducerIdRequest},
+};
+
+use super::{client::*, disk::Disk, transactions, world::World};
+use kauri_core::{
+    ids::{GroupId, NodeId},
+    io::{DiskAction, FileName},
+};
+
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+const SECOND: Duration = Duration::from_secs(1);
+/// Its disk stays, and is ahead of the restored ones.
+const NEWEST: NodeId = NodeId(3);
+
+fn write(world: &mut World, values: &[&str]) {
+    for value in values {
+        let leader = world.run_until_led(GROUP);
+        let connection = world.connect(leader);
+        assert_eq!(world.produce(connection, batch(&[value])).error_code, ErrorCode::None);
+    }
+    world.run_for(2 * SECOND);
+}
+
+fn restart_all(world: &mut World) {
+    NODES.into_iter().for_each(|node| world.kill(node));
+    NODES.into_iter().for_each(|node| world.start(node));
+    world.run_for(3 * SECOND);
+}
+
+/// A partition with the record "a". Nodes 1 and 2 go back to before `lost`, and run. [`NEWEST`] is stopped.
+fn restored(lost: impl FnOnce(&mut World)) -> World {
+    let mut world = World::formed_with(3, |config| config.rack = Some(format!("rack-{}", config.node)));
+    world.create_topic(3);
+    write(&mut world, &["a"]);
+    let copies: Vec<(NodeId, Disk)> = NODES[..2].iter().map(|node| (*node, world.nodes[node].disk.clone())).collect();
+    lost(&mut world);
+    NODES.into_iter().for_each(|node| world.kill(node));
+    world.run_for(10 * SECOND);
+    for (node, copy) in copies {
+        world.nodes.get_mut(&node).unwrap().disk = copy;
+        world.start(node);
+    }
+    world.run_for(3 * SECOND);
+    world
+}
+
+fn given_up(world: &World, node: NodeId, group: GroupId) -> Vec<(u64, u64)> {
+    world.inspect(node).given_up.iter().filter(|it| it.group == group).map(|it| (it.from, it.to)).collect()
+}
+
+/// [`NEWEST`] starts, gives up the offsets from 1 to before `end`, and counts as a copy of `expected` again.
+fn rejoin(world: &mut World, end: u64, expected: &[&str]) {
+    world.start(NEWEST);
+    world.run_for(10 * SECOND);
+    world.run_until_refilled(GroupId::METADATA, 3);
+    world.run_until_refilled(GROUP, 3);
+    assert_eq!(given_up(world, NEWEST, GROUP), [(1, end)]);
+    assert!(NODES[..2].iter().all(|node| world.inspect(*node).given_up.is_empty()));
+    let kept = &world.nodes[&NEWEST].disk.diverged;
+    assert!(kept.iter().any(|file| file.windows(6).any(|bytes| bytes == b"lost-1")), "its records are kept");
+    world.kill(NODES[0]);
+    assert_eq!(world.read_all(), expected);
+}
+
+#[test]
+fn a_replica_that_is_ahead_of_the_majority_is_kept_aside_and_refilled() {
+    let mut world = restored(|world| write(world, &["lost-1", "lost-2", "lost-3", "lost-4"]));
+    write(&mut world, &["b"]);
+    rejoin(&mut world, 5, &["a", "b"]);
+
+    restart_all(&mut world);
+    assert_eq!(world.metric(NEWEST, "kauri_given_up_offsets"), 4, "a restart does not end the alert");
+    let disk = &mut world.nodes.get_mut(&NEWEST).unwrap().disk;
+    for file in disk.files().filter(|file| matches!(file, FileName::Diverged(_))).collect::<Vec<_>>() {
+        disk.run(DiskAction::Remove { file }).unwrap();
+    }
+    world.run_until("the alert ends", |world| world.metric(NEWEST, "kauri_diverged_replicas") == 0);
+}
+
+#[test]
+fn entries_with_equal_indexes_and_terms_are_told_apart_even_after_compaction() {
+    for is_compacted in [false, true] {
+        let position = |world: &World| world.groups(NODES[0]).get(&GROUP).map(|group| (group.term, group.last));
+        let mut lost = None;
+        let mut world = restored(|world| {
+            // The same election as after the restore.
+            NODES.into_iter().for_each(|node| world.kill(node));
+            NODES[..2].iter().for_each(|node| world.start(*node));
+            world.run_for(3 * SECOND);
+            write(world, &["lost-1"]);
+            world.start(NEWEST);
+            world.run_for(SECOND);
+            assert_eq!(world.groups(NEWEST)[&GROUP].next_offset.0, 2);
+            lost = position(world);
+        });
+        write(&mut world, &["kept-1"]);
+        assert_eq!(position(&world), lost, "Raft takes the two logs for equal");
+        write(&mut world, &["b"]);
+        for node in NODES[..2].iter().filter(|_| is_compacted) {
+            world.nodes.get_mut(node).unwrap().shard.as_mut().unwrap().broker_mut().unwrap().compact_group(GROUP);
+        }
+        // The groups hibernate.
+        world.run_for(10 * SECOND);
+        rejoin(&mut world, 2, &["a", "kept-1", "b"]);
+        assert_eq!(given_up(&world, NEWEST, GroupId::METADATA).len(), 1);
+    }
+}
+
+#[test]
+fn acknowledged_records_that_the_replica_had_not_applied_are_named_and_kept() {
+    let mut world = restored(|world| {
+        write(world, &["lost-1"]);
+        let leader = world.run_until_led(GROUP);
+        let connection = world.connect(leader);
+        assert_eq!(world.produce(connection, batch(&["lost-2", "lost-3"])).error_code, ErrorCode::None);
+    });
+    rejoin(&mut world, 4, &["a"]);
+    let disk = &world.nodes[&NEWEST].disk;
+    let rest = disk.files().find(|file| matches!(file, FileName::Diverged(it) if it.group == GROUP)).unwrap();
+    assert!(disk.content(rest).windows(6).any(|bytes| bytes == b"lost-3"));
+}
+
+#[test]
+fn a_follower_never_serves_a_history_that_loses() {
+    let mut world = restored(|world| write(world, &["lost-1"]));
+    write(&mut world, &["b"]);
+    world.start(NEWEST);
+    world.run_until("it follows", |world| world.groups(NEWEST).get(&GROUP).is_some_and(|it| it.leader.is_some()));
+    let request = FetchRequest { rack_id: "rack-3".into(), ..fetch_request(1, 0, 0) };
+    let served = (0..200).find_map(|_| {
+        let connection = world.connect(NEWEST);
+        let data = only_data(world.call(connection, &request, 12));
+        world.run_for(SECOND / 20);
+        (data.error_code == ErrorCode::None).then(|| values_of(&data)).filter(|values| !values.is_empty())
+    });
+    assert_eq!(served.unwrap(), ["b"]);
+}
+
+#[test]
+fn without_a_majority_the_partition_stops_although_the_old_history_has_the_higher_term() {
+    let mut world = restored(|world| {
+        (0..4).for_each(|_| restart_all(world));
+        write(world, &["lost-1"]);
+    });
+    write(&mut world, &["b"]);
+    world.kill(NODES[0]);
+    world.start(NEWEST);
+    world.run_for(20 * SECOND);
+    assert_eq!(world.leader(GROUP), None);
+    assert!(world.inspect(NEWEST).conflicting.contains(&GROUP));
+    assert!(NODES[1..].iter().all(|node| world.inspect(*node).given_up.is_empty()));
+
+    world.kill(NEWEST);
+    world.start(NODES[0]);
+    rejoin(&mut world, 2, &["a", "b"]);
+    assert!(NODES[1..].iter().all(|node| world.inspect(*node).conflicting.is_empty()));
+}
+
+#[test]
+fn a_crash_at_any_step_loses_no_file_and_ends_with_a_new_replica() {
+    for steps in 0..16 {
+        let mut world = restored(|world| write(world, &["lost-1"]));
+        world.start(NEWEST);
+        world.catch("it stops", |world| !world.groups(NEWEST).is_empty() && !given_up(world, NEWEST, GROUP).is_empty());
+        (0..steps).for_each(|_| world.step(NEWEST));
+        world.kill(NEWEST);
+        rejoin(&mut world, 2, &["a"]);
+    }
+}
+
+#[test]
+fn a_group_id_that_is_given_out_again_does_not_inherit_a_replica() {
+    let (reused, forgotten) = (GroupId(GROUP.0 + 1), GroupId(GROUP.0 + 2));
+    let mut world = restored(|world| {
+        world.create_topics(NEWEST, &["lost"], 2, 3);
+        write(world, &["lost-1"]);
+    });
+    assert_eq!(world.create_topics(NODES[0], &["new"], 1, 3).topics[0].error_code, ErrorCode::None);
+    rejoin(&mut world, 2, &["a"]);
+    world.run_until_led(reused);
+    assert_eq!(world.groups(NEWEST)[&reused].topic, world.groups(NODES[1])[&reused].topic);
+    assert!(!world.groups(NEWEST).contains_key(&forgotten));
+    assert_eq!([reused, forgotten].map(|group| given_up(&world, NEWEST, group).len()), [1, 1]);
+}
+
+#[test]
+fn producer_ids_from_the_lost_time_are_not_given_out_again() {
+    let ids = |world: &mut World, nodes: &[NodeId]| -> Vec<i64> {
+        let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
+        let id = |node: &NodeId| {
+            let connection = world.connect(*node);
+            world.call(connection, &request, 4).producer_id
+        };
+        nodes.iter().map(id).collect()
+    };
+    let mut lost = Vec::new();
+    let mut world = restored(|world| {
+        restart_all(world);
+        lost = ids(world, &NODES);
+    });
+    let new = ids(&mut world, &NODES[..2]);
+    assert!(new.iter().min() > lost.iter().max(), "{new:?} after {lost:?}");
+}
+
+#[test]
+fn a_copy_from_before_several_starts_registers_and_catches_up() {
+    let mut world = World::formed(3);
+    world.create_topic(3);
+    let copy = world.nodes[&NODES[0]].disk.clone();
+    (0..3).for_each(|_| restart_all(&mut world));
+    write(&mut world, &["a"]);
+    let boot = world.inspect(NODES[0]).boot;
+    world.nodes.get_mut(&NODES[0]).unwrap().disk = copy;
+    restart_all(&mut world);
+    world.run_until_equal(GROUP);
+    assert!(world.inspect(NODES[0]).boot > boot);
+    assert_eq!(world.read_all(), ["a"]);
+    assert!(NODES.iter().all(|node| world.inspect(*node).given_up.is_empty()));
+}
+
+#[test]
+fn a_transactional_id_gets_a_new_producer_id_if_its_coordinator_is_older_than_a_partition() {
+    let mut world = World::formed_with(3, |config| config.coordinator_partitions = 1);
+    let leader = world.create_topic(1);
+    // An application starts, and tries to commit one record. Returns its producer id if it does.
+    let run = |world: &mut World| {
+        world.run_for(5 * SECOND);
+        let partition = world.connect(leader);
+        let request = FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() };
+        let coordinator = NodeId(world.call(partition, &request, 3).node_id);
+        let coordinator = world.connect(coordinator);
+        let started = world.call(coordinator, &transactions::init(30_000), 4);
+        let producer = (started.producer_id, started.producer_epoch);
+        let written = only_part(world.call(partition, &transactions::produce(producer, 0, "a"), 12));
+        (written.error_code == ErrorCode::None).then(|| {
+            assert_eq!(world.call(coordinator, &transactions::end(producer, true), 5).error_code, ErrorCode::None);
+            producer.0
+        })
+    };
+    let before = run(&mut world).unwrap();
+    let others = NODES.into_iter().filter(|node| *node != leader);
+    let copies: Vec<(NodeId, Disk)> = others.map(|node| (node, world.nodes[&node].disk.clone())).collect();
+    (0..5).for_each(|_| assert_eq!(run(&mut world), Some(before)));
+    NODES.into_iter().for_each(|node| world.kill(node));
+    for (node, copy) in copies {
+        world.nodes.get_mut(&node).unwrap().disk = copy;
+        world.start(node);
+    }
+    world.run_for(5 * SECOND);
+    world.start(leader);
+    assert_eq!(run(&mut world), None, "the partition knows later epochs");
+    assert!(run(&mut world).is_some_and(|id| id != before));
+}
