@@ -57,6 +57,18 @@ groups:
         for: 15m
         annotations:
           summary: "{{ $value }} replicas on {{ $labels.instance }} are damaged and not repaired: its log names them"
+      - alert: KauriDivergedReplicas
+        expr: kauri_diverged_replicas > 0
+        annotations:
+          summary: "{{ $labels.instance }} gave up {{ $value }} replicas whose history differed: save what you need of diverged/, then remove it"
+      - alert: KauriOffsetsGivenUp
+        expr: kauri_given_up_offsets > 0
+        annotations:
+          summary: "{{ $labels.instance }} gave up {{ $labels.first }} to {{ $labels.last }} of {{ $labels.name }}, and keeps them in diverged/"
+      - alert: KauriConflictingPartitions
+        expr: kauri_conflicting_partitions > 0
+        annotations:
+          summary: "{{ $value }} partitions have stopped because no majority shares a history: start all nodes, or see kauri recover"
       - alert: KauriHeldReplicas
         expr: kauri_held_replicas > 0
         for: 5m
