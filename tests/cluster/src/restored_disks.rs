@@ -115,7 +115,11 @@ fn entries_with_equal_indexes_and_terms_are_told_apart_even_after_compaction() {
 #[test]
 fn acknowledged_records_that_the_replica_had_not_applied_are_named_and_kept() {
     let mut world = restored(|world| {
+        // It comes back as a follower.
+        world.kill(NEWEST);
         write(world, &["lost-1"]);
+        world.start(NEWEST);
+        world.run_for(SECOND);
         let leader = world.run_until_led(GROUP);
         let connection = world.connect(leader);
         assert_eq!(world.produce(connection, batch(&["lost-2", "lost-3"])).error_code, ErrorCode::None);
