@@ -64,11 +64,10 @@ enum Phase {
 impl Shard {
     /// A node that starts from whatever its data directory holds. Polling it reads the directory first.
     pub fn new(config: NodeConfig, logger: Logger) -> Self {
-        let per_address = usize::try_from(config.connections_per_address.get()).unwrap_or(usize::MAX);
-        let requires_login = config.requires_login();
+        let sessions = Sessions::new(&config, |key| api::table::row(key).budget);
         Self {
             phase: Phase::Starting(Box::new(Startup::new(config, logger))),
-            sessions: Sessions::new(per_address, requires_login, |key| api::table::row(key).budget),
+            sessions,
             requests: BTreeMap::new(),
             measured: Requests::default(),
             too_early: Vec::new(),
@@ -260,7 +259,7 @@ impl Shard {
             broker.advance(now, effects);
         }
         broker.finish(now, effects);
-        self.sessions.limit_per_address(broker.config.connections_per_address.get() as usize);
+        self.sessions.limit_connections(&broker.config);
         if !broker.takes_requests() {
             self.turn_away(now, effects);
         }

@@ -19,6 +19,7 @@ use kauri_core::{
         PeerSend, Urgency,
     },
     limits,
+    resources::Resources,
     time::{Monotonic, Now},
 };
 use slog::{Discard, Logger, o};
@@ -70,6 +71,7 @@ impl Fixture {
             peer_listener,
             metrics_listener: None,
             security: None,
+            resources: Resources::REFERENCE,
             logger: Logger::root(Discard, o!()),
         };
         Self { node: Node::start(setup, core).unwrap(), clients, peers, directory }

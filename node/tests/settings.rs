@@ -9,6 +9,7 @@ use kauri::settings::{Key, Layer, LogFormat, ServerSettings, SettingsError};
 use kauri_core::{
     config::{NodeConfig, PeerConfig},
     ids::NodeId,
+    resources::Machine,
 };
 use slog::Level;
 
@@ -36,7 +37,7 @@ fn settings(file: &str, variables: &[(&str, &str)], flags: &[(Key, &str)]) -> Re
     let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     let environment = Layer::from_environment(variables)?;
     let flags = flags.iter().fold(Layer::default(), |layer, (key, value)| layer.with_flag(*key, Some((*value).into())));
-    ServerSettings::new([file, environment, flags], 7)
+    ServerSettings::new([file, environment, flags], Machine::REFERENCE, 7)
 }
 
 fn peer(node: i32, address: &str, voter: bool) -> PeerConfig {
@@ -103,6 +104,12 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
         (Key::PeerListen, "127.0.0.3:2", "\"127.0.0.3:2\""),
         (Key::Advertised, "kauri.example.com:3", "\"kauri.example.com:3\""),
         (Key::MetricsListen, "127.0.0.4:4", "\"127.0.0.4:4\""),
+        (Key::Memory, "2GiB", "\"2GiB\""),
+        (Key::MaxConnections, "99", "99"),
+        (Key::FetchSessions, "98", "98"),
+        (Key::QueuedMaxRequestBytes, "200000000", "200000000"),
+        (Key::NetworkThreads, "5", "5"),
+        (Key::IoThreads, "6", "6"),
         (Key::MaxConnectionsPerAddress, "100", "100"),
         (Key::Rack, "b", "\"b\""),
         (Key::Join, "a:1,b:2", "[\"a:1\", \"b:2\"]"),
@@ -324,4 +331,20 @@ fn each_mistake_is_one_sentence_that_says_where() {
         error.to_string(),
         "--config: /nowhere/kauri.toml cannot be read: No such file or directory (os error 2)"
     );
+}
+
+#[test]
+fn limits_derive_from_the_memory_unless_they_are_set() {
+    let resources = |flags: &[(Key, &str)]| settings(FILE, &[], flags).map(|settings| settings.config.resources);
+    for memory in ["2GiB", "2Gi", "2048 mib", "2147483648", "2.0GiB"] {
+        let derived = resources(&[(Key::Memory, memory)]).unwrap();
+        assert_eq!((derived.connections, derived.request_bytes), (32_768, 256 << 20), "{memory}");
+    }
+    for memory in ["4", "100MB", "-1G", "GiB", "4GiBB", "1e30", "50%"] {
+        let error = resources(&[(Key::Memory, memory)]).unwrap_err().to_string();
+        assert!(error.contains("at least 256MiB"), "{error}");
+    }
+    let connections = |count| resources(&[(Key::Memory, "2GiB"), (Key::MaxConnections, count)]).unwrap().connections;
+    assert_eq!(connections("7"), 7);
+    assert!(connections("2147483647") < Machine::REFERENCE.open_files, "descriptors are left for files");
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::{
     ids::{FeatureLevel, NodeId},
     limits,
-    resources::Resources,
+    resources::{Machine, Resources},
     security::{Mode, SecurityConfig},
 };
 
@@ -201,8 +201,7 @@ impl NodeConfig {
     /// What this build calls itself.
     pub const BUILD: &'static str = concat!("kauri ", env!("CARGO_PKG_VERSION"));
     /// All of them, because thousands of clients may share the address of a proxy.
-    pub const CONNECTIONS_PER_ADDRESS: NonZeroU32 =
-        NonZeroU32::new(limits::CLIENTS_MAX as u32).expect("it is not zero");
+    pub const CONNECTIONS_PER_ADDRESS: NonZeroU32 = NonZeroU32::new(i32::MAX as u32).expect("it is not zero");
     /// Holds the largest snapshot and two full writes. A batch that is larger than a file extends it.
     pub const WAL_FILE_BYTES_MIN: u64 = 40 << 20;
     /// Kafka's lower bound is 1 MiB as well.
@@ -253,7 +252,7 @@ impl NodeConfig {
             wal_budget_bytes: limits::WAL_BUDGET_BYTES,
             checkpoint_bytes: None,
             checkpoint_interval: limits::CHECKPOINT_INTERVAL,
-            checkpoint_tail_bytes: limits::CHECKPOINT_TAIL_BYTES,
+            checkpoint_tail_bytes: Resources::REFERENCE.checkpoint_tail_bytes(),
             segment_bytes: limits::SEGMENT_BYTES_DEFAULT,
             scrub_bytes_per_second: limits::SCRUB_BYTES_PER_SECOND,
             scrub_interval: limits::SCRUB_INTERVAL,
@@ -261,6 +260,18 @@ impl NodeConfig {
             poison: None,
             security: None,
         }
+    }
+
+    /// Sets every default that depends on the machine.
+    pub fn fit_to(&mut self, machine: Machine) {
+        self.resources = Resources::of(machine);
+        self.checkpoint_tail_bytes = self.resources.checkpoint_tail_bytes();
+        self.scrub_bytes_per_second = self.resources.background_bytes_per_second / 2;
+    }
+
+    /// Sets Kafka's max.connections, as far as the file limit allows.
+    pub fn limit_connections(&mut self, connections: usize) {
+        self.resources.connections = connections.min(Resources::connections_max(self.resources.machine));
     }
 
     /// Of a topic whose creator names none: the configured one, or else 3, or fewer while the cluster has fewer nodes.

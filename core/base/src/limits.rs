@@ -1,6 +1,7 @@
 //! Limits and timeouts that several modules share.
 //!
-//! Invariant: no buffer, window or queue of the core grows past a constant of this file; relations between constants
+//! Invariant: no buffer, window or queue of the core grows past a constant of this file or a field of
+//! [`Resources`](crate::resources::Resources). Relations between constants
 //! are checked when the core is compiled. Full means back-pressure, never growth.
 
 use std::time::Duration;
@@ -25,18 +26,12 @@ pub const CLIENT_WINDOW_BYTES: usize = 8 << 20;
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 4 << 20;
 /// Different requests for an API or a version that this broker lacks of which a warning is logged, once each.
 pub const UNSUPPORTED_REQUESTS_WARNED_MAX: usize = 100;
-/// Connections of clients.
-pub const CLIENTS_MAX: usize = 4096;
-/// Beyond them a driver accepts so many, to hear at once which are to be closed.
-pub const CLIENTS_SURPLUS_MAX: usize = 256;
 /// While there are too many, a client that has asked for nothing for so long gives its connection to another one.
 pub const CLIENT_IDLE_CROWDED_MAX: Duration = Duration::from_secs(10);
 /// All that a client may send before it has logged in. It holds a large token.
 pub const LOGIN_BYTES_MAX: usize = 64 << 10;
 /// A client must log in within this time. A TLS handshake has as long.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Passwords and tokens that the driver verifies at a time.
-pub const VERIFICATIONS_MAX: usize = 4;
 /// Of each: ACLs, users, and entities with quotas.
 pub const SECURITY_ENTRIES_MAX: usize = 50_000;
 /// All three in the image of the metadata.
@@ -100,9 +95,6 @@ pub const WAL_UNREADABLE_SECTORS_MAX: usize = 2048;
 pub const CHECKPOINT_SLICE_BYTES: usize = 256 << 10;
 /// Applied entries of a group that a checkpoint names by their places, for members that are a little behind.
 pub const CHECKPOINT_LOCATED_ENTRIES_MAX: u64 = 4096;
-/// Applied batches that a checkpoint carries because they are not in segments yet, unless the configuration says otherwise:
-/// as much as waits in memory without being urgent, so that thousands of small tails cost no sync each.
-pub const CHECKPOINT_TAIL_BYTES: u64 = SHARD_TAIL_BYTES_MAX as u64 / 2;
 /// A preferred leader takes over again when it has been able to for so long. Clients that could not reach its node wait
 /// for up to 10 s (librdkafka's reconnect.backoff.max.ms) before they try again, and would miss what it leads meanwhile:
 /// their coordinator for longer than their session.
@@ -131,10 +123,6 @@ pub const IDENTITY_BYTES_MAX: usize = 128 << 10;
 /// What is made ahead for the next change of the identity file: two blocks, enough for a cluster of many nodes.
 pub const IDENTITY_AHEAD_BYTES: usize = 8 << 10;
 
-/// What applied batches may hold of memory during a start, when clients and peers need none yet: so much may be replayed
-/// without a sync for each of thousands of small tails. Afterwards it goes back to [`SHARD_TAIL_BYTES_MAX`] as tails
-/// are written.
-pub const STARTUP_TAIL_BYTES_MAX: usize = 4 * SHARD_TAIL_BYTES_MAX;
 /// Partitions whose files a start opens at the same time: enough to keep the disk's threads busy, and few descriptors.
 pub const STARTUP_LOGS_MAX: usize = 64;
 
@@ -184,8 +172,6 @@ pub const CLIENT_BACKLOG_BYTES_MAX: usize = 64 << 10;
 pub const CLIENT_BACKLOG_MAX: Duration = Duration::from_secs(10);
 /// A fetch waits only briefly if more of its partitions cannot be read: each costs memory meanwhile.
 pub const FETCH_UNREADABLE_MAX: usize = 1000;
-/// Partitions in the waiting fetches of users who have logged in. A user beyond its share gets its responses at once.
-pub const FETCH_WAITING_PARTITIONS_MAX: usize = 2 * FETCH_SESSION_PARTITIONS_MAX;
 /// What a node tells of single groups when it is asked how it is.
 pub const GROUP_SAMPLES_MAX: usize = 20_000;
 /// A consumer group with a longer name has no samples: each one would repeat the name.
@@ -203,17 +189,9 @@ pub const SEGMENT_WRITE_BYTES_MAX: usize = 8 << 20;
 /// First allocation of a partition's tail; each further one is twice as large, up to [`SEGMENT_CHUNK_BYTES`].
 pub const TAIL_CHUNK_BYTES_MIN: usize = 4 << 10;
 
-/// Payload of entries kept in memory per shard for followers and apply, beyond what is in flight.
-pub const ENTRY_CACHE_BYTES: usize = 64 << 20;
-/// What entries of all groups may hold of it on a node whose applied batches wait for the disk: nothing of them can be
-/// dropped before it is applied. Beyond it appends are dropped before they reach Raft. Applied batches that find no room on
-/// the disk may hold as much again.
-pub const FOLLOWER_ENTRY_BYTES_MAX: usize = 4 * ENTRY_CACHE_BYTES;
 /// Bytes proposed but not yet applied, per group and per shard; beyond it produce requests wait.
 pub const GROUP_PROPOSED_BYTES_MAX: usize = 16 << 20;
 pub const SHARD_PROPOSED_BYTES_MAX: usize = 64 << 20;
-/// Applied batches in memory that are not yet in segments, per shard.
-pub const SHARD_TAIL_BYTES_MAX: usize = 64 << 20;
 /// One Raft append message.
 pub const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages in flight per follower of a group.
@@ -333,12 +311,7 @@ pub const PRODUCER_ID_BLOCK_MAX: u32 = 100_000;
 /// Records of one leader gossip message; a digest is split into as many messages as it needs.
 pub const LEADER_RECORDS_MAX: usize = 4096;
 
-/// Fetch sessions per node (Kafka: max.incremental.fetch.session.cache.slots).
-pub const FETCH_SESSIONS_MAX: usize = 1000;
-/// Memory that answers, and reads for them, may hold until sockets take them. A fetch takes at most a quarter of what is
-/// free; beyond it a connection starts nothing before its socket took all it was given.
-pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// Beyond that, for answers with small batches. When it is used up as well nothing but produce requests is started.
+/// For responses with small batches, beyond the budget of responses. When it is used up too, only Produce requests start.
 pub const RESPONSE_RESERVE_BYTES: usize = 16 << 20;
 /// Batches of an answer from the reserve.
 pub const RESPONSE_SMALL_BYTES: usize = 16 << 10;
@@ -346,8 +319,6 @@ pub const RESPONSE_SMALL_BYTES: usize = 16 << 10;
 pub const CLIENT_STALL_MAX: Duration = Duration::from_secs(30);
 /// And so is one that takes nothing for so long while others wait for the memory.
 pub const CLIENT_STALL_CROWDED_MAX: Duration = Duration::from_secs(3);
-/// Frames that batches, entries and answers keep alive; beyond it what holds them is written and dropped.
-pub const FRAMES_BYTES_MAX: usize = 128 << 20;
 /// Records of one answer to a fetch, unless a single batch is larger, and what it reads from the disk for them: in one read
 /// if a client wants so much of one partition. Kafka's default of fetch.max.bytes is 55 MiB; here a client that does not read
 /// its answers keeps so much in memory for a while.
@@ -412,10 +383,6 @@ pub const SEGMENT_FILES_MAX: usize = 8;
 pub const TAIL_KEEP_BYTES: usize = 256 << 10;
 /// Entries proposed to Raft at once.
 pub const PROPOSAL_ENTRIES_MAX: usize = 1024;
-/// Partitions in all fetch sessions of a node.
-pub const FETCH_SESSION_PARTITIONS_MAX: usize = 200_000;
-/// Bytes of their topics' names, once for each partition: an answer that names every partition of a session holds them.
-pub const FETCH_SESSION_NAME_BYTES_MAX: usize = 16 << 20;
 
 /// Uncompressed records of one batch that compaction looks into; a larger one stays as it is.
 pub const COMPACTION_RECORDS_BYTES_MAX: usize = UNPACKED_BYTES_MAX;
@@ -511,8 +478,6 @@ pub const SCRUB_BUSY_PAUSE: Duration = Duration::from_millis(100);
 /// What is read of a checkpoint at once.
 pub const SCRUB_READ_BYTES: usize = 256 << 10;
 
-const _: () =
-    assert!(FETCH_BYTES_MAX * 4 <= RESPONSE_BYTES_MAX, "a fetch gets all it may have when nothing else waits");
 const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());
 const _: () = assert!(BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest batch fits into a peer's frame");
 const _: () = assert!(WAL_WRITE_BYTES_MAX as u64 * 2 < WAL_FILE_BYTES, "a file holds several writes");

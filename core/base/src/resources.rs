@@ -49,8 +49,6 @@ pub struct Resources {
     pub compaction_threads: usize,
     /// The base rate of background work that has no setting of its own, such as repair.
     pub background_bytes_per_second: u64,
-    /// Files that stay open between disk operations.
-    pub idle_files: usize,
     /// Threads for the sockets of clients (Kafka's num.network.threads).
     pub network_threads: usize,
     /// Threads for disk operations other than the WAL's (Kafka's num.io.threads).
@@ -83,12 +81,17 @@ impl Resources {
             compaction_key_bytes: memory / 8,
             compaction_threads: clamp(machine.cores / 2, 1, 8),
             background_bytes_per_second: (clamp(machine.cores, 2, 16) * 8 * MIB) as u64,
-            idle_files: clamp(machine.open_files / 32, 32, 4096),
             // One thread runs the core, and more than these cannot keep it busier.
             network_threads: clamp(machine.cores / 2, 2, 8),
             io_threads: clamp(machine.cores, 4, 32),
             crypto_threads: clamp(machine.cores / 4, 1, 8),
         }
+    }
+
+    /// Applied batches that a checkpoint may carry, so that thousands of small tails cost no sync each. Every checkpoint
+    /// writes them again, so more memory does not raise it.
+    pub const fn checkpoint_tail_bytes(&self) -> u64 {
+        clamp(self.tail_bytes / 2, 0, 32 * MIB) as u64
     }
 
     /// The most connections that leave descriptors for files, peers, handshakes and connections that are being refused.

@@ -249,6 +249,7 @@ impl Broker {
             advertised: config.advertised.clone(),
             rack: config.rack.clone(),
         };
+        let resources = config.resources;
         let backpressure = Backpressure::new(now.monotonic, wal.is_full());
         let registration = Registration {
             levels: FeatureLevel::FIRST..=config.newest_level,
@@ -275,7 +276,7 @@ impl Broker {
                 what: format!("the record of the cluster's formation: {error}"),
             })?;
         let mut broker = Self {
-            fetch_sessions: FetchSessions::new(&mut stream("fetch sessions")),
+            fetch_sessions: FetchSessions::new(&resources, &mut stream("fetch sessions")),
             security: Security::new(&config, identity.boot, logger.clone()),
             joining: Joining::new(logger.clone(), formation, AddressBook::new(&config, &mut keeper)),
             logger,
@@ -325,7 +326,7 @@ impl Broker {
             unsupported_requests: UnsupportedRequests::default(),
             closed_links: ClosedLinks::default(),
             mint: stream("mint"),
-            response_budget: ResponseBudget::default(),
+            response_budget: ResponseBudget::new(&resources),
             work: Duration::ZERO,
             proposed_bytes: ProposedBytes::default(),
             decompression: DecompressionBudget::default(),
@@ -521,6 +522,7 @@ impl Broker {
     pub(crate) fn clients_crowded(&self, crowd: &Crowd) {
         warn!(self.logger, "clients have too many connections: some were closed"; "closed" => crowd.closed,
             "connections" => crowd.connections, "most_from" => %crowd.address, "from_there" => crowd.of_address,
+            "max_connections" => self.config.resources.connections,
             "max_connections_per_address" => self.config.connections_per_address.get());
     }
 

@@ -393,7 +393,7 @@ impl Broker {
         }
         // What room there is on a full disk is for votes, members and deletions. And what is not applied, or not in a segment,
         // stays in memory.
-        let in_memory = limits::FOLLOWER_ENTRY_BYTES_MAX;
+        let in_memory = 4 * self.config.resources.entry_cache_bytes;
         let is_crowded = self.logs.is_memory_full()
             && (self.backpressure.entry_bytes() > in_memory || self.logs.tails().is_full_beyond(in_memory));
         let Some(replica) = self.replicas.get_mut(&envelope.group) else { return };

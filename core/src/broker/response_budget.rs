@@ -13,12 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     ids::{RequestId, UserId},
-    limits::{FETCH_WAITING_PARTITIONS_MAX, RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES, RESPONSE_SMALL_BYTES},
+    limits::{RESPONSE_RESERVE_BYTES, RESPONSE_SMALL_BYTES},
+    resources::Resources,
     shares::Shares,
 };
 
 #[derive(Debug, Default)]
 pub(super) struct ResponseBudget {
+    bytes_max: usize,
+    /// In the waiting fetches of users who have logged in. A user beyond its share gets its responses at once.
+    partitions_max: usize,
     /// Whose request is being handled.
     user: Option<UserId>,
     /// Complete answers that sockets have not taken, as they count for that user.
@@ -68,6 +72,14 @@ pub(crate) struct Room {
 }
 
 impl ResponseBudget {
+    pub(super) fn new(resources: &Resources) -> Self {
+        Self {
+            bytes_max: resources.response_bytes,
+            partitions_max: 2 * resources.fetch_session_partitions,
+            ..Self::default()
+        }
+    }
+
     /// The following calls are about a request of this user.
     pub(super) fn serve(&mut self, user: Option<UserId>, unsent_bytes: usize) {
         (self.user, self.unsent_bytes) = (user, unsent_bytes);
@@ -81,14 +93,14 @@ impl ResponseBudget {
     /// Whether a fetch of so many partitions may wait.
     pub(super) fn may_wait(&mut self, request: RequestId, partitions: usize) -> bool {
         self.partitions.set(request, self.user, partitions);
-        self.user.is_none() || self.partitions.shares.has_room(self.user, 0, FETCH_WAITING_PARTITIONS_MAX)
+        self.user.is_none() || self.partitions.shares.has_room(self.user, 0, self.partitions_max)
     }
 
     /// `read_bytes` are on their way from the disk.
     pub(super) fn room(&self, read_bytes: usize) -> Room {
         let used = self.unsent_bytes + self.parts_bytes + read_bytes + self.expected.shares.of(self.user);
-        match RESPONSE_BYTES_MAX.saturating_sub(used) {
-            0 if used < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES => {
+        match self.bytes_max.saturating_sub(used) {
+            0 if used < self.bytes_max + RESPONSE_RESERVE_BYTES => {
                 Room { bytes: RESPONSE_SMALL_BYTES, held_bytes: RESPONSE_SMALL_BYTES, at_least_one: false }
             }
             0 => Room { bytes: 0, held_bytes: 0, at_least_one: false },
@@ -148,16 +160,18 @@ mod tests {
     use super::*;
     use crate::ids::ConnectionId;
 
+    const BUDGET: usize = Resources::REFERENCE.response_bytes;
+
     #[test]
     fn what_waits_for_other_parts_counts_until_its_request_is_over() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
-        let mut answers = ResponseBudget::default();
+        let mut answers = ResponseBudget::new(&Resources::REFERENCE);
         let free = answers.room(0);
-        assert_eq!(free, Room { bytes: RESPONSE_BYTES_MAX / 4, held_bytes: RESPONSE_BYTES_MAX, at_least_one: true });
+        assert_eq!(free, Room { bytes: BUDGET / 4, held_bytes: BUDGET, at_least_one: true });
         answers.keep(request(1), 1000);
         answers.keep(request(1), 200);
-        answers.keep(request(2), RESPONSE_BYTES_MAX / 2);
-        answers.serve(None, RESPONSE_BYTES_MAX / 2);
+        answers.keep(request(2), BUDGET / 2);
+        answers.serve(None, BUDGET / 2);
         assert_eq!((answers.room(0).bytes, answers.room(0).at_least_one), (RESPONSE_SMALL_BYTES, false));
         assert_eq!(answers.room(RESPONSE_RESERVE_BYTES).bytes, 0);
         answers.remove(request(1));
@@ -169,7 +183,7 @@ mod tests {
     #[test]
     fn who_is_answered_is_not_woken() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
-        let mut answers = ResponseBudget::default();
+        let mut answers = ResponseBudget::new(&Resources::REFERENCE);
         answers.starve(request(1));
         answers.starve(request(2));
         answers.remove(request(1));

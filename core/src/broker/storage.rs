@@ -125,7 +125,7 @@ impl Broker {
     fn evict_entries(&mut self, beyond: usize) {
         let cached: usize = self.replicas.values().map(|replica| replica.group.cached_bytes()).sum();
         self.backpressure.set_entry_bytes(cached);
-        let mut excess = cached.saturating_sub(crate::limits::ENTRY_CACHE_BYTES).max(beyond.min(cached));
+        let mut excess = cached.saturating_sub(self.config.resources.entry_cache_bytes).max(beyond.min(cached));
         if excess == 0 {
             return;
         }

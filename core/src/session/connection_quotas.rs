@@ -5,7 +5,7 @@
 use core::net::IpAddr;
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{limits::CLIENTS_MAX, time::Monotonic};
+use crate::time::Monotonic;
 
 /// Time between two reports: thousands of clients may come and be closed within a second.
 const REPORT_PAUSE: Duration = Duration::from_secs(10);
@@ -13,6 +13,7 @@ const REPORT_PAUSE: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct ConnectionQuotas {
     pub(super) per_address: usize,
+    pub(super) total_max: usize,
     total: usize,
     by_address: BTreeMap<IpAddr, usize>,
     closed: u64,
@@ -35,9 +36,9 @@ pub struct Crowd {
 
 impl ConnectionQuotas {
     /// `per_address`: what one address may have.
-    pub(super) fn new(per_address: usize) -> Self {
+    pub(super) fn new(total_max: usize, per_address: usize) -> Self {
         let (total, by_address) = (0, BTreeMap::new());
-        Self { per_address, total, by_address, closed: 0, reported: 0, report_at: Monotonic::default() }
+        Self { per_address, total_max, total, by_address, closed: 0, reported: 0, report_at: Monotonic::default() }
     }
 
     pub(super) fn opened(&mut self, address: IpAddr) {
@@ -65,7 +66,7 @@ impl ConnectionQuotas {
     }
 
     pub(super) fn is_exceeded(&self) -> bool {
-        self.total > CLIENTS_MAX
+        self.total > self.total_max
     }
 
     pub(super) fn of(&self, address: IpAddr) -> usize {
@@ -101,7 +102,7 @@ mod tests {
     #[test]
     fn a_flood_is_reported_once_in_a_while() {
         let (one, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        let mut quotas = ConnectionQuotas::new(2);
+        let mut quotas = ConnectionQuotas::new(10, 2);
         assert_eq!(quotas.take_report(Monotonic(1)), None);
         quotas.opened(other);
         for _ in 0..5 {

@@ -3,7 +3,7 @@
 //! Invariant: answers leave a connection in the order its requests came (Kafka's clients match them by position), and
 //! neither unanswered requests nor unsent answers of a connection exceed their limits; a client that takes nothing of
 //! its answers for too long is closed, so that what it holds is needed by others for a bounded time. There are at most
-//! [`CLIENTS_MAX`](crate::limits::CLIENTS_MAX) connections. Those without a required login give way first, and then whoever
+//! `max.connections` connections. Those without a required login give way first, and then whoever
 //! has fewest gets the next one. What a request
 //! means is not known here: [`crate::api`] answers it, now or later, by its [`RequestId`].
 
@@ -36,11 +36,12 @@ pub use users::UnsentBytes;
 use users::{Queues, Work};
 
 use crate::{
+    config::NodeConfig,
     ids::{ConnectionId, RequestId, UserId},
     io::{ClientSend, Effects},
     limits::{
         CLIENT_BACKLOG_MAX, CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX,
-        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, RESPONSE_BYTES_MAX, USER_LAST_TURN,
+        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, USER_LAST_TURN,
     },
     metadata::security::SecurityState,
     security::Transport,
@@ -49,6 +50,9 @@ use crate::{
 
 /// While all connections are taken and busy, they are looked at once in this time.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
+
+/// The oldest connections of an address, among which one is chosen to give way. It bounds the cost of a new connection.
+const CANDIDATES_MAX: usize = 4096;
 
 /// All client connections of a shard.
 #[derive(Debug)]
@@ -90,15 +94,14 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// `per_address`: how many connections one address may have.
-    pub fn new(per_address: usize, requires_login: bool, budget_of: fn(ApiKey) -> Budget) -> Self {
+    pub fn new(config: &NodeConfig, budget_of: fn(ApiKey) -> Budget) -> Self {
         Self {
             connections: BTreeMap::new(),
             budget_of,
-            quotas: ConnectionQuotas::new(per_address),
+            quotas: ConnectionQuotas::new(config.resources.connections, config.connections_per_address.get() as usize),
             surplus: BTreeSet::new(),
             none_idle_until: Monotonic::default(),
-            unsent: UnsentBytes::default(),
+            unsent: UnsentBytes::new(config.resources.response_bytes),
             work: Work::default(),
             await_turn: Queues::default(),
             turn: Monotonic::default(),
@@ -109,7 +112,7 @@ impl Sessions {
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
             backlogs: Stalls::default(),
-            requires_login,
+            requires_login: config.requires_login(),
             strangers: BTreeMap::new(),
             logins: Vec::new(),
             throttled: BTreeMap::new(),
@@ -117,8 +120,9 @@ impl Sessions {
     }
 
     /// Applies to connections that are opened from now on.
-    pub fn limit_per_address(&mut self, per_address: usize) {
-        self.quotas.per_address = per_address;
+    pub fn limit_connections(&mut self, config: &NodeConfig) {
+        self.quotas.per_address = config.connections_per_address.get() as usize;
+        self.quotas.total_max = config.resources.connections;
     }
 
     /// Whether it is one too many, so that [`Sessions::close_surplus`] has something to do.
@@ -155,6 +159,7 @@ impl Sessions {
         let open = self.connections.iter().filter(|(id, _)| !self.surplus.contains(id));
         let of_largest = open.filter(|(_, connection)| connection.address() == largest);
         let (is_busy, since, id) = of_largest
+            .take(if has_fewer { CANDIDATES_MAX } else { usize::MAX })
             .map(|(id, connection)| {
                 let (is_busy, since) = connection.idle_since();
                 (is_busy, since, *id)
@@ -295,7 +300,7 @@ impl Sessions {
     /// Whether some request may wait until a socket has taken answers: no connection alone, nor all together, hold as
     /// much as they may before that.
     pub fn may_wait_for_sockets(&self) -> bool {
-        self.unsent.total() >= CLIENT_UNSENT_BYTES_MAX.min(RESPONSE_BYTES_MAX / 2)
+        self.unsent.total() >= CLIENT_UNSENT_BYTES_MAX
     }
 
     pub fn frame(&mut self, now: Now, id: ConnectionId, frame: Bytes) {

@@ -12,51 +12,58 @@ use std::{
 
 use crate::{
     ids::{ConnectionId, UserId},
-    limits::{RESPONSE_BYTES_MAX, RESPONSE_RESERVE_BYTES, USER_TURN},
+    limits::{RESPONSE_RESERVE_BYTES, USER_TURN},
     shares::Shares,
     time::Monotonic,
 };
 
 /// The memory of responses that sockets have not taken.
-#[derive(Debug, Default)]
-pub struct UnsentBytes(Shares);
+#[derive(Debug)]
+pub struct UnsentBytes {
+    shares: Shares,
+    budget: usize,
+}
 
 impl UnsentBytes {
+    pub(super) fn new(budget: usize) -> Self {
+        Self { shares: Shares::default(), budget }
+    }
+
     pub fn total(&self) -> usize {
-        self.0.total()
+        self.shares.total()
     }
 
     /// What the limits on responses are compared with for this user. Its own bytes count twice, so it gets half of the memory.
     /// One response can exceed that half, and the excess of the largest user does not count for the others.
     pub fn counted_for(&self, user: Option<UserId>) -> usize {
-        const HALF: usize = RESPONSE_BYTES_MAX / 2;
-        let own = self.0.of(user);
-        let largest = if self.total() - own > HALF { self.0.largest() } else { 0 };
-        self.total() + own - if largest > own { largest.saturating_sub(HALF) } else { 0 }
+        let half = self.budget / 2;
+        let own = self.shares.of(user);
+        let largest = if self.total() - own > half { self.shares.largest() } else { 0 };
+        self.total() + own - if largest > own { largest.saturating_sub(half) } else { 0 }
     }
 
     /// Whether there is room for one more response.
     pub(super) fn has_room(&self, user: Option<UserId>) -> bool {
-        self.counted_for(user) < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES
+        self.counted_for(user) < self.budget + RESPONSE_RESERVE_BYTES
     }
 
     /// Whether the user alone holds all the memory. Then not even its Produce requests start: their responses can be large too.
     pub(super) fn has_all(&self, user: Option<UserId>) -> bool {
-        self.0.of(user) >= RESPONSE_BYTES_MAX
+        self.shares.of(user) >= self.budget
     }
 
     /// Whether the user gets only small responses.
     pub(super) fn is_short(&self, user: Option<UserId>) -> bool {
-        self.counted_for(user) >= RESPONSE_BYTES_MAX
+        self.counted_for(user) >= self.budget
     }
 
     /// Whether that may be so for any user.
     pub(super) fn is_crowded(&self) -> bool {
-        2 * self.total() >= RESPONSE_BYTES_MAX && self.total() + self.0.largest() >= RESPONSE_BYTES_MAX
+        2 * self.total() >= self.budget && self.total() + self.shares.largest() >= self.budget
     }
 
     pub(super) fn resize(&mut self, user: Option<UserId>, before: usize, after: usize) {
-        self.0.resize(user, before, after);
+        self.shares.resize(user, before, after);
     }
 }
 

@@ -304,7 +304,7 @@ impl Startup {
                     let checkpoints = candidate.start(&candidates, found.newest_named());
                     info!(self.logger, "the write-ahead log is recovered"; "groups" => found.groups.len(), "last_write" => recovered.last.0);
                     let mut opening = Box::<OpeningLogs>::default();
-                    let logs = Box::<Replaying>::default();
+                    let logs = Box::new(Replaying::new(&self.config));
                     for (id, group) in &mut found.groups {
                         let Some(settings) = group.settings(&self.config) else { continue };
                         let log = match group.take_log() {

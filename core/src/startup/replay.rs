@@ -60,6 +60,10 @@ pub(super) struct Replayed {
 }
 
 impl Replaying {
+    pub(super) fn new(config: &NodeConfig) -> Self {
+        Self { writer: LogWriter::new(config.resources.tail_bytes), ..Self::default() }
+    }
+
     pub(super) fn add_partition(&mut self, group: FoundGroup, mut log: PartitionLog) -> Result<(), Exit> {
         let State::Partition(state) = restore(&group)? else { unreachable!("only partitions have logs") };
         if state.next_offset() != log.applied_offset() {

@@ -26,7 +26,7 @@ use super::{
     say,
 };
 use crate::{
-    driver::{Core, DataDirectory, DataDirectoryError, NodeSetup},
+    driver::{Core, DataDirectory, DataDirectoryError, NodeSetup, share_of_machine},
     logging::Log,
     security::ClusterKey,
     settings::{LogFormat, LogLevel, SecuritySettings},
@@ -112,6 +112,7 @@ impl Dev {
                 peer_listener,
                 metrics_listener: None,
                 security,
+                resources: config.resources,
                 logger,
             };
             running.start(config, setup, new_core.clone())?;
@@ -228,6 +229,7 @@ fn configs(
         let mut config = NodeConfig::new(ids[position], peers.clone(), advertised, running::seed()?);
         let others = peers.iter().filter(|peer| is_formed && peer.node != config.node);
         config.join = others.map(|peer| peer.address.clone()).collect();
+        config.fit_to(share_of_machine(count));
         // Several nodes share one disk, which is seldom a server's.
         config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
         config.wal_budget_bytes = WAL_FILES * NodeConfig::WAL_FILE_BYTES_MIN;

@@ -18,7 +18,7 @@ use super::{
     say,
 };
 use crate::{
-    driver::{Core, DataDirectory, NodeSetup},
+    driver::{Core, DataDirectory, NodeSetup, share_of_machine},
     logging::Log,
     settings::{Key, Layer, ServerSettings, SettingsError},
 };
@@ -66,7 +66,25 @@ pub(super) struct Server {
     /// Where to serve /metrics, /healthz and /readyz by HTTP [default: nowhere]
     #[arg(long, value_name = "HOST:PORT")]
     metrics_listen: Option<String>,
-    /// Connections that clients of one address may have [default: 4096, which is all]
+    /// Memory of this node, such as 4GiB; its budgets derive from it [default: a quarter of the machine's, at most half of the container's]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<String>,
+    /// Connections of clients [default: one for each 64 KiB of memory, within the file limit]
+    #[arg(long, value_name = "N")]
+    max_connections: Option<String>,
+    /// Fetch sessions [default: as many as connections by default, at least 1000]
+    #[arg(long, value_name = "N")]
+    max_incremental_fetch_session_cache_slots: Option<String>,
+    /// Memory that connections share for requests [default: an eighth of the memory, at least 128MiB]
+    #[arg(long, value_name = "SIZE")]
+    queued_max_request_bytes: Option<String>,
+    /// Threads for the sockets of clients [default: half of the cores, 2 to 8]
+    #[arg(long, value_name = "N")]
+    num_network_threads: Option<String>,
+    /// Threads for disk operations [default: the cores, 4 to 32]
+    #[arg(long, value_name = "N")]
+    num_io_threads: Option<String>,
+    /// Connections that clients of one address may have [default: all]
     #[arg(long, value_name = "N")]
     max_connections_per_address: Option<String>,
     /// The rack of this node
@@ -238,6 +256,9 @@ impl Server {
         let logger = log.logger.new(o!("broker" => config.node.0));
         info!(logger, "starting"; "version" => super::version(), "clients" => %listen, "peers" => %peer_listen,
             "data_dir" => %data_directory.path().display());
+        let machine = config.resources.machine;
+        info!(logger, "limits derive from the machine"; "memory_mib" => machine.memory_bytes >> 20, "cores" => machine.cores,
+            "open_files" => machine.open_files, "max_connections" => config.resources.connections);
         match config.security.as_ref().map(|security| security.mode) {
             None if insecure => warn!(logger, "security is off: whoever reaches a port may do everything"),
             Some(Mode::Migrate) => {
@@ -255,6 +276,7 @@ impl Server {
             peer_listener,
             metrics_listener,
             security,
+            resources: config.resources,
             logger: logger_of_node,
         };
         running.start(config, setup, new_core)?;
@@ -285,7 +307,7 @@ impl Server {
         let variables =
             variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let environment = Layer::from_environment(variables)?;
-        Ok(ServerSettings::new([file, environment, self.flags()], running::seed()?)?)
+        Ok(ServerSettings::new([file, environment, self.flags()], share_of_machine(1), running::seed()?)?)
     }
 
     fn flags(self) -> Layer {
@@ -306,6 +328,12 @@ impl Server {
             .with_flag(Key::PeerListen, self.peer_listen)
             .with_flag(Key::Advertised, self.advertised)
             .with_flag(Key::MetricsListen, self.metrics_listen)
+            .with_flag(Key::Memory, self.memory)
+            .with_flag(Key::MaxConnections, self.max_connections)
+            .with_flag(Key::FetchSessions, self.max_incremental_fetch_session_cache_slots)
+            .with_flag(Key::QueuedMaxRequestBytes, self.queued_max_request_bytes)
+            .with_flag(Key::NetworkThreads, self.num_network_threads)
+            .with_flag(Key::IoThreads, self.num_io_threads)
             .with_flag(Key::MaxConnectionsPerAddress, self.max_connections_per_address)
             .with_flag(Key::Rack, self.rack)
             .with_flag(Key::AutoCreateTopics, self.auto_create_topics)

@@ -22,9 +22,6 @@ use super::{
     thread,
 };
 
-/// Threads besides the WAL's. Their work waits for the disk, not for a processor.
-const THREADS: usize = 4;
-
 /// What was asked of the disk since the start.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
@@ -74,7 +71,7 @@ pub(crate) struct Started {
     pub(crate) counts: Arc<Counts>,
 }
 
-pub(crate) fn start(node: &str, disk: &Arc<Disk>, events: &Events) -> io::Result<Started> {
+pub(crate) fn start(node: &str, io_threads: usize, disk: &Arc<Disk>, events: &Events) -> io::Result<Started> {
     let counts = Arc::new(Counts::default());
     let (wal, wal_operations) = mpsc::channel::<DiskOperation>();
     let (other, operations) = mpsc::channel();
@@ -97,7 +94,7 @@ pub(crate) fn start(node: &str, disk: &Arc<Disk>, events: &Events) -> io::Result
         })?
     });
     let operations = Arc::new(Mutex::new(operations));
-    for number in 0..THREADS {
+    for number in 0..io_threads {
         let (disk, events, operations) = (Arc::clone(disk), events.clone(), Arc::clone(&operations));
         let counts = Arc::clone(&counts);
         threads.push(thread::spawn(format!("{node}-disk-{number}"), events.clone(), move || {
@@ -144,7 +141,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::new(DataDirectory::open(root.path()).unwrap()).unwrap());
         let (events, reports) = mpsc::channel();
-        let Started { queues, threads, counts } = start("node-1", &disk, &events).unwrap();
+        let Started { queues, threads, counts } = start("node-1", 4, &disk, &events).unwrap();
 
         // Each write overwrites what the one before it wrote, and a read sees the last.
         let file = FileName::Wal(FileSequence(1));
@@ -177,7 +174,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::new(DataDirectory::open(root.path()).unwrap()).unwrap());
         let (events, reports) = mpsc::channel();
-        let Started { queues, threads, .. } = start("node-1", &disk, &events).unwrap();
+        let Started { queues, threads, .. } = start("node-1", 4, &disk, &events).unwrap();
         for id in 0..50 {
             let file = FileName::Wal(FileSequence(id));
             let action = DiskAction::Read { file, offset: 0, length: 8 };

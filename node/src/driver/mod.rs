@@ -26,6 +26,8 @@ mod inbox;
 mod job_threads;
 mod links;
 mod lost_page;
+#[cfg(feature = "cli")]
+mod machine;
 mod monitor;
 mod node;
 mod pacing;
@@ -37,6 +39,8 @@ mod window;
 
 #[cfg(feature = "cli")]
 pub(crate) use self::clock::Clock;
+#[cfg(feature = "cli")]
+pub(crate) use self::machine::share_of_machine;
 pub(crate) use self::process::{allow_many_files, random_seed};
 pub use self::{
     core::Core,

@@ -7,13 +7,17 @@ use std::{
     collections::BTreeMap,
     io,
     net::TcpListener,
+    os::fd::OwnedFd,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, atomic::Ordering::Relaxed, mpsc},
     thread::JoinHandle,
     time::Duration,
 };
 
-use kauri_core::io::{Exit, Input};
+use kauri_core::{
+    io::{Exit, Input},
+    resources::Resources,
+};
 use slog::{Logger, info};
 use tokio::{
     runtime::{Builder, Runtime},
@@ -38,12 +42,12 @@ use super::{
 };
 use crate::security::NodeSecurity;
 
-/// Threads for sockets of clients: the work on them is copying bytes to and from the kernel.
-const CLIENT_THREADS: usize = 2;
 /// Links with peers have a thread of their own. Heartbeats are a few bytes, and must not wait behind thousands of clients.
 const LINK_THREADS: usize = 1;
-/// Threads of each runtime for work that blocks: host names and PBKDF2.
+/// Threads beside each worker, for work that blocks: host names and PBKDF2.
 const BLOCKING_THREADS: usize = 2;
+/// Connections that wait to be accepted: all clients of a failed node come at once. The kernel cuts it to net.core.somaxconn.
+const LISTEN_BACKLOG: u32 = 65_535;
 /// How long clients of a node that ended get to receive what was answered.
 const FLUSH_PATIENCE: Duration = Duration::from_millis(1500);
 
@@ -58,6 +62,8 @@ pub struct NodeSetup {
     pub metrics_listener: Option<TcpListener>,
     /// Present if the core's configuration has security.
     pub security: Option<NodeSecurity>,
+    /// Those of the core's configuration.
+    pub resources: Resources,
     pub logger: Logger,
 }
 
@@ -96,25 +102,37 @@ pub struct Node {
 impl Node {
     /// Starts a node around the core that `new_core` makes. Errors are the system's, out of threads or descriptors.
     pub fn start<C: Core>(setup: NodeSetup, new_core: impl FnOnce() -> C + Send + 'static) -> io::Result<Self> {
-        let NodeSetup { name, data_directory, client_listener, peer_listener, metrics_listener, security, logger } =
-            setup;
+        let NodeSetup {
+            name,
+            data_directory,
+            client_listener,
+            peer_listener,
+            metrics_listener,
+            security,
+            resources,
+            logger,
+        } = setup;
         let (events, queue) = mpsc::channel();
         let (state, watched) = watch::channel(NodeState::default());
         let path = data_directory.path().to_owned();
         let disk = Arc::new(Disk::new(data_directory)?);
-        let Started { queues: disk, mut threads, counts } = disk_threads::start(&name, &disk, &events)?;
-        let runtime = |threads, of: &str| {
+        let Started { queues: disk, mut threads, counts } =
+            disk_threads::start(&name, resources.io_threads, &disk, &events)?;
+        let runtime = |threads: usize, of: &str| {
             let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(threads).max_blocking_threads(BLOCKING_THREADS).thread_name(format!("{name}-{of}"));
+            builder
+                .worker_threads(threads)
+                .max_blocking_threads(BLOCKING_THREADS * threads)
+                .thread_name(format!("{name}-{of}"));
             builder.enable_io().enable_time().build()
         };
-        let clients_runtime = runtime(CLIENT_THREADS, "clients")?;
+        let clients_runtime = runtime(resources.network_threads, "clients")?;
         let links_runtime = runtime(LINK_THREADS, "links")?;
-        let crypto_runtime = security.as_ref().map(|_| runtime(1, "crypto")).transpose()?;
+        let crypto_runtime = security.as_ref().map(|_| runtime(resources.crypto_threads, "crypto")).transpose()?;
         let crypto = security
             .zip(crypto_runtime.as_ref())
             .map(|(security, runtime)| Crypto::start(security, runtime.handle().clone(), logger.clone()));
-        let places = Places::new();
+        let places = Places::new(resources.machine);
         let mut listeners = vec![{
             let _entered = links_runtime.enter();
             links_runtime.spawn(links::accept(listen(peer_listener)?, crypto.clone(), events.clone(), logger.clone()))
@@ -212,5 +230,5 @@ impl Node {
 /// To be called within the runtime that is to watch the socket.
 fn listen(listener: TcpListener) -> io::Result<tokio::net::TcpListener> {
     listener.set_nonblocking(true)?;
-    tokio::net::TcpListener::from_std(listener)
+    tokio::net::TcpSocket::from_std_stream(OwnedFd::from(listener).into()).listen(LISTEN_BACKLOG)
 }

@@ -100,9 +100,9 @@ impl File<'_> {
 
 fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
     match (kind, value) {
-        (Kind::Text, DeValue::String(text)) => Some(text.clone().into_owned()),
+        (Kind::Text | Kind::Size, DeValue::String(text)) => Some(text.clone().into_owned()),
         (Kind::NumberOrAuto, DeValue::String(text)) if text == "auto" => Some(text.clone().into_owned()),
-        (Kind::Number | Kind::NumberOrAuto, DeValue::Integer(number)) => {
+        (Kind::Number | Kind::NumberOrAuto | Kind::Size, DeValue::Integer(number)) => {
             // TOML allows 0x10 and 1_000; both mean the plain number to whoever parses it.
             Some(i64::from_str_radix(number.as_str(), number.radix()).ok()?.to_string())
         }

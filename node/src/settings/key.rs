@@ -19,6 +19,12 @@ pub enum Key {
     PeerListen,
     Advertised,
     MetricsListen,
+    Memory,
+    MaxConnections,
+    FetchSessions,
+    QueuedMaxRequestBytes,
+    NetworkThreads,
+    IoThreads,
     MaxConnectionsPerAddress,
     Rack,
     AutoCreateTopics,
@@ -64,13 +70,14 @@ pub(crate) enum Kind {
     Text,
     Number,
     NumberOrAuto,
+    Size,
     Switch,
     List,
     Nodes,
 }
 
 impl Key {
-    pub const ALL: [Self; 53] = [
+    pub const ALL: [Self; 59] = [
         Self::Node,
         Self::DataDirectory,
         Self::Nodes,
@@ -87,6 +94,12 @@ impl Key {
         Self::PeerListen,
         Self::Advertised,
         Self::MetricsListen,
+        Self::Memory,
+        Self::MaxConnections,
+        Self::FetchSessions,
+        Self::QueuedMaxRequestBytes,
+        Self::NetworkThreads,
+        Self::IoThreads,
         Self::MaxConnectionsPerAddress,
         Self::Rack,
         Self::AutoCreateTopics,
@@ -145,6 +158,12 @@ impl Key {
             Self::PeerListen => "peer_listen",
             Self::Advertised => "advertised",
             Self::MetricsListen => "metrics_listen",
+            Self::Memory => "memory",
+            Self::MaxConnections => "max_connections",
+            Self::FetchSessions => "max_incremental_fetch_session_cache_slots",
+            Self::QueuedMaxRequestBytes => "queued_max_request_bytes",
+            Self::NetworkThreads => "num_network_threads",
+            Self::IoThreads => "num_io_threads",
             Self::MaxConnectionsPerAddress => "max_connections_per_address",
             Self::Rack => "rack",
             Self::AutoCreateTopics => "auto_create_topics",
@@ -201,7 +220,12 @@ impl Key {
             Self::Join => Kind::List,
             Self::AutoCreateTopics | Self::Insecure | Self::AllowWithoutAcl | Self::AuditAll => Kind::Switch,
             Self::Node => Kind::NumberOrAuto,
-            Self::MaxConnectionsPerAddress
+            Self::Memory | Self::QueuedMaxRequestBytes => Kind::Size,
+            Self::MaxConnections
+            | Self::FetchSessions
+            | Self::NetworkThreads
+            | Self::IoThreads
+            | Self::MaxConnectionsPerAddress
             | Self::DefaultPartitions
             | Self::DefaultReplicationFactor
             | Self::WalFileBytes
@@ -257,6 +281,7 @@ impl Kind {
             Self::Text => "a text",
             Self::Number => "a whole number",
             Self::NumberOrAuto => "a whole number or \"auto\"",
+            Self::Size => "a number of bytes, or a text such as \"4GiB\"",
             Self::Switch => "true or false",
             Self::List => "a list of texts, written [\"...\", \"...\"]",
             Self::Nodes => "a list of tables, written [[nodes]]",

@@ -11,6 +11,7 @@ mod layer;
 pub(crate) mod literal;
 mod nearest;
 mod node_id;
+mod resources;
 mod security;
 mod server;
 

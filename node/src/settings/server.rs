@@ -12,6 +12,7 @@ use std::{
 use kauri_core::{
     config::{BalanceMode, ConfigError, Endpoint, NodeConfig, PeerConfig},
     ids::{FeatureLevel, NodeId},
+    resources::Machine,
 };
 use slog::Level;
 
@@ -109,7 +110,7 @@ pub enum SettingsError {
 
 impl ServerSettings {
     /// `layers` override each other in their order. `seed` is the source of the node's randomness.
-    pub fn new(layers: impl IntoIterator<Item = Layer>, seed: u64) -> Result<Self, SettingsError> {
+    pub fn new(layers: impl IntoIterator<Item = Layer>, machine: Machine, seed: u64) -> Result<Self, SettingsError> {
         let mut layer = Layer::default();
         layers.into_iter().for_each(|upper| layer.overlay(upper));
         let values = Values(layer);
@@ -146,6 +147,7 @@ impl ServerSettings {
         let peer_listen = values.place_among_peers(node, &mut peers, &listen, &advertised)?;
 
         let mut config = NodeConfig::new(node, peers, advertised, seed);
+        super::resources::apply(&values, machine, &mut config)?;
         config.join = join.iter().map(Endpoint::to_string).collect();
         values.replace(&mut config.balance, Key::Balance, "auto, suggest or off")?;
         let after = values.optional(Key::ReplaceDownAfter, POSITIVE)?;

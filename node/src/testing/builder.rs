@@ -4,6 +4,7 @@
 
 use std::{fmt::Display, io, path::Path};
 
+use kauri_core::resources::Machine;
 use kauri_core::{config::NodeConfig, limits};
 use slog::o;
 
@@ -96,8 +97,8 @@ impl Builder {
         let mut members = Vec::new();
         for (id, (client_port, peer_port)) in (1..).zip(ports) {
             let layers = [defaults(id, directory.path(), &client_port, &peers), chosen.clone()];
-            // Each start draws a seed of its own.
-            let settings = ServerSettings::new(layers, 0)?;
+            // Tests get the same limits on every machine. Each start draws a seed of its own.
+            let settings = ServerSettings::new(layers, Machine::REFERENCE, 0)?;
             let logger = logging::captured(settings.log_format, settings.log_level).new(o!("broker" => id));
             allow_many_files(&logger);
             members.push(Member::new(settings.config, client_port, peer_port, logger));

@@ -51,6 +51,7 @@ impl Member {
             peer_listener: self.peer_port.listen()?,
             metrics_listener: None,
             security: None,
+            resources: config.resources,
             logger: self.logger.clone(),
         };
         let switches = Arc::<Switches>::default();

@@ -6,7 +6,10 @@
 
 use std::{fmt, ops::RangeInclusive};
 
-use kauri_core::limits::{PREFERRED_LEADER_AFTER_MAX, REPLICAS_MAX, SEGMENT_BYTES_MAX, SHARD_TAIL_BYTES_MAX};
+use kauri_core::{
+    limits::{PREFERRED_LEADER_AFTER_MAX, REPLICAS_MAX, SEGMENT_BYTES_MAX},
+    resources::Resources,
+};
 
 use super::{
     CommitterPlan, Configuration, ConsumerPlan, DiskBudget, DiskFault, Elastic, Fault, HostilePlan, KeeperPlan,
@@ -153,7 +156,7 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
     part.keep("wal_budget_bytes", wal_budget_bytes, 0..=DISK_BYTES_MAX)?;
     part.keep("segment_bytes", segment_bytes, 0..=SEGMENT_BYTES_MAX)?;
     part.keep("checkpoint_interval", checkpoint_interval, Span::milliseconds(10)..=TIME_MAX)?;
-    part.keep("checkpoint_tail_bytes", checkpoint_tail_bytes, 0..=SHARD_TAIL_BYTES_MAX as u64)?;
+    part.keep("checkpoint_tail_bytes", checkpoint_tail_bytes, 0..=Resources::REFERENCE.tail_bytes as u64)?;
     let most = Span::seconds(PREFERRED_LEADER_AFTER_MAX.as_secs());
     part.keep("preferred_leader_after", preferred_leader_after, Span::ZERO..=most)?;
     offsets_expire.map_or(Ok(()), |after| part.keep("offsets_expire", after, Span::seconds(1)..=TIME_MAX))?;

@@ -3,8 +3,9 @@
 use std::{fmt, str::FromStr};
 
 use kauri_core::{
-    limits::{CHECKPOINT_TAIL_BYTES, METADATA_VOTERS_MAX, SEGMENT_CHUNK_BYTES, WAL_BLOCK_BYTES, WAL_FILES_MIN},
+    limits::{METADATA_VOTERS_MAX, SEGMENT_CHUNK_BYTES, WAL_BLOCK_BYTES, WAL_FILES_MIN},
     marks::{Rare, RareSites},
+    resources::Resources,
 };
 
 use super::{
@@ -498,7 +499,8 @@ impl Parts {
                     wal_budget_bytes: f.take("wal_budget_bytes")?,
                     checkpoint_interval: f.take("checkpoint_interval")?,
                     // Plans from before there was a choice.
-                    checkpoint_tail_bytes: f.take_or("checkpoint_tail_bytes", CHECKPOINT_TAIL_BYTES)?,
+                    checkpoint_tail_bytes: f
+                        .take_or("checkpoint_tail_bytes", Resources::REFERENCE.checkpoint_tail_bytes())?,
                     segment_bytes: f.take("segment_bytes")?,
                     preferred_leader_after: f.take_or("preferred_leader_after", Span::seconds(2))?,
                     producers_expire: f.take_if_there("producers_expire")?,

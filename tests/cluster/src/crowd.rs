@@ -8,9 +8,10 @@ use kauri_protocol::messages::MetadataRequest;
 use super::{client, world::World};
 use kauri_core::{
     ids::{ConnectionId, NodeId},
-    limits::{CLIENT_IDLE_CROWDED_MAX, CLIENTS_MAX},
+    limits::CLIENT_IDLE_CROWDED_MAX,
 };
 
+const CLIENTS_MAX: usize = 500;
 const NODE: NodeId = NodeId(1);
 const MANY: IpAddr = IpAddr::V4(core::net::Ipv4Addr::new(10, 0, 0, 1));
 
@@ -30,7 +31,7 @@ fn measured(world: &World, name: &str) -> f64 {
 /// Newcomers waited in the listener's queue until they gave up, and nobody was told why.
 #[test]
 fn who_takes_all_connections_keeps_nobody_out() {
-    let mut world = World::formed(1);
+    let mut world = World::formed_with(1, |config| config.limit_connections(CLIENTS_MAX));
     let first = world.connect_from(NODE, MANY);
     world.run_for(Duration::from_secs(1));
     let taken: Vec<ConnectionId> = (1..CLIENTS_MAX).map(|_| world.connect_from(NODE, MANY)).collect();

@@ -13,10 +13,10 @@ use kauri_core::{
     ids::{GroupId, NodeId},
     io::{FileName, SegmentFile},
     limits::{
-        CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, ENTRY_CACHE_BYTES, FETCH_BYTES_MAX, RESPONSE_BYTES_MAX,
-        RESPONSE_RESERVE_BYTES, SEGMENT_SYNCS_PER_SECOND, SEGMENTS_UNSYNCED_OWN, SEGMENTS_UNSYNCED_SHARED,
-        SHARD_PROPOSED_BYTES_MAX, SHARD_TAIL_BYTES_MAX,
+        CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, FETCH_BYTES_MAX, RESPONSE_RESERVE_BYTES, SEGMENT_SYNCS_PER_SECOND,
+        SEGMENTS_UNSYNCED_OWN, SEGMENTS_UNSYNCED_SHARED, SHARD_PROPOSED_BYTES_MAX,
     },
+    resources::Resources,
 };
 
 const BATCH: usize = 900_000;
@@ -53,11 +53,14 @@ fn a_follower_that_lags_is_fed_from_the_disk_and_old_records_are_read_from_it() 
     let follower = *world.nodes.keys().find(|node| **node != leader).unwrap();
     world.run_for(Duration::from_secs(1));
     world.kill(follower);
-    let batches = ENTRY_CACHE_BYTES / BATCH + 20;
+    let batches = Resources::REFERENCE.entry_cache_bytes / BATCH + 20;
     let records = fill(&mut world, leader, batches);
     world.run_for(Duration::from_secs(40));
     let inspection = world.inspect(leader);
-    assert!(inspection.entry_bytes <= ENTRY_CACHE_BYTES && inspection.tail_bytes <= SHARD_TAIL_BYTES_MAX);
+    assert!(
+        inspection.entry_bytes <= Resources::REFERENCE.entry_cache_bytes
+            && inspection.tail_bytes <= Resources::REFERENCE.tail_bytes
+    );
 
     world.start(follower);
     world.run_until("the follower is up", |world| world.groups(follower).contains_key(&GROUP));
@@ -82,14 +85,14 @@ fn a_follower_that_lags_is_fed_from_the_disk_and_old_records_are_read_from_it() 
 fn a_restart_replays_more_than_fits_into_memory() {
     let mut world = World::formed(1);
     let node = world.create_topic(1);
-    let records = fill(&mut world, node, SHARD_TAIL_BYTES_MAX / BATCH + 20);
+    let records = fill(&mut world, node, Resources::REFERENCE.tail_bytes / BATCH + 20);
     let before = world.groups(node)[&GROUP].clone();
     world.kill(node);
     world.start(node);
     world.run_until_led(GROUP);
     let after = world.groups(node)[&GROUP].clone();
     assert_eq!((after.state_hash, after.content, after.next_offset.0), (before.state_hash, before.content, records));
-    assert!(world.inspect(node).tail_bytes <= SHARD_TAIL_BYTES_MAX);
+    assert!(world.inspect(node).tail_bytes <= Resources::REFERENCE.tail_bytes);
 }
 
 #[test]
@@ -220,8 +223,8 @@ fn clients_that_do_not_read_hold_a_bounded_amount_and_not_for_long() {
     assert!(held.iter().filter(|held| **held > BATCH).count() > 15, "a few do not take it all: {held:?}");
     assert!(held.iter().all(|held| *held < FETCH_BYTES_MAX + BATCH));
     let sum: usize = held.iter().sum();
-    assert!(sum < RESPONSE_BYTES_MAX + RESPONSE_RESERVE_BYTES + BATCH, "{sum} bytes");
-    assert!(sum > RESPONSE_BYTES_MAX * 3 / 4, "{sum} bytes, so nothing else was in the way");
+    assert!(sum < Resources::REFERENCE.response_bytes + RESPONSE_RESERVE_BYTES + BATCH, "{sum} bytes");
+    assert!(sum > Resources::REFERENCE.response_bytes * 3 / 4, "{sum} bytes, so nothing else was in the way");
 
     let connection = world.connect(node);
     assert_eq!(values_of(&world.fetch(connection, 1)), ["small"], "small answers have a reserve");

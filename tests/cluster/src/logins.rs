@@ -25,7 +25,7 @@ use super::{
 use kauri_core::{
     config::NodeConfig,
     ids::{ConnectionId, GroupId, NodeId},
-    limits::{CLIENTS_MAX, LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
+    limits::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
     security::{ADMIN, Claims, Mode, OAuthConfig, Proof, SecurityConfig, Transport, Verified, admin_password},
     time::Wall,
 };
@@ -410,11 +410,14 @@ fn a_token_needs_every_claim_and_its_session_ends_with_it() {
 
 #[test]
 fn strangers_who_take_every_place_push_out_only_strangers() {
-    let mut world = World::secured(1, secure);
+    let mut world = World::secured(1, |config| {
+        secure(config);
+        config.limit_connections(500);
+    });
     world.add_user("bob", "secret");
     let user = world.connect_as(NODE, "bob");
     world.transport = Transport::Tls { user: None };
-    for address in 0..u32::try_from(CLIENTS_MAX).unwrap() + 100 {
+    for address in 0..600u32 {
         world.connect_from(NODE, core::net::Ipv4Addr::from(address).into());
     }
     assert!(world.can_log_in(NODE, SCRAM, "bob", "secret"));

@@ -25,7 +25,10 @@ use kauri_protocol::{
 };
 use tokio::{io::AsyncReadExt as _, net::TcpSocket, runtime::Builder, task::JoinSet};
 
-use super::{Extent, memory::assert_memory};
+use super::{
+    Extent,
+    memory::{MEMORY, assert_memory},
+};
 use crate::{
     cluster::Cluster,
     kafka::{Client, Connection},
@@ -44,7 +47,8 @@ pub(super) fn run(extent: Extent) {
         Extent::Quick => 1,
         Extent::Full => 10,
     };
-    let mut cluster = Cluster::start_with(3, &format!("max_connections_per_address = {CONNECTIONS_PER_ADDRESS}\n"));
+    let mut cluster =
+        Cluster::start_with(3, &format!("{MEMORY}max_connections_per_address = {CONNECTIONS_PER_ADDRESS}\n"));
     let bootstrap = cluster.bootstrap();
     Client::new(&bootstrap, PATIENCE).create_topic(TOPIC, 3, 3);
     let attacks: [(&str, Attack); 10] = [

@@ -14,6 +14,8 @@ use crate::{cluster::Cluster, kafka::Client, rate::Rate};
 const TOPIC: &str = "memory";
 const PARTITIONS: i32 = 6;
 const PATIENCE: Duration = Duration::from_secs(120);
+/// The default depends on the machine.
+pub(super) const MEMORY: &str = "memory = \"1GiB\"\n";
 /// What the nodes' processes may need at most.
 pub(super) const PEAK_BYTES_MAX: u64 = 400 << 20;
 /// Records of 1 KiB in batches of these sizes.
@@ -28,7 +30,7 @@ fn bytes_in(extent: Extent) -> usize {
 }
 
 pub(super) fn run(extent: Extent) {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, MEMORY);
     let bootstrap = cluster.bootstrap();
     Client::new(&bootstrap, PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
     let records = bytes_in(extent) / VALUE_BYTES / PARTITIONS as usize;

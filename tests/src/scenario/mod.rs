@@ -7,6 +7,7 @@ mod burst;
 mod catch_up;
 mod compaction;
 mod connect;
+mod connections;
 mod copiers;
 mod delivery;
 mod doctor;
@@ -81,6 +82,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "catch-up", about: "a node returns after more was written than logs hold", run: catch_up::run },
     Scenario { name: "compaction", about: "a table that is changed, read and compacted", run: compaction::run },
     Scenario { name: "burst", about: "thousands of clients that come to one node at once", run: burst::run },
+    Scenario { name: "connections", about: "15,000 consumers with fetch sessions on one node", run: connections::run },
     Scenario { name: "hostile", about: "nonsense and misuse beside a client that behaves", run: hostile::run },
 ];
 

@@ -61,7 +61,7 @@ fn size(extent: Extent) -> Size {
 
 pub(super) fn run(extent: Extent) {
     let Size { partitions, idle } = size(extent);
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_with(1, super::memory::MEMORY);
     let node = &mut cluster.nodes[0];
     let empty_node_bytes = node.memory_bytes();
 

@@ -14,7 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["command"],
     &["codec"],
     &["log"],
-    &["config", "io", "limits", "marks", "metrics", "mutants", "rng", "security", "shares", "time", "ids"],
+    &["config", "io", "limits", "marks", "metrics", "mutants", "resources", "rng", "security", "shares", "time", "ids"],
 ];
 
 /// `path: uses module`, for each use of a module that lies above.

@@ -11,7 +11,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use kauri_base::{
     ids::GroupId,
-    limits::{SEGMENT_FLUSH_BYTES, SEGMENT_SYNCS_PER_SECOND, SEGMENT_WRITE_BYTES_MAX, SHARD_TAIL_BYTES_MAX},
+    limits::{SEGMENT_FLUSH_BYTES, SEGMENT_SYNCS_PER_SECOND, SEGMENT_WRITE_BYTES_MAX},
     time::Monotonic,
 };
 
@@ -44,9 +44,9 @@ pub struct Writes {
     pub urgent: bool,
 }
 
-/// Chooses partitions to write. `memory` is what all tails of the shard hold; `held` says that frames which tails keep
+/// Chooses partitions to write. `memory` is what all tails of the shard hold of their `budget`; `held` says that frames which tails keep
 /// alive must go.
-pub fn writes_due(unwritten: &[Unwritten], memory: usize, held: bool, now: Monotonic) -> Writes {
+pub fn writes_due(unwritten: &[Unwritten], memory: usize, budget: usize, held: bool, now: Monotonic) -> Writes {
     let is_full = |candidate: &&Unwritten| candidate.bytes >= FULL_BYTES;
     let mut full: Vec<&Unwritten> = unwritten.iter().filter(is_full).collect();
     full.sort_by_key(|candidate| (candidate.since, candidate.group));
@@ -55,11 +55,11 @@ pub fn writes_due(unwritten: &[Unwritten], memory: usize, held: bool, now: Monot
 
     let others = unwritten.iter().filter(|candidate| !is_full(candidate));
     let sizes = || others.clone().map(|candidate| (candidate.group, candidate.bytes));
-    let urgent = held || memory > SHARD_TAIL_BYTES_MAX / 4 * 3;
+    let urgent = held || memory > budget / 4 * 3;
     if held {
         groups.extend(fewest_to_write(sizes(), u64::MAX));
-    } else if memory > SHARD_TAIL_BYTES_MAX / 2 {
-        let excess = (memory - SHARD_TAIL_BYTES_MAX / 2) as u64;
+    } else if memory > budget / 2 {
+        let excess = (memory - budget / 2) as u64;
         let begun = full.iter().map(|candidate| candidate.bytes.min(SEGMENT_WRITE_BYTES_MAX as u64)).sum();
         let left = excess.saturating_sub(begun);
         if left > 0 {
@@ -126,6 +126,8 @@ mod tests {
 
     use super::*;
 
+    const BUDGET: usize = 64 << 20;
+
     #[test]
     fn the_largest_tails_go_first_and_no_more_than_needed() {
         let tails = [(1, 10), (2, 500), (3, 0), (4, 90), (5, 90)].map(|(group, bytes)| (GroupId(group), bytes));
@@ -153,7 +155,7 @@ mod tests {
             tail(5, 1500 << 10, 50),
             tail(6, 9, 59),
         ];
-        let writes = writes_due(&tails, 1 << 20, false, minute);
+        let writes = writes_due(&tails, 1 << 20, BUDGET, false, minute);
         assert_eq!(writes, Writes { groups: [5, 2, 4, 1, 6].map(GroupId).to_vec(), at_once: 0, urgent: false });
     }
 
@@ -175,7 +177,7 @@ mod tests {
                     heals: false,
                 })
                 .collect();
-            let writes = writes_due(&unwritten, 0, false, now);
+            let writes = writes_due(&unwritten, 0, BUDGET, false, now);
             assert_eq!(writes.at_once, 4, "a full write is worth its sync");
             // The disk takes one at a time.
             let first = writes.groups[0].0;
@@ -191,9 +193,9 @@ mod tests {
             |group, bytes, at| Unwritten { group: GroupId(group), bytes, since: Some(Monotonic(at)), heals: false };
         let full = SEGMENT_WRITE_BYTES_MAX as u64;
         let tails = [tail(1, 1500 << 10, 1), tail(2, 2 * full, 3), tail(3, full, 2), tail(4, 1800 << 10, 1)];
-        let memory = SHARD_TAIL_BYTES_MAX / 2 + 2 * SEGMENT_WRITE_BYTES_MAX;
+        let memory = BUDGET / 2 + 2 * SEGMENT_WRITE_BYTES_MAX;
         let chosen = |memory, held| {
-            let writes = writes_due(&tails, memory, held, Monotonic(4));
+            let writes = writes_due(&tails, memory, BUDGET, held, Monotonic(4));
             (writes.groups.into_iter().map(|group| group.0).collect::<Vec<_>>(), writes.at_once)
         };
         assert_eq!(chosen(memory, false), (vec![3, 2], 2));
@@ -218,7 +220,7 @@ mod tests {
                 .iter()
                 .map(|(&group, &(bytes, since))| Unwritten { group, bytes, since: Some(since), heals: false })
                 .collect();
-            let writes = writes_due(&unwritten, memory, false, now);
+            let writes = writes_due(&unwritten, memory, BUDGET, false, now);
             for group in writes.groups.into_iter().take(8) {
                 if writes.urgent || pace.allows(now) {
                     tails.remove(&group);
@@ -236,14 +238,14 @@ mod tests {
         // Two thousand partitions with 20 bytes each second: they fit into memory for longer than the test runs.
         let (syncs, memory) = run(2_000, 20);
         assert!(syncs <= f64::from(SEGMENT_SYNCS_PER_SECOND) * 1.1, "{syncs} syncs per second");
-        assert!(memory <= SHARD_TAIL_BYTES_MAX / 2);
+        assert!(memory <= BUDGET / 2);
         // With 200 bytes, 0.4 MB/s: memory runs short, and the largest of 24 kB on average are written.
         let (syncs, memory) = run(2_000, 200);
         assert!(syncs <= 10.0, "{syncs} syncs per second");
-        assert!(memory <= SHARD_TAIL_BYTES_MAX);
+        assert!(memory <= BUDGET);
         // A hundred with 100 kB each second, 10 MB/s: writes of about a megabyte.
         let (syncs, memory) = run(100, 100_000);
         assert!(syncs <= 20.0, "{syncs} syncs per second");
-        assert!(memory <= SHARD_TAIL_BYTES_MAX);
+        assert!(memory <= BUDGET);
     }
 }

@@ -107,6 +107,7 @@ pub static TABLE: &[DynamicKey] = &[
     topics("log.roll.ms", "segment.ms"),
     topics("log.segment.bytes", "segment.bytes"),
     topics("log.segment.delete.delay.ms", "file.delete.delay.ms"),
+    node("max.connections", POSITIVE, |node, value| node.limit_connections(parsed(value))),
     node("max.connections.per.ip", POSITIVE, |node, value| node.connections_per_address = parsed(value)),
     topics("max.decompressed.message.bytes", "max.decompressed.message.bytes"),
     topics("message.max.bytes", "max.message.bytes"),

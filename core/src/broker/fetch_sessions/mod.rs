@@ -22,8 +22,8 @@ use kauri_protocol::{
 pub(crate) use self::topic::TopicKey;
 use crate::{
     ids::{GroupId, PartitionIndex},
-    limits::{FETCH_SESSION_NAME_BYTES_MAX, FETCH_SESSION_PARTITIONS_MAX, FETCH_SESSIONS_MAX},
     metadata::MetadataImage,
+    resources::Resources,
     rng::Stream,
     time::Monotonic,
 };
@@ -35,6 +35,9 @@ const FIRST: i32 = 0;
 
 /// A session unused for this long may be evicted in favour of a new one, as in Kafka.
 const EVICTABLE_AFTER: std::time::Duration = std::time::Duration::from_secs(120);
+
+/// Of the topic names in a full cache. A response that names every partition of a session holds them.
+const MEAN_NAME_BYTES_MAX: usize = 83;
 
 /// Which part of a topic a target is.
 pub(crate) type Place = (TopicKey, i32);
@@ -94,6 +97,10 @@ pub(crate) struct FetchSessions {
     /// other's position, and miss what lies before.
     last_id: i32,
     size: Size,
+    size_max: Size,
+    sessions_max: usize,
+    /// No session can be evicted before this time, so a full cache is not searched for every request.
+    none_idle_until: Monotonic,
 }
 
 /// What sessions hold.
@@ -120,8 +127,8 @@ impl Size {
         self.name_bytes -= other.name_bytes;
     }
 
-    fn is_too_large(self) -> bool {
-        self.partitions > FETCH_SESSION_PARTITIONS_MAX || self.name_bytes > FETCH_SESSION_NAME_BYTES_MAX
+    fn exceeds(self, max: Self) -> bool {
+        self.partitions > max.partitions || self.name_bytes > max.name_bytes
     }
 }
 
@@ -154,10 +161,18 @@ struct Known {
 }
 
 impl FetchSessions {
-    pub(crate) fn new(random: &mut Stream) -> Self {
+    pub(crate) fn new(resources: &Resources, random: &mut Stream) -> Self {
         let last_id = i32::try_from(random.below(1 << 31)).expect("31 bits");
         let last_id = if planted!(FetchSessionsFromOne) { 0 } else { last_id };
-        Self { sessions: BTreeMap::new(), last_id, size: Size::default() }
+        let partitions = resources.fetch_session_partitions;
+        Self {
+            sessions: BTreeMap::new(),
+            last_id,
+            size: Size::default(),
+            size_max: Size { partitions, name_bytes: partitions * MEAN_NAME_BYTES_MAX },
+            sessions_max: resources.fetch_sessions,
+            none_idle_until: Monotonic::default(),
+        }
     }
 
     /// Resolves a request into the partitions to read and the kind of answer. Ids can be guessed, so the session of another user
@@ -242,7 +257,7 @@ impl FetchSessions {
         }
         self.size.take_away(before);
         self.size.add(state.size);
-        if self.size.is_too_large() {
+        if self.size.exceeds(self.size_max) {
             self.remove(id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
@@ -293,7 +308,7 @@ impl FetchSessions {
     fn create(&mut self, now: Monotonic, version: i16, targets: &[Target]) -> i32 {
         let mut id = self.last_id;
         loop {
-            // Positive, and not one that is in use: at most FETCH_SESSIONS_MAX are.
+            // Positive, and not one that is in use.
             id = id.checked_add(1).unwrap_or(1);
             if !self.sessions.contains_key(&id) {
                 break;
@@ -330,12 +345,16 @@ impl FetchSessions {
         loop {
             let mut with_it = self.size;
             with_it.add(size);
-            if self.sessions.len() < FETCH_SESSIONS_MAX && !with_it.is_too_large() {
+            if self.sessions.len() < self.sessions_max && !with_it.exceeds(self.size_max) {
                 return true;
+            }
+            if now < self.none_idle_until {
+                return false;
             }
             match self.sessions.iter().min_by_key(|(_, state)| state.used) {
                 Some((&oldest, state)) if now.since(state.used) >= EVICTABLE_AFTER => self.remove(oldest),
-                Some(_) | None => return false,
+                Some((_, state)) => self.none_idle_until = state.used + EVICTABLE_AFTER,
+                None => return false,
             }
         }
     }
@@ -406,7 +425,7 @@ mod tests {
 
     /// Those of a process that has just started.
     fn started(seed: u64) -> FetchSessions {
-        FetchSessions::new(&mut Stream::new(seed, NodeId(1), "fetch sessions", 1))
+        FetchSessions::new(&Resources::REFERENCE, &mut Stream::new(seed, NodeId(1), "fetch sessions", 1))
     }
 
     fn sessions() -> FetchSessions {
@@ -499,13 +518,13 @@ mod tests {
     #[test]
     fn sessions_are_bounded_and_the_idle_give_way() {
         let mut sessions = sessions();
-        for _ in 0..FETCH_SESSIONS_MAX {
+        for _ in 0..sessions.sessions_max {
             assert!(matches!(sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5)])), Ok((Session::Created(_), _))));
         }
         assert!(matches!(sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5)])), Ok((Session::None, _))));
         let later = NOW + EVICTABLE_AFTER;
         assert!(matches!(sessions.open(later, NAMES, &mut request(0, 0, &[(0, 5)])), Ok((Session::Created(_), _))));
-        assert_eq!(sessions.sessions.len(), FETCH_SESSIONS_MAX);
+        assert_eq!(sessions.sessions.len(), sessions.sessions_max);
     }
 
     /// Nobody has topics with such names, but a session remembers whatever it is told, and every answer names it.
@@ -531,7 +550,7 @@ mod tests {
         for topic in 0..20 {
             sessions.open(NOW, NAMES, &mut long(0, 0, topic)).unwrap();
         }
-        assert!(sessions.size.name_bytes <= FETCH_SESSION_NAME_BYTES_MAX);
+        assert!(sessions.size.name_bytes <= 16 << 20);
         let full = sessions.sessions.len();
         let later = NOW + EVICTABLE_AFTER;
         assert!(matches!(sessions.open(later, NAMES, &mut long(0, 0, 30)), Ok((Session::Created(_), _))));

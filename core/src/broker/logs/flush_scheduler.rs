@@ -13,11 +13,14 @@ use std::{
 use super::HasLog;
 use crate::{
     ids::GroupId,
-    limits::{SEGMENT_FULL_RETRY, SEGMENTS_UNSYNCED_SHARED, SHARD_TAIL_BYTES_MAX, STARTUP_TAIL_BYTES_MAX},
+    limits::{SEGMENT_FULL_RETRY, SEGMENTS_UNSYNCED_SHARED},
     log::segment::{PartitionLog, Writes},
     time::Monotonic,
 };
 
+/// During a start, clients and peers need no memory. Tails may take this many budgets, so that thousands of small ones are
+/// replayed without a sync each.
+pub(super) const STARTUP_BUDGETS: usize = 4;
 /// Partitions are looked at this often when nothing was written meanwhile.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Many partitions are looked at less often: a look at all of them takes the same share of time.
@@ -33,7 +36,9 @@ pub(in crate::broker) struct FlushScheduler {
     /// Changed since they were settled.
     touched: BTreeSet<GroupId>,
     memory: usize,
-    /// What all logs may have in memory. More than usual after a start that found more.
+    /// What all logs may usually have in memory.
+    budget: usize,
+    /// What they may have now. More than usual after a start that found more.
     memory_max: usize,
     unsynced: u64,
     /// What all logs use of [`SEGMENTS_UNSYNCED_SHARED`]. Segments that ended for their size count too, so it may be more.
@@ -78,12 +83,13 @@ struct Live {
 
 impl FlushScheduler {
     /// After a start nobody knows which logs hold something.
-    pub(super) fn new(now: Monotonic, groups: impl Iterator<Item = GroupId>) -> Self {
+    pub(super) fn new(now: Monotonic, budget: usize, groups: impl Iterator<Item = GroupId>) -> Self {
         let mut live = Self {
             logs: BTreeMap::new(),
             touched: BTreeSet::new(),
             memory: 0,
-            memory_max: STARTUP_TAIL_BYTES_MAX + SHARD_TAIL_BYTES_MAX,
+            budget,
+            memory_max: (STARTUP_BUDGETS + 1) * budget,
             unsynced: 0,
             extra_segments: 0,
             writing: 0,
@@ -99,6 +105,10 @@ impl FlushScheduler {
         };
         groups.for_each(|group| live.appended(group, now));
         live
+    }
+
+    pub(super) fn budget(&self) -> usize {
+        self.budget
     }
 
     /// Batches were appended.
@@ -261,7 +271,7 @@ impl FlushScheduler {
     pub(super) fn looked(&mut self, now: Monotonic, groups: usize, writes: Writes) {
         let many = |each: Duration, count: usize| each.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         // What is left from the start goes down to what is usual, and there is room for new batches meanwhile.
-        self.memory_max = self.memory_max.min(self.memory + SHARD_TAIL_BYTES_MAX / 2).max(SHARD_TAIL_BYTES_MAX);
+        self.memory_max = self.memory_max.min(self.memory + self.budget / 2).max(self.budget);
         self.looked_at = now;
         self.is_look_wanted = false;
         self.look_at =
@@ -304,17 +314,19 @@ impl FlushScheduler {
 mod tests {
     use super::*;
 
+    const BUDGET: usize = 64 << 20;
+
     #[test]
     fn looks_at_many_partitions_are_rare_and_at_few_ones_frequent() {
         let now = Monotonic(0) + Duration::from_secs(1);
-        let mut many = FlushScheduler::new(now, (0..10_000).map(GroupId));
+        let mut many = FlushScheduler::new(now, BUDGET, (0..10_000).map(GroupId));
         assert_eq!(many.look_at, now, "after a start at once");
         many.looked(now, 10_000, Writes::default());
         assert!(many.look_at.since(now) >= Duration::from_millis(250));
         many.wake(GroupId(1));
         assert!(many.look_at.since(now) >= Duration::from_millis(50), "ten thousand completions are not ten looks");
 
-        let mut few = FlushScheduler::new(now, (0..3).map(GroupId));
+        let mut few = FlushScheduler::new(now, BUDGET, (0..3).map(GroupId));
         few.looked(now, 3, Writes::default());
         assert!(few.look_at.since(now) >= LOOK_INTERVAL);
         few.wake(GroupId(1));
@@ -324,15 +336,15 @@ mod tests {
     #[test]
     fn what_a_start_found_may_be_more_than_usual_but_not_for_ever() {
         let now = Monotonic(0);
-        let mut live = FlushScheduler::new(now, std::iter::empty());
-        live.memory = STARTUP_TAIL_BYTES_MAX;
+        let mut live = FlushScheduler::new(now, BUDGET, std::iter::empty());
+        live.memory = STARTUP_BUDGETS * BUDGET;
         live.looked(now, 0, Writes::default());
         assert!(!live.is_full(), "there is room for what comes");
-        live.memory += SHARD_TAIL_BYTES_MAX;
+        live.memory += BUDGET;
         assert!(live.is_full());
         live.memory = 0;
         live.looked(now, 0, Writes::default());
-        live.memory = SHARD_TAIL_BYTES_MAX;
+        live.memory = BUDGET;
         assert!(!live.is_full());
         live.memory += 1;
         assert!(live.is_full(), "as if it had never been more");
@@ -341,7 +353,7 @@ mod tests {
     #[test]
     fn a_log_that_is_gone_is_forgotten() {
         let now = Monotonic(0);
-        let mut live = FlushScheduler::new(now, [GroupId(1), GroupId(2)].into_iter());
+        let mut live = FlushScheduler::new(now, BUDGET, [GroupId(1), GroupId(2)].into_iter());
         assert_eq!(live.take_touched().len(), 2);
         live.touch(GroupId(1));
         for group in live.take_touched() {

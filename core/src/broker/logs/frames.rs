@@ -3,7 +3,7 @@
 //! A batch of 32 KiB or more is never copied: it is a slice of the frame that it came in, and keeps all of it in memory.
 //! Whoever holds such a slice charges the bytes of the slice, because apply does not know frames; a frame whose other
 //! batches are long gone is then held for little. So frames are counted here as well, whole: a handle of each large one is
-//! kept, and let go when it is the only one left. Past [`crate::limits::FRAMES_BYTES_MAX`] everything applied is written
+//! kept, and let go when it is the only one left. Past the budgets of tails and entries together, everything applied is written
 //! to segments and dropped from memory.
 //!
 //! Invariant: what is not counted is smaller than the smallest shared batch, and nothing is a slice of it for long.

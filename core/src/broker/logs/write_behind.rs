@@ -11,7 +11,7 @@ use super::{Host, LogEvent, PartitionLogs};
 use crate::{
     ids::{GroupId, OperationId},
     io::{DiskError, DiskOutput, Effects, Exit},
-    limits::{FRAMES_BYTES_MAX, SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX, SHARD_TAIL_BYTES_MAX, TAIL_KEEP_BYTES},
+    limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX, TAIL_KEEP_BYTES},
     log::segment::{Unwritten, writes_due},
     time::{Monotonic, Now, earliest},
 };
@@ -60,7 +60,7 @@ impl PartitionLogs {
     pub(in crate::broker) fn settle_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         let Host { replicas, ids, .. } = host;
         let Self { writer, frames_held, trims, .. } = self;
-        let pressed = *frames_held || writer.scheduler.memory() > SHARD_TAIL_BYTES_MAX / 2;
+        let pressed = *frames_held || writer.scheduler.memory() > writer.scheduler.budget() / 2;
         for id in writer.scheduler.take_touched() {
             let mut log = replicas.get_mut(&id).and_then(|replica| replica.partition_mut()).map(|own| &mut own.log);
             if let Some(log) = &mut log {
@@ -77,15 +77,17 @@ impl PartitionLogs {
     /// Looks at all logs that have something, and chooses what is written next.
     fn look_at_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         let frames = self.frames.bytes();
-        self.frames_held = frames > FRAMES_BYTES_MAX;
+        let budget = self.writer.scheduler.budget();
+        let frames_max = budget + host.config.resources.entry_cache_bytes;
+        self.frames_held = frames > frames_max;
         let groups: Vec<GroupId> = self.writer.scheduler.groups().collect();
         groups.into_iter().for_each(|group| self.writer.scheduler.touch(group));
         self.settle_logs(host, now, effects);
         let logs = self.writer.scheduler.groups().filter_map(|id| Some(&host.replicas.get(&id)?.partition()?.log));
         let unwritten: Vec<Unwritten> = logs.map(|log| log.unwritten()).collect();
-        let writes = writes_due(&unwritten, self.writer.scheduler.memory(), self.frames_held, now.monotonic);
+        let writes = writes_due(&unwritten, self.writer.scheduler.memory(), budget, self.frames_held, now.monotonic);
         self.writer.scheduler.looked(now.monotonic, host.replicas.len(), writes);
-        self.events.push(LogEvent::EvictEntries(frames.saturating_sub(FRAMES_BYTES_MAX)));
+        self.events.push(LogEvent::EvictEntries(frames.saturating_sub(frames_max)));
     }
 
     /// When [`PartitionLogs::write_behind`] has something to do, if nothing changes until then.

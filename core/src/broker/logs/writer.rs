@@ -7,13 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use super::flush_scheduler::FlushScheduler;
+use super::flush_scheduler::{FlushScheduler, STARTUP_BUDGETS};
 use crate::{
     broker::Replica,
     ids::{GroupId, OperationId},
     io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds, SegmentFile},
-    limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX, STARTUP_TAIL_BYTES_MAX},
+    limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::{PartitionLog, SyncPace, fewest_to_write},
+    resources::Resources,
     time::Monotonic,
 };
 
@@ -37,15 +38,20 @@ pub(crate) struct LogWriter {
 
 impl Default for LogWriter {
     fn default() -> Self {
-        let scheduler = FlushScheduler::new(Monotonic(0), std::iter::empty());
-        Self { scheduler, pace: SyncPace::default(), operations: BTreeMap::new() }
+        Self::new(Resources::REFERENCE.tail_bytes)
     }
 }
 
 impl LogWriter {
+    /// `tail_bytes`: the memory for applied batches that are not in segments.
+    pub(crate) fn new(tail_bytes: usize) -> Self {
+        let scheduler = FlushScheduler::new(Monotonic(0), tail_bytes, std::iter::empty());
+        Self { scheduler, pace: SyncPace::default(), operations: BTreeMap::new() }
+    }
+
     /// Starts the schedule of a running broker. The syncs of the replay do not delay it.
     pub(super) fn for_broker(self, now: Monotonic, groups: impl Iterator<Item = GroupId>) -> Self {
-        Self { scheduler: FlushScheduler::new(now, groups), pace: SyncPace::default(), ..self }
+        Self { scheduler: FlushScheduler::new(now, self.scheduler.budget(), groups), pace: SyncPace::default(), ..self }
     }
 
     /// The log got batches or has other work.
@@ -130,14 +136,15 @@ impl LogWriter {
                 write(self, log, is_due);
             }
         }
-        let excess = self.scheduler.memory().saturating_sub(STARTUP_TAIL_BYTES_MAX / 2);
+        let memory_max = STARTUP_BUDGETS * self.scheduler.budget();
+        let excess = self.scheduler.memory().saturating_sub(memory_max / 2);
         if has_room && excess > 0 && self.operations.len() < SEGMENT_FILES_MAX {
             let unwritten = |group| Some((group, groups.get_mut(&group)?.log()?.unwritten_bytes()));
             for group in fewest_to_write(self.scheduler.groups().filter_map(unwritten), excess as u64) {
                 write(self, groups.get_mut(&group).and_then(HasLog::log).expect("it has unwritten bytes"), true);
             }
         }
-        self.scheduler.memory() <= STARTUP_TAIL_BYTES_MAX || has_room && self.operations.is_empty()
+        self.scheduler.memory() <= memory_max || has_room && self.operations.is_empty()
     }
 
     /// When writes resume after the disk was full.
@@ -256,7 +263,7 @@ mod tests {
     fn a_replay_waits_while_memory_and_disk_are_full() {
         let mut replay = Replay::default();
         let body = Bytes::from(vec![1; SEGMENT_FLUSH_BYTES / 2]);
-        (0..=STARTUP_TAIL_BYTES_MAX / body.len()).for_each(|_| replay.add(&body));
+        (0..=STARTUP_BUDGETS * Resources::REFERENCE.tail_bytes / body.len()).for_each(|_| replay.add(&body));
         assert!(!replay.poll());
         replay.complete_all(&Err(DiskError::Full));
         assert!(!replay.poll() && replay.effects.disk.is_empty());

@@ -53,7 +53,7 @@ impl Security {
         Self {
             authenticator: config.security.clone().map(|security| Authenticator::new(security, process.as_flattened())),
             audit: Audit::new(logger),
-            verifications: Verifications::default(),
+            verifications: Verifications::new(config.resources.crypto_threads),
             unverified: BTreeMap::new(),
             throttles: Throttles::default(),
             barrier: Barrier::default(),

@@ -1,6 +1,6 @@
 //! Passwords and tokens that wait for the driver to verify them.
 //!
-//! Invariant: the driver has at most [`VERIFICATIONS_MAX`] at a time, and addresses take turns. So a flood from one address
+//! Invariant: the driver has a few for each thread at a time, and addresses take turns. So a flood from one address
 //! delays the login of another by a few verifications.
 
 use core::net::IpAddr;
@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::{
     ids::RequestId,
     io::Effects,
-    limits::VERIFICATIONS_MAX,
     security::{Proof, Verification},
 };
 
@@ -21,9 +20,14 @@ pub(crate) struct Verifications {
     queues: BTreeMap<IpAddr, VecDeque<RequestId>>,
     last: Option<IpAddr>,
     running: usize,
+    running_max: usize,
 }
 
 impl Verifications {
+    pub(super) fn new(crypto_threads: usize) -> Self {
+        Self { running_max: 4 * crypto_threads, ..Self::default() }
+    }
+
     /// An [`Event::Verified`](crate::broker::Event::Verified) follows.
     pub(crate) fn start(&mut self, request: RequestId, address: IpAddr, proof: Proof) {
         self.waiting.insert(request, (address, proof));
@@ -40,7 +44,7 @@ impl Verifications {
     }
 
     pub(super) fn poll(&mut self, effects: &mut Effects) {
-        while self.running < VERIFICATIONS_MAX {
+        while self.running < self.running_max {
             let next = self.queues.iter().find(|(address, _)| Some(**address) > self.last);
             let Some((address, queue)) = next.or_else(|| self.queues.first_key_value()) else { return };
             let request = queue[0];

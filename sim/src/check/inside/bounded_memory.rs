@@ -1,13 +1,13 @@
 //! What a node keeps in buffers and caches stays below the sum of the limits that it was built with.
 
-use kauri_core::limits;
+use kauri_core::{limits, resources::Resources};
 
 use crate::{core::NodeView, failure::Failure};
 
 /// Every account of a node at its limit at once.
-const BUFFERED_BYTES_MAX: usize = limits::ENTRY_CACHE_BYTES
+const BUFFERED_BYTES_MAX: usize = Resources::REFERENCE.entry_cache_bytes
     + limits::SHARD_PROPOSED_BYTES_MAX
-    + limits::SHARD_TAIL_BYTES_MAX
+    + Resources::REFERENCE.tail_bytes
     + limits::WAL_WRITE_BYTES_MAX * 2
     + limits::PEER_WINDOW_BYTES * limits::REPLICAS_MAX;
 
