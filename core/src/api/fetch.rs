@@ -265,6 +265,8 @@ impl Pending {
             return;
         }
         self.phase = Phase::Polling;
+        // The client chooses how long it waits for more, and no budget counts these. The next evaluation finds them again.
+        self.answers.iter_mut().for_each(|answer| answer.records = None);
         if !sum.room.at_least_one {
             broker.wait_for_room(context.id);
         }

@@ -116,8 +116,9 @@ impl ResponseBudget {
         }
     }
 
-    /// The request would have more if there were room.
+    /// The request would have more if there were room. It holds no records while it waits.
     pub(super) fn starve(&mut self, request: RequestId) {
+        self.parts_bytes -= self.parts.remove(&request).unwrap_or(0);
         self.expected.remove(request);
         self.starved.entry(self.user).or_default().insert(request);
     }
