@@ -88,6 +88,7 @@ impl Shard {
                 }
                 self.sessions.frame(now, connection, frame);
             }
+            Input::ClientCredit { connection, report } => self.sessions.credit(now, connection, report),
             Input::ClientWritten { connection, bytes } => {
                 let waits = self.sessions.may_wait_for_sockets()
                     || matches!(&self.phase, Phase::Running(broker) if broker.has_starved_responses());
@@ -207,6 +208,8 @@ impl Shard {
             forget(&mut self.requests, broker, connection);
         }
         broker.advance(now, effects);
+        // Before any request starts and renews a debt that has just ended.
+        self.sessions.admit(now, effects, |client, key| api::over_byte_rate_until(broker, now, client, key));
         loop {
             let mut moved = false;
             if broker.security.take_change() {
@@ -230,7 +233,9 @@ impl Shard {
                 && let Some(mut request) = self.sessions.next_request(now, broker.has_proposal_room())
             {
                 moved = true;
-                if let Some(until) = api::throttled_until(broker, now, &request.context) {
+                if !request.skips_quota
+                    && let Some(until) = api::throttled_until(broker, now, &request.context)
+                {
                     self.sessions.throttle(request, until);
                     continue;
                 }
@@ -251,6 +256,14 @@ impl Shard {
             for (connection, reason) in self.sessions.flush(now, effects) {
                 broker.client_closed(connection, reason);
                 forget(&mut self.requests, broker, connection);
+            }
+            self.sessions.admit(now, effects, |client, key| api::over_byte_rate_until(broker, now, client, key));
+            if let Some(closed) = self.sessions.reclaim_memory(now, effects) {
+                moved = true;
+                for (connection, reason) in closed {
+                    broker.client_closed(connection, reason);
+                    forget(&mut self.requests, broker, connection);
+                }
             }
             let may_start = broker.takes_requests() && self.sessions.may_start(broker.has_proposal_room());
             if !moved && !may_start {
@@ -277,6 +290,7 @@ impl Shard {
                 forget(&mut self.requests, broker, connection);
             }
         }
+        self.sessions.admit(now, effects, |_, _| None);
     }
 
     /// When [`Shard::poll`] has to be called if no input comes before.
@@ -331,6 +345,18 @@ impl Shard {
                     "kauri_waiting_requests",
                     "Requests that are started and not answered, such as fetches that wait for records.",
                     self.requests.len() as f64,
+                ),
+                Family::single(
+                    Gauge,
+                    "kauri_request_memory_bytes",
+                    "What requests hold of queued.max.request.bytes.",
+                    self.sessions.request_bytes() as f64,
+                ),
+                Family::single(
+                    Gauge,
+                    "kauri_connections_waiting_for_memory",
+                    "Connections that are not read for want of request memory.",
+                    self.sessions.waiting_for_memory() as f64,
                 ),
                 Family::single(
                     Gauge,

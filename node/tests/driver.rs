@@ -15,14 +15,17 @@ use kauri::driver::{Core, DataDirectory, Node, NodeEnd, NodeSetup};
 use kauri_core::{
     ids::{ConnectionId, FileSequence, LinkId, NodeId, OperationId},
     io::{
-        ClientSend, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, Input, Notice, PeerDial,
-        PeerSend, Urgency,
+        ClientSend, CreditReport, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, Input,
+        Notice, PeerDial, PeerSend, Urgency,
     },
     limits,
     resources::Resources,
     time::{Monotonic, Now},
 };
 use slog::{Discard, Logger, o};
+
+/// The credit of each connection of a scripted core.
+const WINDOW_BYTES: usize = 8 << 20;
 
 /// A core that answers each input with the effects a script wants.
 struct Scripted<S> {
@@ -32,6 +35,9 @@ struct Scripted<S> {
 
 impl<S: FnMut(Input, &mut Effects)> Core for Scripted<S> {
     fn handle(&mut self, _now: Now, input: Input) -> Urgency {
+        if let Input::ClientConnected { connection, .. } = input {
+            self.effects.client_credits.push((connection, WINDOW_BYTES - limits::CLIENT_ALLOWANCE_BYTES));
+        }
         (self.script)(input, &mut self.effects);
         if self.effects.is_empty() { Urgency::CanWait } else { Urgency::Now }
     }
@@ -162,7 +168,7 @@ fn more_than_the_window_in_flight_is_fine_while_credit_comes_back() {
     let fixture = echoing();
     let mut client = fixture.connect();
     let mut writer = client.try_clone().unwrap();
-    let frames = 3 * limits::CLIENT_WINDOW_BYTES / (1 << 20);
+    let frames = 3 * WINDOW_BYTES / (1 << 20);
     let write = std::thread::Builder::new().spawn(move || {
         for number in 0..frames {
             writer.write_all(&framed(&request(1 << 20, u8::try_from(number).unwrap()))).unwrap();
@@ -202,7 +208,7 @@ fn a_socket_is_not_read_beyond_its_window() {
         }
         greedy
     });
-    let window = limits::CLIENT_WINDOW_BYTES / FRAME;
+    let window = WINDOW_BYTES / FRAME;
     for _ in 0..window {
         frames.recv().unwrap();
     }
@@ -217,6 +223,21 @@ fn a_socket_is_not_read_beyond_its_window() {
         frames.recv().unwrap();
     }
     write.unwrap().join().unwrap();
+    fixture.abandon();
+}
+
+#[test]
+fn an_idle_connection_returns_recalled_credit_and_reports_where_the_rest_ends() {
+    let (seen, reports) = mpsc::channel();
+    let fixture = Fixture::scripted(move |input, effects| match input {
+        Input::ClientConnected { connection, .. } => effects.client_recalls.push((connection, WINDOW_BYTES - 100)),
+        Input::ClientCredit { report, .. } => seen.send(report).unwrap(),
+        _ => {}
+    });
+    let mut client = fixture.connect();
+    assert_eq!(reports.recv(), Ok(CreditReport::Returned { bytes: WINDOW_BYTES - 100 }));
+    client.write_all(&[framed(&request(30, 1)), framed(&request(500, 1))].concat()).unwrap();
+    assert_eq!(reports.recv(), Ok(CreditReport::Exhausted { length: 500, received: 70, api_key: Some(0) }));
     fixture.abandon();
 }
 

@@ -50,7 +50,7 @@ impl ClientSite {
                 self.remove(name);
                 Some(ClientInput::Down { socket: name })
             }
-            Arrival::Accepted { .. } => unreachable!("nobody dials a client"),
+            Arrival::Accepted { .. } | Arrival::Credit { .. } => unreachable!("nobody dials a client"),
             // A client waits for answers, not for its socket.
             Arrival::Written { .. } => None,
         }

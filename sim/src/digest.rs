@@ -104,6 +104,7 @@ impl Digest {
                 self.numbers([11, connection.0]);
                 self.bytes(frame);
             }
+            Input::ClientCredit { connection, .. } => self.numbers([40, connection.0]),
             Input::ClientWritten { connection, bytes } => self.numbers([12, connection.0, *bytes as u64]),
             Input::ClientClosed { connection } => self.numbers([13, connection.0]),
             Input::LinkUp { link } => self.numbers([14, link.0]),

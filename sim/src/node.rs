@@ -290,6 +290,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         .collect();
     let advertised = Endpoint { host: client::host(index), port: CLIENT_PORT };
     let Configuration {
+        request_bytes,
         wal_file_bytes,
         wal_budget_bytes,
         checkpoint_interval,
@@ -306,6 +307,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     configuration.rack = plan.configuration.rack_of(index);
     configuration.auto_create_topics = false;
     configuration.security = security.then(security::configuration);
+    configuration.resources.request_bytes = request_bytes.unwrap_or(configuration.resources.request_bytes);
     configuration.wal_file_bytes = wal_file_bytes;
     configuration.wal_budget_bytes = wal_budget_bytes;
     configuration.checkpoint_interval = std::time::Duration::from_nanos(checkpoint_interval.0);

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::{
     ids::{
         BootNumber, CheckpointNumber, ConnectionId, FileSequence, GroupId, LinkId, NodeId, Offset, OperationId,
-        ReplicaId, RequestId, UserId,
+        ReplicaId, RequestId,
     },
     security::{Transport, Verification, Verified},
 };
@@ -23,11 +23,13 @@ use crate::{
 /// Something happened in the world.
 #[derive(Debug)]
 pub enum Input {
-    /// A client connected. The driver may deliver [`crate::limits::CLIENT_WINDOW_BYTES`] of frames before it needs
+    /// A client connected. The driver may read [`crate::limits::CLIENT_ALLOWANCE_BYTES`] of frames before it needs
     /// credit (see [`Effects::client_credits`]).
     ClientConnected { connection: ConnectionId, address: IpAddr, transport: Transport },
     /// One complete frame of a client, without its length prefix.
     ClientFrame { connection: ConnectionId, frame: Bytes },
+    /// In order with the frames of the connection.
+    ClientCredit { connection: ConnectionId, report: CreditReport },
     /// The socket took this many bytes of what was sent to the client.
     ClientWritten { connection: ConnectionId, bytes: usize },
     /// The connection is gone; nothing sent to it arrives any more.
@@ -58,6 +60,15 @@ pub enum Input {
     Shutdown,
 }
 
+/// What became of the credit of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CreditReport {
+    /// It ended after `received` bytes of a frame of `length` bytes. `api_key` is known from two bytes on.
+    Exhausted { length: usize, received: usize, api_key: Option<i16> },
+    /// The result of one of [`Effects::client_recalls`].
+    Returned { bytes: usize },
+}
+
 /// The size of a file system, and what this process may still write to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
@@ -84,15 +95,17 @@ pub struct Effects {
     /// Any order, any concurrency.
     pub jobs: Vec<Job>,
     pub client_sends: Vec<ClientSend>,
-    /// Bytes of frames the driver may deliver in addition for a connection.
+    /// Bytes of frames the driver may read in addition for a connection.
     pub client_credits: Vec<(ConnectionId, usize)>,
+    /// Credit that the driver gives back, as far as no frame has begun that needs it. Carried out after `client_credits`.
+    pub client_recalls: Vec<(ConnectionId, usize)>,
     /// Connections to close once everything sent to them so far was written.
     pub client_closes: Vec<ConnectionId>,
     /// Connections to close at once: what was sent to them and not written is dropped.
     pub client_aborts: Vec<ConnectionId>,
     /// Connections that have logged in, carried out before `client_sends`. Where a login is required, a driver reads only
-    /// [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then. Afterwards it counts what it reads for the user.
-    pub client_logins: Vec<(ConnectionId, UserId)>,
+    /// [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then.
+    pub client_logins: Vec<ConnectionId>,
     pub verifications: Vec<Verification>,
     pub peer_dials: Vec<PeerDial>,
     pub peer_sends: Vec<PeerSend>,
@@ -111,6 +124,7 @@ impl Effects {
             && self.jobs.is_empty()
             && self.client_sends.is_empty()
             && self.client_credits.is_empty()
+            && self.client_recalls.is_empty()
             && self.client_closes.is_empty()
             && self.client_aborts.is_empty()
             && self.client_logins.is_empty()

@@ -20,8 +20,8 @@ pub const PEER_FRAME_BYTES_MAX: usize = 128 << 20;
 /// Largest first frame of a link: a hello and nothing else. Whoever opened the link may still be anybody.
 pub const PEER_HELLO_BYTES_MAX: usize = 64 << 10;
 
-/// Frame bytes of one connection that may wait for their answers before its socket is no longer read.
-pub const CLIENT_WINDOW_BYTES: usize = 8 << 20;
+/// The credit of a new connection. Requests up to this size never wait for memory that other connections hold.
+pub const CLIENT_ALLOWANCE_BYTES: usize = 16 << 10;
 /// Response bytes of one connection that may wait for its socket before further requests are left waiting.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 4 << 20;
 /// Different requests for an API or a version that this broker lacks of which a warning is logged, once each.
@@ -166,10 +166,6 @@ pub const GROUPS_BYTES_MAX: usize = 12 << 20;
 pub const GROUPS_BYTES_HARD_MAX: usize = 2 * GROUPS_BYTES_MAX;
 /// What the members of one consumer group take, so that one group cannot fill its partition.
 pub const GROUP_MEMBERS_BYTES_MAX: usize = GROUPS_BYTES_MAX / 2;
-/// A connection is closed if it keeps more than so many bytes of requests behind a Fetch, JoinGroup or SyncGroup for so long.
-/// The client chooses how long those wait, and all connections share the memory for requests.
-pub const CLIENT_BACKLOG_BYTES_MAX: usize = 64 << 10;
-pub const CLIENT_BACKLOG_MAX: Duration = Duration::from_secs(10);
 /// A fetch waits only briefly if more of its partitions cannot be read: each costs memory meanwhile.
 pub const FETCH_UNREADABLE_MAX: usize = 1000;
 /// What a node tells of single groups when it is asked how it is.

@@ -83,13 +83,20 @@ impl FrameSplitter {
 
     /// Where the next bytes go; never empty. Panics if a whole frame is waiting to be taken out.
     pub fn spare(&mut self) -> &mut [u8] {
+        self.spare_up_to(usize::MAX)
+    }
+
+    /// At most `bytes_max` of [`FrameSplitter::spare`]. No more of a large frame's memory is touched.
+    pub fn spare_up_to(&mut self, bytes_max: usize) -> &mut [u8] {
         if self.large.is_none() {
             self.make_room();
         }
-        match &mut self.large {
-            Some(large) => large.spare(),
+        let spare = match &mut self.large {
+            Some(large) => large.spare(bytes_max.min(LARGE_FRAME_STEP_BYTES)),
             None => &mut self.buffer[self.filled..],
-        }
+        };
+        let length = spare.len().min(bytes_max);
+        &mut spare[..length]
     }
 
     /// Takes note that the first `count` bytes of [`FrameSplitter::spare`] were received.
@@ -157,6 +164,21 @@ impl FrameSplitter {
         self.buffer.capacity() + self.large.as_ref().map_or(0, |large| large.bytes.capacity())
     }
 
+    /// Bytes that were received and not handed out, with their length prefixes.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.large.as_ref().map_or(self.filled, |large| LENGTH_BYTES + large.filled)
+    }
+
+    /// The length that the next frame claims, and what was received behind that length.
+    #[must_use]
+    pub fn partial_frame(&self) -> Option<(usize, &[u8])> {
+        match &self.large {
+            Some(large) => Some((large.length, &large.bytes[..large.filled])),
+            None => Some((usize::try_from(self.claimed_length()?).ok()?, &self.buffer[LENGTH_BYTES..self.filled])),
+        }
+    }
+
     /// Whether no part of a frame is waiting.
     #[must_use]
     pub fn is_idle(&self) -> bool {
@@ -220,14 +242,14 @@ impl LargeFrame {
         Self { length, bytes, filled: received.len() }
     }
 
-    fn spare(&mut self) -> &mut [u8] {
+    fn spare(&mut self, step: usize) -> &mut [u8] {
         if self.filled == self.bytes.capacity() {
             // A quarter at a time: what many unfinished frames have allocated for nothing stays small.
             let grown = (self.filled + self.filled.div_ceil(4)).min(self.length);
             self.bytes.reserve_exact(grown - self.bytes.len());
         }
         if self.filled == self.bytes.len() {
-            let end = (self.filled + LARGE_FRAME_STEP_BYTES).min(self.bytes.capacity()).min(self.length);
+            let end = (self.filled + step).min(self.bytes.capacity()).min(self.length);
             self.bytes.resize(end, 0);
         }
         &mut self.bytes[self.filled..]

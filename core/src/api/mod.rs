@@ -78,7 +78,7 @@ use self::{
     wait::{MetadataRead, wait, waits_for},
 };
 pub(crate) use self::{
-    quotas::throttled_until,
+    quotas::{over_byte_rate_until, throttled_until},
     wait::{Pending, Progress},
 };
 use crate::{
@@ -190,7 +190,8 @@ mod tests {
             correlation: 3,
             frame_bytes: 7,
         };
-        let request: MetadataRequest = decode(&mut Request { context, unknown_version: false, body }).unwrap();
+        let request: MetadataRequest =
+            decode(&mut Request { skips_quota: false, context, unknown_version: false, body }).unwrap();
         assert_eq!(request.topics, None);
     }
 }

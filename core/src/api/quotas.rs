@@ -1,6 +1,7 @@
 //! DescribeClientQuotas and AlterClientQuotas (KIP-546), and which requests wait for a quota.
 //!
-//! Invariant: no Produce or Fetch starts while its client is over that quota, on whichever connection. Requests that create or
+//! Invariant: no Produce or Fetch starts while its client is over that quota, on whichever connection, unless it was read
+//! before and others wait for its memory. Requests that create or
 //! delete partitions are refused over the mutation quota, or wait in old versions. The first request of a connection waits
 //! for the connection rate of its address, and every request for `request_percentage`, but at most [`DELAY_MAX`].
 
@@ -25,6 +26,7 @@ use crate::{
     broker::{Broker, controller_client::ControllerError},
     limits::SECURITY_NAME_BYTES_MAX,
     metadata::security::{Change, Entity, Name, Quota, QuotaKey},
+    session::Client,
     time::{Monotonic, Now},
 };
 
@@ -40,15 +42,12 @@ pub(crate) fn throttled_until(broker: &Broker, now: Now, context: &RequestContex
     let of_address = if context.id.sequence == 0 { debt(QuotaKey::Connections) } else { None };
     let of_time = debt(QuotaKey::RequestTime).map(|until| until.min(context.started + DELAY_MAX));
     let of_any = of_address.max(of_time.filter(|until| *until > now.monotonic));
-    let key = match context.api {
-        ApiKey::Produce => QuotaKey::ProducerBytes,
-        ApiKey::Fetch => QuotaKey::ConsumerBytes,
+    of_any.max(match context.api {
         ApiKey::CreateTopics | ApiKey::DeleteTopics | ApiKey::CreatePartitions if !knows_refusal(context) => {
-            QuotaKey::Mutations
+            debt(QuotaKey::Mutations)
         }
-        _ => return of_any,
-    };
-    of_any.max(debt(key))
+        api => over_byte_rate_until(broker, now, &context.client, api),
+    })
 }
 
 /// Counts a request that has started, with its estimated work.
@@ -60,6 +59,16 @@ pub(super) fn charge_request(broker: &mut Broker, now: Now, context: &RequestCon
     if broker.in_debt_until(now.monotonic, &context.client, QuotaKey::RequestTime).is_none() {
         broker.charge(now.monotonic, &context.client, QuotaKey::RequestTime, work.as_nanos() as usize);
     }
+}
+
+/// Until when a quota of bytes keeps a request from starting, and so from being read.
+pub(crate) fn over_byte_rate_until(broker: &Broker, now: Now, client: &Client, api: ApiKey) -> Option<Monotonic> {
+    let key = match api {
+        ApiKey::Produce => QuotaKey::ProducerBytes,
+        ApiKey::Fetch => QuotaKey::ConsumerBytes,
+        _ => return None,
+    };
+    broker.in_debt_until(now.monotonic, client, key)
 }
 
 /// Counts partitions that are about to be created or deleted, and sets the response's throttle time (KIP-599).

@@ -375,6 +375,7 @@ impl Broker {
             }
             Input::ClientConnected { .. }
             | Input::ClientFrame { .. }
+            | Input::ClientCredit { .. }
             | Input::ClientWritten { .. }
             | Input::ClientClosed { .. }
             | Input::LinkUp { .. }

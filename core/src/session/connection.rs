@@ -15,7 +15,7 @@ use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Uns
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, RequestId, UserId},
-    limits::{CLIENT_BACKLOG_BYTES_MAX, CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX, REQUEST_ARRAYS_BYTES_MAX},
+    limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX, REQUEST_ARRAYS_BYTES_MAX},
     security::Transport,
     time::Monotonic,
 };
@@ -54,8 +54,8 @@ pub enum CloseReason {
     SilentFailure,
     #[error("it does not take its answers")]
     Stalled,
-    #[error("it keeps large requests behind one that waits: use another connection for them")]
-    Backlog,
+    #[error("others wait for the memory of its request, which arrives too slowly or waits too long")]
+    HoldsMemory,
     #[error("cluster metadata is not loaded yet: another one may serve the client")]
     NotServing,
     /// The audit log has the reason.
@@ -96,8 +96,6 @@ pub(super) struct Connection {
     /// Started requests in order, the first being `first_sequence`.
     started: VecDeque<Slot>,
     first_sequence: u64,
-    /// Of the frames whose credit has not been returned.
-    frame_bytes: usize,
     unsent: Unsent,
     /// Nothing that follows this request starts before it is answered. So a connection holds the records of one fetch at
     /// most, as in Kafka, and no request overtakes a login.
@@ -156,7 +154,6 @@ impl Connection {
             waiting: VecDeque::new(),
             started: VecDeque::new(),
             first_sequence: 0,
-            frame_bytes: 0,
             unsent: Unsent::default(),
             alone: None,
             is_throttled: false,
@@ -205,20 +202,24 @@ impl Connection {
         if !self.closing && !self.ended {
             let is_sasl_message = self.client.login.is_headerless && self.waiting.is_empty();
             self.ended = frame.len() < HEADER_BYTES_MIN && !is_sasl_message;
-            self.frame_bytes += frame.len();
             self.waiting.push_back(frame);
         }
     }
 
-    /// Whether its requests hold more memory than every connection may have.
-    pub(super) fn has_backlog(&self) -> bool {
-        self.frame_bytes > CLIENT_BACKLOG_BYTES_MAX
+    pub(super) fn client(&self) -> &Client {
+        &self.client
     }
 
-    /// Whether they do so behind a request that waits as long as the client likes.
-    pub(super) fn has_backlog_behind_long_poll(&self) -> bool {
-        let first = self.started.front().filter(|slot| slot.is_long_poll);
-        first.is_some_and(|slot| self.frame_bytes - slot.frame_bytes > CLIENT_BACKLOG_BYTES_MAX)
+    /// Whether a further request would wait for an earlier one to start, or for a long poll to end.
+    pub(super) fn is_backed_up(&self) -> bool {
+        !self.waiting.is_empty() || self.is_throttled || self.alone.is_some() || self.is_parked()
+    }
+
+    /// Whether its requests wait for as long as the client likes: for a long poll, or until it reads its responses.
+    pub(super) fn is_parked(&self) -> bool {
+        self.closing
+            || self.started.front().is_some_and(|slot| slot.is_long_poll)
+            || !self.waiting.is_empty() && !self.unsent.is_taken()
     }
 
     pub(super) fn written(&mut self, bytes: usize) {
@@ -306,7 +307,6 @@ impl Connection {
             let slot = self.started.pop_front().expect("it was just looked at");
             self.first_sequence += 1;
             out.credit += slot.frame_bytes;
-            self.frame_bytes -= slot.frame_bytes;
             let reply = slot.reply.expect("it was just looked at");
             let held_bytes = reply.held_bytes();
             match reply {
@@ -358,7 +358,7 @@ fn parse(now: Monotonic, id: RequestId, client: &mut Arc<Client>, frame: Bytes) 
         started: now,
         client: Arc::clone(client),
     };
-    Ok(Request { context, unknown_version: !header.version_is_supported(), body: reader })
+    Ok(Request { context, skips_quota: false, unknown_version: !header.version_is_supported(), body: reader })
 }
 
 /// Wraps a SASL message that came without a header, so that one handler serves both kinds of exchange.

@@ -7,9 +7,11 @@
 //! has fewest gets the next one. What a request
 //! means is not known here: [`crate::api`] answers it, now or later, by its [`RequestId`].
 
+mod admission;
 mod connection;
 mod connection_quotas;
 pub(crate) mod login;
+mod read_credit;
 mod request;
 mod stalls;
 mod unknown_users;
@@ -23,6 +25,7 @@ use std::{
     time::Duration,
 };
 
+use admission::{Admission, Gate, Scope};
 use bytes::Bytes;
 use connection::Connection;
 pub use connection::{CloseReason, Reply};
@@ -30,6 +33,7 @@ use connection_quotas::ConnectionQuotas;
 pub use connection_quotas::Crowd;
 use kauri_protocol::api::ApiKey;
 pub use login::{Login, Session, is_user_name};
+pub use read_credit::ReadCredit;
 pub use request::{Budget, Client, Request, RequestContext};
 use stalls::Stalls;
 pub use users::UnsentBytes;
@@ -37,15 +41,15 @@ use users::{Queues, Work};
 
 use crate::{
     config::NodeConfig,
-    ids::{ConnectionId, RequestId, UserId},
-    io::{ClientSend, Effects},
+    ids::{ConnectionId, RequestId},
+    io::{ClientSend, CreditReport, Effects},
     limits::{
-        CLIENT_BACKLOG_MAX, CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX,
-        CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT, USER_LAST_TURN,
+        CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
+        USER_LAST_TURN,
     },
     metadata::security::SecurityState,
     security::Transport,
-    time::{Monotonic, Now, earliest},
+    time::{Monotonic, Now},
 };
 
 /// While all connections are taken and busy, they are looked at once in this time.
@@ -81,14 +85,13 @@ pub struct Sessions {
     /// Connections that may have answers to send or credit to return.
     touched: BTreeSet<ConnectionId>,
     stalls: Stalls,
-    /// Connections with a backlog of requests, and since when none of those was answered.
-    backlogs: Stalls,
+    admission: Admission,
     requires_login: bool,
     /// Connections that have yet to log in, and until when. Drivers number connections in the order in which they report
     /// them, so the first is the oldest.
     strangers: BTreeMap<ConnectionId, Monotonic>,
     /// Connections that have logged in during this turn.
-    logins: Vec<(ConnectionId, UserId)>,
+    logins: Vec<ConnectionId>,
     /// Requests that wait for a quota: until when, and since when, so that the oldest goes first.
     throttled: BTreeMap<(Monotonic, Monotonic, ConnectionId), Request>,
 }
@@ -111,7 +114,7 @@ impl Sessions {
             await_answer_room: Queues::default(),
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
-            backlogs: Stalls::default(),
+            admission: Admission::new(config.resources.request_bytes),
             requires_login: config.requires_login(),
             strangers: BTreeMap::new(),
             logins: Vec::new(),
@@ -131,6 +134,7 @@ impl Sessions {
         if self.requires_login && connection.session().is_none() {
             self.strangers.insert(id, now.monotonic + LOGIN_TIMEOUT);
         }
+        self.admission.open(id, connection.user().map(Scope::User).or(self.requires_login.then_some(Scope::Strangers)));
         let previous = self.connections.insert(id, connection);
         assert!(previous.is_none(), "the driver gives each connection an id of its own");
         self.quotas.opened(address);
@@ -221,7 +225,7 @@ impl Sessions {
         let connection = self.connections.remove(&id)?;
         self.unsent.resize(connection.user(), connection.held_bytes(), 0);
         self.stalls.remove(id);
-        self.backlogs.remove(id);
+        self.admission.close(id);
         self.strangers.remove(&id);
         if connection.is_throttled {
             self.throttled.retain(|(.., of), _| *of != id);
@@ -237,8 +241,10 @@ impl Sessions {
                 self.unsent.resize(connection.user(), connection.held_bytes(), 0);
                 connection.set_login(login);
                 self.unsent.resize(connection.user(), 0, connection.held_bytes());
-                self.logins
-                    .extend(connection.user().filter(|_| self.strangers.remove(&id).is_some()).map(|user| (id, user)));
+                if let Some(user) = connection.user() {
+                    self.admission.log_in(id, user);
+                    self.logins.extend(self.strangers.remove(&id).map(|_| id));
+                }
             }
             Err(reason) => connection.close_behind(0, reason),
         }
@@ -269,6 +275,7 @@ impl Sessions {
 
     /// Quotas have changed, so every throttled request is due.
     pub fn end_throttles(&mut self) {
+        self.admission.end_throttles();
         let all = std::mem::take(&mut self.throttled).into_iter();
         self.throttled = all.map(|((_, since, id), request)| ((Monotonic(0), since, id), request)).collect();
     }
@@ -279,6 +286,7 @@ impl Sessions {
             let user = request.context.client.user_id();
             if has_proposal_room && self.unsent.has_room(user) && self.work.waits_until(now, user).is_none() {
                 self.connections.get_mut(&id).expect("its requests go with a connection").is_throttled = false;
+                self.admission.wake(now, id);
                 self.ready.insert(id);
                 return Some(request);
             }
@@ -306,12 +314,60 @@ impl Sessions {
     pub fn frame(&mut self, now: Now, id: ConnectionId, frame: Bytes) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.heard(now.monotonic);
+            self.admission.received(now.monotonic, id, frame.len());
             connection.receive(frame);
-            if connection.has_backlog() {
-                self.backlogs.given(id, now.monotonic);
-            }
             self.ready.insert(id);
         }
+    }
+
+    /// The driver reports on the credit of a connection.
+    pub fn credit(&mut self, now: Now, id: ConnectionId, report: CreditReport) {
+        self.admission.report(now.monotonic, id, report);
+    }
+
+    /// Gives the driver credit for requests that could start. `throttled_until` tells when a client's quota allows an API again.
+    pub fn admit(
+        &mut self,
+        now: Now,
+        effects: &mut Effects,
+        throttled_until: impl Fn(&Client, ApiKey) -> Option<Monotonic>,
+    ) {
+        self.admission.admit(now.monotonic, effects, |id, api| match &self.connections[&id] {
+            connection if connection.is_backed_up() => Gate::Closed,
+            connection => throttled_until(connection.client(), api).map_or(Gate::Open, Gate::Until),
+        });
+    }
+
+    /// Frees memory that frames wait for: throttled requests become due, and overdue connections are closed. Returns those, or
+    /// `None` if there was no need to look. To be called after [`Sessions::admit`].
+    pub fn reclaim_memory(&mut self, now: Now, effects: &mut Effects) -> Option<Vec<(ConnectionId, CloseReason)>> {
+        if !self.admission.begin_review(now.monotonic) {
+            return None;
+        }
+        // Only these two are not read during a debt. Other requests could evade their quota by their size.
+        let has_gate = |request: &Request| matches!(request.context.api, ApiKey::Produce | ApiKey::Fetch);
+        let throttled =
+            |gated| self.throttled.iter().filter(move |(_, request)| has_gate(request) == gated).map(|(key, _)| *key);
+        let parked: BTreeSet<ConnectionId> = throttled(false).map(|(.., id)| id).collect();
+        let early = self.admission.in_the_way(throttled(true).map(|(.., id)| id));
+        let early: Vec<_> = throttled(true).filter(|(.., id)| early.contains(id)).collect();
+        for key @ (_, since, id) in early {
+            let request = self.throttled.remove(&key).expect("it was just listed");
+            self.throttled.insert((now.monotonic, since, id), Request { skips_quota: true, ..request });
+        }
+        let overdue =
+            self.admission.overdue(now.monotonic, |id| parked.contains(&id) || self.connections[&id].is_parked());
+        Some(overdue.into_iter().map(|id| self.abort(id, CloseReason::HoldsMemory, effects)).collect())
+    }
+
+    /// What requests hold of `queued.max.request.bytes`.
+    pub fn request_bytes(&self) -> usize {
+        self.admission.borrowed_bytes()
+    }
+
+    /// Connections that are not read for want of that memory.
+    pub fn waiting_for_memory(&self) -> usize {
+        self.admission.waiting_frames()
     }
 
     pub fn written(&mut self, now: Now, id: ConnectionId, bytes: usize) {
@@ -380,6 +436,7 @@ impl Sessions {
                 Some(_) => match connection.start_next(now.monotonic) {
                     Some(request) => {
                         self.last = id;
+                        self.admission.wake(now.monotonic, id);
                         self.ready.insert(id);
                         return Some(request);
                     }
@@ -405,7 +462,7 @@ impl Sessions {
         Some(id)
     }
 
-    /// Sends what is ready and returns credit. The connections that are closed by it are named with the reason; whatever
+    /// Sends what is ready; [`Sessions::admit`] returns its credit. The connections that are closed by it are named with the reason; whatever
     /// they asked after the request that closed them is not answered. They count until the driver says that they are
     /// gone, for their last answers may take long.
     pub fn flush(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
@@ -422,12 +479,7 @@ impl Sessions {
                 effects.client_sends.push(ClientSend { connection: id, slices: out.slices });
             }
             if out.credit > 0 {
-                effects.client_credits.push((id, out.credit));
-                if connection.has_backlog() {
-                    self.backlogs.took(id, now.monotonic);
-                } else {
-                    self.backlogs.remove(id);
-                }
+                self.admission.answered(now.monotonic, id, out.credit);
             }
             if let Some(reason) = out.close {
                 effects.client_closes.push(id);
@@ -444,20 +496,11 @@ impl Sessions {
 
     /// Closes clients that have taken nothing for too long: any for [`CLIENT_STALL_MAX`], and while others wait for the
     /// memory the slowest of those that have not for [`CLIENT_STALL_CROWDED_MAX`]. Also closes those that have not logged in
-    /// within [`LOGIN_TIMEOUT`], or keep a backlog behind a long poll for [`CLIENT_BACKLOG_MAX`].
+    /// within [`LOGIN_TIMEOUT`].
     pub fn close_stalled(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         let mut closed = Vec::new();
         while let Some((_, id)) = self.next_stalled().filter(|(at, _)| *at <= now.monotonic) {
             closed.push(self.abort(id, CloseReason::Stalled, effects));
-        }
-        while let Some((_, id)) =
-            self.backlogs.first().filter(|(since, _)| *since + CLIENT_BACKLOG_MAX <= now.monotonic)
-        {
-            if self.connections[&id].has_backlog_behind_long_poll() {
-                closed.push(self.abort(id, CloseReason::Backlog, effects));
-            } else {
-                self.backlogs.took(id, now.monotonic);
-            }
         }
         while let Some((&id, _)) = self.strangers.first_key_value().filter(|(_, until)| **until <= now.monotonic) {
             closed.push(self.abort(id, CloseReason::NotLoggedIn, effects));
@@ -475,11 +518,13 @@ impl Sessions {
 
     /// When [`Sessions::close_stalled`] has something to do, or a request is due that waits for a quota or for its user's turn.
     pub fn next_deadline(&self) -> Option<Monotonic> {
-        let backlog = self.backlogs.first().map(|(since, _)| since + CLIENT_BACKLOG_MAX);
-        let login = earliest(backlog, self.strangers.values().next().copied());
+        let login = self.strangers.values().next().copied();
         let throttled = self.throttled.keys().next().map(|(until, ..)| *until);
         let turn = self.await_turn.users().filter_map(|user| self.work.waits_until(self.turn, user)).min();
-        [self.next_stalled().map(|(at, _)| at), login, throttled, turn].into_iter().flatten().min()
+        [self.next_stalled().map(|(at, _)| at), login, throttled, turn, self.admission.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether [`Sessions::next_request`] may have something.

@@ -18,6 +18,8 @@ pub struct Request {
     pub context: RequestContext,
     /// ApiVersions of a version that is not supported: the response has version 0 (KIP-511), and the body is not read.
     pub unknown_version: bool,
+    /// It was throttled, and starts early because others wait for its memory. Its client is charged as usual.
+    pub skips_quota: bool,
     /// Starts behind the header.
     pub body: Reader,
 }

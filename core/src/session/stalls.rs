@@ -1,5 +1,4 @@
-//! Connections that hold bytes, and since when they have made no progress: responses that their sockets do not take, or
-//! requests that are not answered.
+//! Connections that hold bytes, and since when they have made no progress: responses that their sockets do not take.
 //!
 //! Invariant: the time is that of the last progress, or of the first byte.
 

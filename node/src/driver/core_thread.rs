@@ -132,6 +132,7 @@ impl World {
             Input::JobDone { .. } => self.jobs.ended(),
             Input::ClientConnected { .. }
             | Input::ClientFrame { .. }
+            | Input::ClientCredit { .. }
             | Input::ClientWritten { .. }
             | Input::Verified { .. }
             | Input::LinkUp { .. }
@@ -160,9 +161,9 @@ impl World {
                 return Some(NodeEnd::Panicked { thread: "disk".to_owned() });
             }
         }
-        for (connection, user) in effects.client_logins.drain(..) {
+        for connection in effects.client_logins.drain(..) {
             if let Some(client) = self.clients.get(&connection) {
-                client.logged_in(user);
+                client.logged_in();
             }
         }
         for verification in effects.verifications.drain(..) {
@@ -179,6 +180,11 @@ impl World {
         for (connection, bytes) in effects.client_credits.drain(..) {
             if let Some(client) = self.clients.get(&connection) {
                 client.credit(bytes);
+            }
+        }
+        for (connection, bytes) in effects.client_recalls.drain(..) {
+            if let Some(client) = self.clients.get(&connection) {
+                client.recall(bytes);
             }
         }
         for connection in effects.client_closes.drain(..) {

@@ -73,6 +73,7 @@ impl Inbox {
             Event::Input(input) => match input {
                 Input::ClientConnected { .. }
                 | Input::ClientFrame { .. }
+                | Input::ClientCredit { .. }
                 | Input::ClientWritten { .. }
                 | Input::Verified { .. }
                 | Input::ClientClosed { .. } => true,

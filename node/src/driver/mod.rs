@@ -35,7 +35,6 @@ mod places;
 mod process;
 mod socket;
 mod thread;
-mod window;
 
 #[cfg(feature = "cli")]
 pub(crate) use self::clock::Clock;

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use kauri_core::session::ReadCredit;
 use kauri_protocol::frame::{FrameError, FrameSplitter};
 
 use super::Site;
@@ -65,11 +66,11 @@ pub(super) struct Stream {
     /// Bytes that the receiver read and has not put through the splitter.
     pub(super) read: Bytes,
     /// Bytes of frames the receiver is still ready to take; None if it always reads.
-    pub(super) credit: Option<i64>,
+    pub(super) credit: Option<ReadCredit>,
 }
 
 impl Stream {
-    pub(super) fn new(splitter: FrameSplitter, credit: Option<i64>) -> Self {
+    pub(super) fn new(splitter: FrameSplitter, credit: Option<ReadCredit>) -> Self {
         Self {
             unsent: VecDeque::new(),
             segments: VecDeque::new(),
@@ -93,12 +94,16 @@ impl Stream {
     pub(super) fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
         loop {
             if let Some(frame) = self.splitter.next_frame()? {
+                if let Some(credit) = &mut self.credit {
+                    credit.deliver(frame.len());
+                }
                 return Ok(Some(frame));
             }
-            if self.read.is_empty() {
+            let room = self.room();
+            if self.read.is_empty() || room == 0 {
                 return Ok(None);
             }
-            let spare = self.splitter.spare();
+            let spare = self.splitter.spare_up_to(room);
             let taken = self.read.split_to(self.read.len().min(spare.len()));
             spare[..taken.len()].copy_from_slice(&taken);
             self.splitter.commit(taken.len());
@@ -110,7 +115,11 @@ impl Stream {
     }
 
     pub(super) fn may_read(&self) -> bool {
-        self.credit.is_none_or(|credit| credit > 0)
+        self.room() > 0
+    }
+
+    fn room(&self) -> usize {
+        self.credit.as_ref().map_or(usize::MAX, |credit| credit.room(&self.splitter))
     }
 
     /// Keeps `kept` of the bytes on their way and forgets the rest, and everything that was not sent.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: who dials is answered exactly once, by [`Arrival::Connected`] or by [`Arrival::Down`].
 
-use kauri_core::limits;
+use kauri_core::{limits, session::ReadCredit};
 use kauri_protocol::frame::{FrameLimits, FrameSplitter};
 
 use super::{
@@ -35,7 +35,7 @@ impl Network {
             Port::Peers => FrameLimits::Fixed { bytes_max: limits::PEER_FRAME_BYTES_MAX },
         };
         let credit = match port {
-            Port::Clients => Some(i64::try_from(limits::CLIENT_WINDOW_BYTES).expect("a small constant")),
+            Port::Clients => Some(ReadCredit::default()),
             Port::Peers => None,
         };
         let number = u32::try_from(self.connections.len()).expect("a run opens fewer connections");

@@ -39,13 +39,23 @@ impl Network {
     pub fn credit<E: From<Wake>>(&mut self, socket: Socket, bytes: usize, schedule: &mut Schedule<E>) {
         let sender = socket.other();
         let Some(connection) = self.connection(sender) else { return };
-        if let Some(credit) = &mut connection.streams[sender.index()].credit {
-            let stopped = *credit <= 0;
-            *credit = credit.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
-            if stopped && *credit > 0 {
-                schedule.after(Span::ZERO, Wake::Arrive(sender).into());
-            }
+        let stream = &mut connection.streams[sender.index()];
+        if !stream.may_read() {
+            schedule.after(Span::ZERO, Wake::Arrive(sender).into());
         }
+        if let Some(credit) = &mut stream.credit {
+            credit.add(bytes);
+        }
+    }
+
+    /// The receiver behind this socket takes credit back.
+    pub fn recall(&mut self, socket: Socket, bytes: usize) {
+        let Some(connection) = self.connection(socket).filter(|it| it.ends[socket.index()] == End::Open) else {
+            return;
+        };
+        let (site, stream) = (connection.sites[socket.index()], &mut connection.streams[socket.other().index()]);
+        let report = stream.credit.as_mut().and_then(|credit| credit.recall(bytes, &stream.splitter));
+        self.arrivals.extend(report.map(|report| Arrival::Credit { site, socket, report }));
     }
 
     /// Moves bytes from the sending process into the buffers, as far as there is room.
@@ -195,24 +205,20 @@ impl Network {
         }
         let mut arrived = 0;
         let ended = loop {
-            if stream.may_read() {
-                match stream.next_frame() {
-                    Ok(Some(frame)) => {
-                        if let Some(credit) = &mut stream.credit {
-                            *credit -= i64::try_from(frame.len()).expect("frames are bounded");
-                        }
-                        self.arrivals.push(Arrival::Frame { site: to, socket: receiver, frame });
-                        continue;
-                    }
-                    Ok(None) => {}
-                    // As a driver does: what cannot be cut into frames ends the connection.
-                    Err(_) => break true,
+            match stream.next_frame() {
+                Ok(Some(frame)) => {
+                    self.arrivals.push(Arrival::Frame { site: to, socket: receiver, frame });
+                    continue;
                 }
-            } else if stream.is_due(now) {
-                bites.add(Bite::CreditExhausted);
-                break false;
+                Ok(None) => {}
+                // As a driver does: what cannot be cut into frames ends the connection.
+                Err(_) => break true,
             }
-            if !stream.is_due(now) {
+            if let Some(report) = stream.credit.as_mut().and_then(|credit| credit.exhausted(&stream.splitter)) {
+                bites.add(Bite::CreditExhausted);
+                self.arrivals.push(Arrival::Credit { site: to, socket: receiver, report });
+            }
+            if !stream.may_read() || !stream.is_due(now) {
                 break false;
             }
             match stream.segments.pop_front().expect("due").content {

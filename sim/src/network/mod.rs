@@ -19,6 +19,7 @@ mod trouble;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kauri_core::io::CreditReport;
 
 use self::connection::{Connection, End};
 pub(crate) use self::path::Path;
@@ -81,6 +82,11 @@ pub enum Arrival {
         site: Site,
         socket: Socket,
         frame: Bytes,
+    },
+    Credit {
+        site: Site,
+        socket: Socket,
+        report: CreditReport,
     },
     /// The socket took bytes of what was sent.
     Written {

@@ -69,6 +69,7 @@ impl Net {
                 Arrival::Connected { socket, .. } => self.connected.push(socket),
                 Arrival::Accepted { socket, .. } => self.accepted.push(socket),
                 Arrival::Frame { socket, frame, .. } => self.frames.push((socket, frame)),
+                Arrival::Credit { .. } => {}
                 Arrival::Written { bytes, .. } => self.written += bytes,
                 Arrival::Down { socket, .. } => self.downs.push(socket),
             }
@@ -257,7 +258,8 @@ fn a_dial_across_a_cut_fails_after_its_time_or_succeeds_if_mended_before() {
 fn a_receiver_of_clients_gets_no_more_than_it_gave_credit_for() {
     let mut net = Net::new(1, Chance::NEVER);
     let (a, b) = net.connect(Port::Clients);
-    let window = limits::CLIENT_WINDOW_BYTES;
+    let window = 8 << 20;
+    net.network.credit(b, window - limits::CLIENT_ALLOWANCE_BYTES, &mut net.schedule);
     // Frames of an API without payloads are small, so this is Produce: its key is zero.
     let payload = vec![0; 1 << 20];
     for _ in 0..20 {

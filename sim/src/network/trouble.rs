@@ -81,7 +81,7 @@ impl Network {
                 continue;
             }
             let stream = &mut connection.streams[socket.index()];
-            if stream.is_due(now) {
+            if stream.is_due(now) || !stream.read.is_empty() {
                 stream.held_until = now + self.endings[from.0].span(Span::ZERO, within);
                 schedule.at(stream.held_until, Wake::Arrive(socket).into());
             }

@@ -182,6 +182,7 @@ fn draw_configuration(seed: u64) -> Configuration {
     // Small files and budgets, so that runs reach their ends and use files again.
     let wal_file_bytes = *dice.pick(&[64 << 10, 256 << 10, 256 << 10, 1 << 20, 8 << 20]);
     Configuration {
+        request_bytes: None,
         wal_file_bytes,
         segment_bytes: *dice.pick(&[256 << 10, 1 << 20, 16 << 20]),
         wal_budget_bytes: *dice.pick(&[8, 8, 12, 64]) * wal_file_bytes,

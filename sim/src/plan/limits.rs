@@ -139,6 +139,7 @@ pub(super) fn check(plan: &Plan) -> Result<(), OutOfRange> {
 
 fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> {
     let Configuration {
+        request_bytes,
         wal_file_bytes,
         wal_budget_bytes,
         checkpoint_interval,
@@ -154,6 +155,9 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
     // What is too little for files to be written at all depends on each other.
     part.keep("wal_file_bytes", wal_file_bytes, 0..=FILE_BYTES_MAX)?;
     part.keep("wal_budget_bytes", wal_budget_bytes, 0..=DISK_BYTES_MAX)?;
+    if let Some(bytes) = request_bytes {
+        part.keep("request_bytes", bytes, 2 << 20..=1 << 30)?;
+    }
     part.keep("segment_bytes", segment_bytes, 0..=SEGMENT_BYTES_MAX)?;
     part.keep("checkpoint_interval", checkpoint_interval, Span::milliseconds(10)..=TIME_MAX)?;
     part.keep("checkpoint_tail_bytes", checkpoint_tail_bytes, 0..=Resources::REFERENCE.tail_bytes as u64)?;

@@ -83,6 +83,8 @@ pub struct TurnCost {
 /// What all nodes are configured with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
+    /// The memory that connections share for requests. `None`: the default.
+    pub request_bytes: Option<usize>,
     pub wal_file_bytes: u64,
     /// What all WAL files may take.
     pub wal_budget_bytes: u64,

@@ -86,6 +86,7 @@ impl fmt::Display for Plan {
         writeln!(f, "chaos {}", self.chaos)?;
         writeln!(f, "heal {}", self.heal)?;
         let Configuration {
+            request_bytes,
             wal_file_bytes,
             wal_budget_bytes,
             checkpoint_interval,
@@ -103,6 +104,9 @@ impl fmt::Display for Plan {
              checkpoint_interval={checkpoint_interval} checkpoint_tail_bytes={checkpoint_tail_bytes} \
              segment_bytes={segment_bytes} preferred_leader_after={preferred_leader_after}"
         )?;
+        if let Some(bytes) = request_bytes {
+            write!(f, " request_bytes={bytes}")?;
+        }
         if let Some(after) = producers_expire {
             write!(f, " producers_expire={after}")?;
         }
@@ -495,6 +499,7 @@ impl Parts {
         match kind {
             "configuration" => {
                 let configuration = Configuration {
+                    request_bytes: f.take_if_there("request_bytes")?,
                     wal_file_bytes: f.take("wal_file_bytes")?,
                     wal_budget_bytes: f.take("wal_budget_bytes")?,
                     checkpoint_interval: f.take("checkpoint_interval")?,

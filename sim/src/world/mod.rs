@@ -327,6 +327,7 @@ impl<C: Core> World<C> {
                     Arrival::Connected { site, .. }
                     | Arrival::Accepted { site, .. }
                     | Arrival::Frame { site, .. }
+                    | Arrival::Credit { site, .. }
                     | Arrival::Written { site, .. }
                     | Arrival::Down { site, .. } => *site,
                 };
@@ -362,6 +363,10 @@ impl<C: Core> World<C> {
                 Some(Owner::Link(link)) => Some(Input::LinkFrame { link, frame }),
                 Some(Owner::Client(connection)) => Some(Input::ClientFrame { connection, frame }),
                 None => None,
+            },
+            Arrival::Credit { socket, report, .. } => match owner(&socket) {
+                Some(Owner::Client(connection)) => Some(Input::ClientCredit { connection, report }),
+                Some(Owner::Link(_)) | None => None,
             },
             Arrival::Written { socket, bytes, .. } => match owner(&socket) {
                 Some(Owner::Link(link)) => Some(Input::LinkWritten { link, bytes }),

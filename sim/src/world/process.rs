@@ -280,6 +280,11 @@ impl<C: Core> World<C> {
                 self.network.credit(*socket, bytes, &mut self.schedule);
             }
         }
+        for (connection, bytes) in effects.client_recalls.drain(..) {
+            if let Some(socket) = process.connections.get(&connection) {
+                self.network.recall(*socket, bytes);
+            }
+        }
         let mut ended = Vec::new();
         for connection in effects.client_closes.drain(..) {
             if let Some(socket) = process.connections.get(&connection) {

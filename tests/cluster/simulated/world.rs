@@ -177,6 +177,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
             }
             Input::ClientConnected { .. }
             | Input::Verified { .. }
+            | Input::ClientCredit { .. }
             | Input::ClientWritten { .. }
             | Input::ClientClosed { .. }
             | Input::LinkAccepted { .. }

@@ -8,6 +8,7 @@ use kauri_protocol::messages::MetadataRequest;
 use super::{client, world::World};
 use kauri_core::{
     ids::{ConnectionId, NodeId},
+    io::{CreditReport, Input},
     limits::CLIENT_IDLE_CROWDED_MAX,
 };
 
@@ -76,17 +77,21 @@ fn an_address_has_as_many_connections_as_the_configuration_says() {
 }
 
 #[test]
-fn requests_behind_a_waiting_fetch_do_not_hold_memory_for_as_long_as_the_client_likes() {
+fn a_large_request_behind_a_waiting_fetch_is_read_after_it() {
     let mut world = World::formed(1);
     world.create_topic(1);
-    let [patient, hoarding] = [(); 2].map(|()| world.connect(NODE));
-    for connection in [patient, hoarding] {
-        world.send(connection, &client::fetch_request(0, i32::MAX, 1), 12);
-    }
-    world.send(patient, &MetadataRequest::default(), 12);
-    world.send(hoarding, &client::produce_request(-1, client::batch_of_bytes(500_000, 0)), 9);
-    world.run_for(kauri_core::limits::CLIENT_BACKLOG_MAX + Duration::from_secs(1));
-    assert_eq!(closed(&world, &[patient, hoarding]), [1]);
+    let connection = world.connect(NODE);
+    world.send(connection, &client::fetch_request(0, 15_000, 1), 12);
+    let exhaust = |world: &mut World, seconds| {
+        let received = world.clients[&connection].credit;
+        let report = CreditReport::Exhausted { length: 500_000, received, api_key: Some(0) };
+        world.input(NODE, Input::ClientCredit { connection, report });
+        world.run_for(Duration::from_secs(seconds));
+        measured(world, "kauri_request_memory_bytes")
+    };
+    assert_eq!(exhaust(&mut world, 14), 0.0);
+    world.run_for(Duration::from_secs(2));
+    assert!(exhaust(&mut world, 1) > 0.0 && !world.clients[&connection].closed);
 }
 
 #[test]

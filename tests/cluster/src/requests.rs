@@ -229,7 +229,11 @@ fn requests_without_answers_do_not_stop_the_ones_behind_them() {
     world.clients.get_mut(&connection).unwrap().asked.clear();
     world.settle();
     assert_eq!(world.read_all(), values);
-    assert_eq!(world.clients[&connection].credit, kauri_core::limits::CLIENT_WINDOW_BYTES, "everything was paid back");
+    assert_eq!(
+        world.clients[&connection].credit,
+        kauri_core::limits::CLIENT_ALLOWANCE_BYTES,
+        "everything was paid back"
+    );
     world.assert_nothing_waits();
 }
 

@@ -283,7 +283,7 @@ impl World {
         let transport = self.transport.clone();
         let connection = ConnectionId(self.next_connection);
         self.next_connection += 1;
-        self.clients.insert(connection, Client { node, credit: limits::CLIENT_WINDOW_BYTES, ..Client::default() });
+        self.clients.insert(connection, Client { node, credit: limits::CLIENT_ALLOWANCE_BYTES, ..Client::default() });
         self.input(node, Input::ClientConnected { connection, address, transport });
         connection
     }

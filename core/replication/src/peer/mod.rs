@@ -361,6 +361,7 @@ impl Peers {
             Input::ClientConnected { .. }
             | Input::Verified { .. }
             | Input::ClientFrame { .. }
+            | Input::ClientCredit { .. }
             | Input::ClientWritten { .. }
             | Input::ClientClosed { .. }
             | Input::Disk { .. }
