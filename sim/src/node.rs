@@ -301,6 +301,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         offsets_expire,
         security,
         racks: _,
+        default_timeouts,
     } = plan.configuration;
     let mut configuration = NodeConfig::new(node_id(index), peers, advertised, 0);
     configuration.newest_level = kauri_core::ids::FeatureLevel::ARTIFICIAL;
@@ -329,12 +330,15 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     }
     // Idle groups of Raft cost time, and find nothing.
     configuration.coordinator_partitions = COORDINATOR_PARTITIONS;
-    configuration.group_initial_delay = std::time::Duration::from_millis(500);
     if let Some(after) = offsets_expire {
         configuration.offsets_retention = std::time::Duration::from_nanos(after.0);
     }
-    // Otherwise no run lasts as long as offsets are kept. Clocks that jump must not make any difference.
-    configuration.offsets_retention_check = std::time::Duration::from_secs(2);
+    if !default_timeouts {
+        configuration.group_initial_delay = std::time::Duration::from_millis(500);
+        configuration.producer_id_expiration_check = std::time::Duration::from_secs(1);
+        // Otherwise no run lasts as long as offsets are kept. Clocks that jump must not make any difference.
+        configuration.offsets_retention_check = std::time::Duration::from_secs(2);
+    }
     configuration.retention_check = std::time::Duration::from_secs(1);
     configuration.compaction_check = std::time::Duration::from_secs(1);
     // The nodes of a run differ, so that passes with and without a scratch file must leave the same bytes.
@@ -346,7 +350,6 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if dice.below(2) == 0 {
         configuration.resources.segment_index_bytes = 0;
     }
-    configuration.producer_id_expiration_check = std::time::Duration::from_secs(1);
     if let Some(after) = producers_expire {
         configuration.producer_id_expiration = std::time::Duration::from_nanos(after.0);
     } else if plan.agreed_time().may_leap(configuration.producer_id_expiration) {

@@ -10,7 +10,7 @@ use super::{
     Workload, elastic::Shape,
 };
 use kauri_core::{
-    limits::OFFSETS_RETENTION,
+    limits::{CHECKPOINT_INTERVAL, OFFSETS_RETENTION, PREFERRED_LEADER_AFTER},
     marks::{Rare, RareSites},
 };
 
@@ -25,6 +25,8 @@ use crate::{
 pub(super) const CHAOS: Span = Span::seconds(100);
 /// Elections, retries that back off and reading everything again fit well into this.
 const HEAL: Span = Span::seconds(60);
+/// With default timeouts, a process that crashes at the end of the chaos holds its group up for a session of 45 s.
+const DEFAULT_SESSION: Span = Span::seconds(45);
 /// A cluster first forms, most of the time, in peace.
 pub(super) const QUIET_START: Span = Span::seconds(5);
 /// Groups of a run at least, the metadata group included.
@@ -85,6 +87,7 @@ impl Plan {
             plan.configuration.security = plan.workload.auditor.is_some();
         }
         plan.draw_offset_expiry();
+        plan.draw_default_timeouts();
         if !is_peaceful && swarm.media.contains(&MediaKind::FullDisk) {
             plan.draw_long_full_disks();
         }
@@ -92,6 +95,24 @@ impl Plan {
             plan.draw_unheard_removal(shape);
         }
         plan
+    }
+
+    /// In a third of the seeds in which the SDK joins groups.
+    fn draw_default_timeouts(&mut self) {
+        let members = self.workload.members.iter().map(|member| member.client);
+        let mut clients = members.chain(self.workload.transactors.iter().map(|transactor| transactor.client));
+        if clients.any(|client| client == ClientKind::Sdk)
+            && Dice::new(self.seed, "plan default timeouts", 0, 0).below(3) == 0
+        {
+            self.configuration = Configuration {
+                default_timeouts: true,
+                producers_expire: None,
+                checkpoint_interval: Span::seconds(CHECKPOINT_INTERVAL.as_secs()),
+                preferred_leader_after: Span::seconds(PREFERRED_LEADER_AFTER.as_secs()),
+                ..self.configuration
+            };
+            self.heal = self.heal + DEFAULT_SESSION;
+        }
     }
 
     /// The plan of a seed as far as it can be carried out on real machines, for so many nodes if a number is given.
@@ -197,6 +218,7 @@ fn draw_configuration(seed: u64) -> Configuration {
         offsets_expire: None,
         security: false,
         racks: 0,
+        default_timeouts: false,
     }
 }
 

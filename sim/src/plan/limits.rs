@@ -150,6 +150,7 @@ fn check_configuration(configuration: &Configuration) -> Result<(), OutOfRange> 
         offsets_expire,
         security: _,
         racks: _,
+        default_timeouts: _,
     } = *configuration;
     let part = Part(&"configuration");
     // What is too little for files to be written at all depends on each other.

@@ -103,6 +103,8 @@ pub struct Configuration {
     pub security: bool,
     /// Nodes are in so many racks, in turn, and readers fetch from followers in theirs. 0: nobody has a rack.
     pub racks: usize,
+    /// The SDK and the coordinators keep their default timeouts and intervals. Short ones hide waits on dead connections.
+    pub default_timeouts: bool,
 }
 
 impl Configuration {

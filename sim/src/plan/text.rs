@@ -97,6 +97,7 @@ impl fmt::Display for Plan {
             offsets_expire,
             security,
             racks,
+            default_timeouts,
         } = self.configuration;
         write!(
             f,
@@ -109,6 +110,9 @@ impl fmt::Display for Plan {
         }
         if let Some(after) = producers_expire {
             write!(f, " producers_expire={after}")?;
+        }
+        if default_timeouts {
+            write!(f, " default_timeouts=true")?;
         }
         if let Some(after) = offsets_expire {
             write!(f, " offsets_expire={after}")?;
@@ -512,6 +516,7 @@ impl Parts {
                     offsets_expire: f.take_if_there("offsets_expire")?,
                     security: f.take_or("security", false)?,
                     racks: f.take_or("racks", 0)?,
+                    default_timeouts: f.take_or("default_timeouts", false)?,
                 };
                 once(&mut self.configuration, "configuration", configuration)?;
             }

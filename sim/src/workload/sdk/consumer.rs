@@ -10,7 +10,7 @@ use kauri_core::ids::Offset;
 
 use super::{
     super::{AGAIN_BYTES_MIN, is_first, partitions::Partitions, racks::Racks},
-    Sockets, cluster_config, duration, instant, now,
+    ClusterConfigs, Sockets, duration, instant, now,
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
@@ -64,7 +64,7 @@ impl Reader {
             rack: Racks::new(plan, "consumer", number).draw(),
             ..ConsumerConfig::default()
         };
-        let cluster = cluster_config(&mut dice, plan.nodes.len(), &name);
+        let cluster = ClusterConfigs::of(plan).draw(&mut dice, &name);
         let partitions = Partitions::of(&plan.workload);
         let start = if dice.coin() { Start::Earliest } else { Start::Offset(0) };
         let larger = bytes.max(AGAIN_BYTES_MIN as usize);

@@ -12,7 +12,7 @@ use kauri_client::{
 use kauri_core::ids::Offset;
 use kauri_protocol::Str;
 
-use super::{super::partitions::Partitions, Sockets, cluster_config, duration, instant, now};
+use super::{super::partitions::Partitions, ClusterConfigs, Sockets, duration, instant, now};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     dice::{Chance, Dice},
@@ -29,7 +29,7 @@ const COMMIT_MAX: Duration = Duration::from_secs(5);
 
 pub(in crate::workload) struct Processor {
     name: String,
-    nodes: usize,
+    clusters: ClusterConfigs,
     partitions: Partitions,
     dice: Dice,
     sockets: Sockets,
@@ -64,24 +64,26 @@ impl Processor {
         ];
         let assignors = dice.pick(&assignors).to_vec();
         let mut dice = Dice::new(plan.seed, "sdk member", number, 0);
-        let config = GroupConfig {
+        let mut config = GroupConfig {
             assignors,
             commits: match dice.below(3) {
                 0 => CommitMode::Manual,
                 1 => CommitMode::Automatic { interval: Duration::from_millis(200) },
                 _ => CommitMode::Automatic { interval: Duration::from_secs(5) },
             },
-            session_timeout: duration(*dice.pick(&[Span::seconds(6), Span::seconds(10)])),
-            heartbeat_interval: duration(*dice.pick(&[Span::seconds(1), Span::seconds(3)])),
-            processing_time_max: Duration::from_secs(10),
             ..GroupConfig::new(&format!("{GROUP}{suffix}"), topics.iter().map(Str::as_str))
         };
+        if !plan.configuration.default_timeouts {
+            config.session_timeout = duration(*dice.pick(&[Span::seconds(6), Span::seconds(10)]));
+            config.heartbeat_interval = duration(*dice.pick(&[Span::seconds(1), Span::seconds(3)]));
+            config.processing_time_max = Duration::from_secs(10);
+        }
         let name = format!("processor-{number}");
-        let nodes = plan.nodes.len();
+        let clusters = ClusterConfigs::of(plan);
         Self {
-            consumer: GroupConsumer::new(cluster_config(&mut dice, nodes, &name), reading(), config.clone()),
+            consumer: GroupConsumer::new(clusters.draw(&mut dice, &name), reading(), config.clone()),
             name,
-            nodes,
+            clusters,
             partitions,
             sockets: Sockets::default(),
             config,
@@ -177,7 +179,7 @@ impl Processor {
     /// The process ends and another one takes its place. What was worked on is not done.
     fn restart(&mut self, effects: &mut ClientEffects, history: &mut History) {
         self.sockets.restart(effects);
-        let cluster = cluster_config(&mut self.dice, self.nodes, &self.name);
+        let cluster = self.clusters.draw(&mut self.dice, &self.name);
         self.consumer = GroupConsumer::new(cluster, reading(), self.config.clone());
         self.told = (-1, 0);
         history.note(|| format!("{}: another process begins", self.name));

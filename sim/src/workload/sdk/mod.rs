@@ -20,6 +20,7 @@ use kauri_client::{
 use crate::{
     client::{ClientEffects, ClientInput, ClientSocket, host},
     dice::Dice,
+    plan::Plan,
     time::{Instant, Span},
 };
 
@@ -51,16 +52,31 @@ pub fn now(at: Instant) -> Now {
     Now { monotonic: Monotonic(at.0), wall_ms: i64::try_from(at.0 / 1_000_000).expect("runs are short") }
 }
 
-/// How a client finds the cluster, and how patient it is.
-fn cluster_config(dice: &mut Dice, nodes: usize, name: &str) -> ClusterConfig {
-    let mut nodes: Vec<usize> = (0..nodes).collect();
-    dice.shuffle(&mut nodes);
-    let bootstrap = nodes.into_iter().map(|node| (host(node), PORT)).collect();
-    ClusterConfig {
-        request_timeout: duration(*dice.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(30)])),
-        connect_timeout: duration(*dice.pick(&[Span::seconds(1), Span::seconds(5)])),
-        metadata_age_max: duration(*dice.pick(&[Span::seconds(5), Span::seconds(300)])),
-        ..ClusterConfig::new(bootstrap, name)
+/// How the clients of a plan find the cluster, and how patient they are.
+#[derive(Clone, Copy)]
+struct ClusterConfigs {
+    nodes: usize,
+    default_timeouts: bool,
+}
+
+impl ClusterConfigs {
+    fn of(plan: &Plan) -> Self {
+        Self { nodes: plan.nodes.len(), default_timeouts: plan.configuration.default_timeouts }
+    }
+
+    fn draw(self, dice: &mut Dice, name: &str) -> ClusterConfig {
+        let mut nodes: Vec<usize> = (0..self.nodes).collect();
+        dice.shuffle(&mut nodes);
+        let defaults = ClusterConfig::new(nodes.into_iter().map(|node| (host(node), PORT)).collect(), name);
+        if self.default_timeouts {
+            return defaults;
+        }
+        ClusterConfig {
+            request_timeout: duration(*dice.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(30)])),
+            connect_timeout: duration(*dice.pick(&[Span::seconds(1), Span::seconds(5)])),
+            metadata_age_max: duration(*dice.pick(&[Span::seconds(5), Span::seconds(300)])),
+            ..defaults
+        }
     }
 }
 

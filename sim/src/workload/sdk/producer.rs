@@ -14,7 +14,7 @@ use kauri_protocol::records::Compression;
 
 use super::{
     super::{makes_up, partitions::Partitions},
-    Sockets, cluster_config, duration, instant, now,
+    ClusterConfigs, Sockets, duration, instant, now,
 };
 use crate::{
     check::floor,
@@ -35,7 +35,7 @@ const BURST_MAX: u64 = 30;
 
 pub(in crate::workload) struct Writer {
     name: String,
-    nodes: usize,
+    clusters: ClusterConfigs,
     partitions: Partitions,
     dice: Dice,
     sockets: Sockets,
@@ -74,18 +74,21 @@ impl Writer {
             linger: duration(*dice.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)])),
             batch_bytes: *dice.pick(&[500, 4 << 10, 128 << 10]),
             in_flight_max: usize::try_from(dice.range(1, 5)).expect("few"),
-            delivery_timeout: duration(*dice.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
+            delivery_timeout: match plan.configuration.default_timeouts {
+                true => ProducerConfig::default().delivery_timeout,
+                false => duration(*dice.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
+            },
             // Real brokers would create the topic with their defaults before the plan's admin client does.
             create_topics: false,
             ..ProducerConfig::default()
         };
         let name = format!("producer-{number}");
-        let nodes = plan.nodes.len();
-        let cluster = cluster_config(&mut dice, nodes, &name);
+        let clusters = ClusterConfigs::of(plan);
+        let cluster = clusters.draw(&mut dice, &name);
         Self {
             producer: Producer::new(cluster, config.clone()),
             name,
-            nodes,
+            clusters,
             partitions: Partitions::of(&plan.workload),
             sockets: Sockets::default(),
             config,
@@ -172,7 +175,7 @@ impl Writer {
     /// The process ends and another one takes its place.
     fn restart(&mut self, effects: &mut ClientEffects) {
         self.sockets.restart(effects);
-        let cluster = cluster_config(&mut self.dice, self.nodes, &self.name);
+        let cluster = self.clusters.draw(&mut self.dice, &self.name);
         self.producer = Producer::new(cluster, self.config.clone());
         self.sends.clear();
         self.next_number = 0;

@@ -15,7 +15,7 @@ use kauri_protocol::ErrorCode;
 
 use super::{
     super::racks::Racks,
-    cluster_config,
+    ClusterConfigs,
     ledger::{INPUTS, Ledger},
     process::{Process, Runtime},
 };
@@ -42,6 +42,7 @@ struct Common {
     name: String,
     output: String,
     cluster: ClusterConfig,
+    default_timeouts: bool,
     rack: Option<String>,
     pause: Span,
     producers_expire: Option<Span>,
@@ -69,12 +70,17 @@ struct Program {
 impl Services {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, pause: Span, suffix: &str) -> Self {
         let (name, mut dice) = (format!("transactor-{number}{suffix}"), Dice::new(plan.seed, "copiers", number, 0));
-        let cluster = cluster_config(&mut dice, plan.nodes.len(), &name);
+        let mut cluster = ClusterConfigs::of(plan).draw(&mut dice, &name);
+        let default_timeouts = plan.configuration.default_timeouts;
+        if !default_timeouts {
+            // A coordinator that is cut off must not cost the time that healing has.
+            cluster.request_timeout = cluster.request_timeout.min(Duration::from_secs(5));
+        }
         let common = Rc::new(Common {
             output: format!("{name}-out"),
             name,
-            // A coordinator that is cut off must not cost the time that healing has.
-            cluster: ClusterConfig { request_timeout: cluster.request_timeout.min(Duration::from_secs(5)), ..cluster },
+            cluster,
+            default_timeouts,
             rack: Racks::new(plan, "copiers", number).draw(),
             pause,
             producers_expire: plan.configuration.producers_expire,
@@ -199,7 +205,10 @@ impl Program {
     async fn copy(&self, number: u8) -> Result<()> {
         let kauri = self.connect()?;
         let id = format!("{}-{number}", self.common.name);
-        let mut transactions = kauri.transactions(&id).timeout(Duration::from_secs(8)).await?;
+        let mut transactions = match self.common.default_timeouts {
+            true => kauri.transactions(&id).await?,
+            false => kauri.transactions(&id).timeout(Duration::from_secs(8)).await?,
+        };
         let mut records = self.subscribe(&kauri, "copiers").transactional().await?;
         while !self.happens(200) {
             match self.copy_some(&mut transactions, &mut records).await {
@@ -283,8 +292,11 @@ impl Program {
     }
 
     fn connect(&self) -> Result<kauri_client::Client> {
-        Builder::from(self.common.cluster.clone())
-            .timeout(Duration::from_secs(5))
+        let mut builder = Builder::from(self.common.cluster.clone());
+        if !self.common.default_timeouts {
+            builder = builder.timeout(Duration::from_secs(5));
+        }
+        builder
             .create_topics(false)
             .producer_config(|config| {
                 // As docs/compatibility.md demands: a partition that has forgotten the producer would store a retry again.
@@ -298,11 +310,14 @@ impl Program {
 
     fn subscribe(&self, kauri: &kauri_client::Client, group: &str) -> Subscribe {
         let subscribe = kauri.subscribe(&self.common.name).group(&format!("{}-{group}", self.common.name));
-        subscribe.session_timeout(Duration::from_secs(6)).processing_time_max(Duration::from_secs(10)).group_config(
-            |config| {
-                (config.assignors, config.heartbeat_interval) = (vec![self.common.assignor], Duration::from_secs(1));
-            },
-        )
+        subscribe.group_config(|config| {
+            config.assignors = vec![self.common.assignor];
+            if !self.common.default_timeouts {
+                config.session_timeout = Duration::from_secs(6);
+                config.processing_time_max = Duration::from_secs(10);
+                config.heartbeat_interval = Duration::from_secs(1);
+            }
+        })
     }
 
     /// How long a future is polled before it is dropped.
