@@ -71,6 +71,14 @@ pub enum Received {
     Answer(CallId, Response),
 }
 
+pub(crate) fn api_versions_request() -> Request {
+    Request::ApiVersions(ApiVersionsRequest {
+        client_software_name: Str::from("kauri-client"),
+        client_software_version: Str::from(env!("CARGO_PKG_VERSION")),
+        ..Default::default()
+    })
+}
+
 impl Connection {
     pub fn new(client_id: Str) -> Self {
         Self { client_id, next_correlation: 0, waiting: VecDeque::new(), versions: None }
@@ -83,13 +91,7 @@ impl Connection {
     }
 
     fn hello_in(&mut self, version: i16) -> Vec<Bytes> {
-        let request = ApiVersionsRequest {
-            client_software_name: Str::from("kauri-client"),
-            client_software_version: Str::from(env!("CARGO_PKG_VERSION")),
-            ..Default::default()
-        };
-        self.encode(&Request::ApiVersions(request), version, None)
-            .expect("every version has these fields or ignores them")
+        self.encode(&api_versions_request(), version, None).expect("every version has these fields or ignores them")
     }
 
     pub fn is_ready(&self) -> bool {

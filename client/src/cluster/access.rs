@@ -115,6 +115,7 @@ impl Cluster {
 
     fn take_step(&mut self, now: Now, id: ConnectionId, step: Step) {
         let link = self.links.get_mut(&id).expect("the caller found it");
+        link.before_request(now.monotonic);
         match step {
             Step::Send(exchange, request) => match link.connection.send_login(&request) {
                 Ok(frame) => {

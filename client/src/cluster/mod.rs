@@ -7,6 +7,7 @@
 
 mod access;
 mod probe;
+mod silence;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,9 +23,11 @@ use kauri_protocol::{
     wire::Str,
 };
 
+use self::silence::{Roles, Silence};
 pub(crate) use self::{
     access::throttle,
     probe::{Probe, ProbeError},
+    silence::SILENCE_CHECK,
 };
 use crate::{
     connection::{Connection, Received, SendError},
@@ -144,6 +147,7 @@ struct Link {
     last_answered: Option<CallId>,
     /// See [`Cluster::avoid_broker_of`].
     is_avoided: bool,
+    silence: Silence,
 }
 
 impl Link {
@@ -427,6 +431,7 @@ impl Cluster {
         let is_again = self.polled == now.monotonic;
         self.polled = now.monotonic;
         self.expire(now);
+        self.check_silent_links(now);
         self.refresh_if_due(now);
         self.send_greetings(effects);
         self.send_queued(now, effects);
@@ -447,7 +452,12 @@ impl Cluster {
 
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let calls = self.deadlines.first().map(|&(at, _)| at);
-        let connects = self.links.values().flat_map(|link| [link.give_up, link.login_deadline]).flatten().min();
+        let links = self
+            .links
+            .values()
+            .flat_map(|link| [link.give_up, link.login_deadline, link.silence_deadline()])
+            .flatten()
+            .min();
         let throttles = self.throttles.values().copied().filter(|until| *until > self.polled).min();
         let waiting = !self.queued.is_empty() || self.reaches_out || self.refresh.wanted;
         // A pause that is over was made use of, or nobody needs that place.
@@ -459,18 +469,19 @@ impl Cluster {
             (None, true) => Some(self.refresh.not_before).filter(|at| *at > self.polled),
             (None, false) => self.refresh.done_at.map(|at| at + self.config.metadata_age_max),
         };
-        [calls, connects, retries, refresh, throttles].into_iter().flatten().min()
+        [calls, links, retries, refresh, throttles].into_iter().flatten().min()
     }
 
     fn receive(&mut self, now: Now, id: ConnectionId, frame: bytes::Bytes) {
         let Some(link) = self.links.get_mut(&id) else { return };
+        link.silence = Silence::starting(now.monotonic);
         match link.connection.receive(frame) {
             Ok(Received::Ready) => self.log_in(now, id),
             Ok(Received::Login(response)) => self.continue_login(now, id, response),
             Ok(Received::Again(hello)) => self.greetings.push((id, hello)),
             Ok(Received::Answer(call, response)) => {
                 link.watch_login(now.monotonic + self.config.connect_timeout);
-                if self.refresh.call != Some(call) {
+                if self.refresh.call != Some(call) && self.calls.contains_key(&call) {
                     link.last_answered = Some(call);
                 }
                 let is_finished = link.retired && link.connection.in_flight() == 0;
@@ -499,7 +510,9 @@ impl Cluster {
             self.refresh.not_before = now.monotonic + self.config.metadata_pause;
             match outcome {
                 Ok(Response::Metadata(response)) => {
+                    let roles = Roles::of(&self.metadata);
                     self.metadata.update(response);
+                    self.note_lost_roles(&roles);
                     for (name, was_seen) in &mut self.topics {
                         *was_seen |= self.metadata.topics.get(name).is_some_and(|topic| !topic.partitions.is_empty());
                     }
@@ -667,6 +680,7 @@ impl Cluster {
                 unreachable!("a sent call is not queued")
             };
             let link = self.links.get_mut(&connection).expect("it was just found");
+            link.before_request(now.monotonic);
             match link.connection.send(id, &request, expects_answer) {
                 Ok(slices) => {
                     effects.sends.push(Send { connection, slices });
@@ -691,7 +705,8 @@ impl Cluster {
             Route::Any => {
                 let ready = self.links.iter().filter(|(_, link)| link.give_up.is_none() && link.is_general());
                 // The least busy one; among equals the oldest.
-                if let Some((&id, _)) = ready.min_by_key(|(_, link)| (link.is_avoided, link.connection.in_flight())) {
+                let cost = |link: &Link| (link.silence.is_long(), link.is_avoided, link.connection.in_flight());
+                if let Some((&id, _)) = ready.min_by_key(|(_, link)| cost(link)) {
                     return self.is_logged_in(now, id).then_some(id);
                 }
                 // One attempt at a time.
@@ -710,7 +725,12 @@ impl Cluster {
             self.by_place.contains_key(place)
                 || self.retries.get(place).is_none_or(|retry| retry.not_before <= now.monotonic)
         };
-        let known: Vec<Place> = self.metadata.nodes.keys().map(|id| Place::Node(*id)).filter(may_be_tried).collect();
+        let mut known: Vec<Place> =
+            self.metadata.nodes.keys().map(|id| Place::Node(*id)).filter(may_be_tried).collect();
+        let is_silent = |place: &Place| self.by_place.get(place).is_some_and(|id| self.links[id].silence.is_long());
+        if !known.iter().all(is_silent) {
+            known.retain(|place| !is_silent(place));
+        }
         let bootstrap = (0..self.config.bootstrap.len()).map(Place::Bootstrap);
         let places = if known.is_empty() { bootstrap.filter(may_be_tried).collect() } else { known };
         let place = *places.get(self.rotation % places.len().max(1))?;
@@ -754,6 +774,7 @@ impl Cluster {
                 login_due: None,
                 last_answered: None,
                 is_avoided: false,
+                silence: Silence::default(),
             },
         );
         self.by_place.insert(place, connection);

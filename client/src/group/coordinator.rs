@@ -155,7 +155,9 @@ impl Coordinator {
         let (error, endpoint) = self.found(response);
         match error {
             ErrorCode::None => {
-                self.node = Some(endpoint.node_id);
+                if let Some(old) = self.node.replace(endpoint.node_id).filter(|old| *old != endpoint.node_id) {
+                    cluster.replace_coordinator(old);
+                }
                 cluster.learn_node(endpoint);
                 Ok(())
             }

@@ -28,20 +28,18 @@ use super::{
     protocol::{PROTOCOL_TYPE, Place, Subscription, decode_assignment, encode_assignment, encode_sticky},
 };
 use crate::{
-    cluster::{CallError, CallId, Cluster},
+    cluster::{CallError, CallId, Cluster, SILENCE_CHECK},
     connection::SendError,
     io::{Monotonic, Now},
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A request to join is held until the group is complete. After this it is looked whether its coordinator still is one.
-const JOIN_CHECK: Duration = Duration::from_secs(3);
 /// How long the leader waits for metadata of topics that somebody wants before it shares out the others.
 const TOPICS_MAX: Duration = Duration::from_secs(5);
 /// How often it looks whether a topic exists by now.
 const MISSING_PAUSE: Duration = Duration::from_secs(1);
-/// How much longer than the group may take one waits for the answer to a join.
-const JOIN_GRACE: Duration = Duration::from_secs(5);
+/// A join is held for seconds even if all members are quick, so it gets this time whatever the request timeout is.
+const JOIN_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// As whom the member speaks to the coordinator.
 #[derive(Clone, Debug)]
@@ -119,7 +117,10 @@ pub(super) struct Membership {
     call: Option<Call>,
     not_before: Monotonic,
     beat_at: Monotonic,
+    /// When a call without a response makes the member ask who coordinates the group.
     check_at: Monotonic,
+    /// A join has timed out, and the next one is not sent yet.
+    repeats_join: bool,
     /// The group comes together, or should: the member has to join again.
     called: bool,
     lead: Option<Lead>,
@@ -152,6 +153,7 @@ impl Membership {
             not_before: Monotonic::default(),
             beat_at: Monotonic::default(),
             check_at: Monotonic::default(),
+            repeats_join: false,
             called: false,
             lead: None,
             protocol: None,
@@ -208,6 +210,7 @@ impl Membership {
 
     /// Does not wait for the next generation any more. The coordinator does not know that, and holds the request.
     pub(super) fn stop_joining(&mut self) {
+        self.repeats_join = false;
         if self.identity.joins {
             self.call = None;
         }
@@ -215,11 +218,12 @@ impl Membership {
 
     /// Whether another generation than that of `identity` may have begun already.
     pub(super) fn is_joining(&self) -> bool {
-        self.call.as_ref().is_some_and(|call| call.step == Step::Join)
+        self.repeats_join || self.call.as_ref().is_some_and(|call| call.step == Step::Join)
     }
 
     /// The answer, if one comes, is nobody's.
     fn abandon(&mut self) {
+        self.repeats_join = false;
         self.call = None;
         self.identity.joins = false;
     }
@@ -242,16 +246,19 @@ impl Membership {
         owned: Option<&dyn Fn() -> BTreeSet<Place>>,
     ) -> Result<(), GroupError> {
         if let Some(call) = &self.call {
-            if call.step != Step::Join || now.monotonic < self.check_at {
+            if now.monotonic < self.check_at {
                 return Ok(());
             }
             if coordinator.node() == call.node {
                 coordinator.ask(now, cluster);
-                self.check_at = now.monotonic + JOIN_CHECK;
+                self.check_at = now.monotonic + SILENCE_CHECK;
                 return Ok(());
             }
             // Somebody else coordinates the group, and nobody will answer this.
-            self.join_failed();
+            if call.step == Step::Join {
+                self.join_failed();
+            }
+            self.call = None;
         }
         if self.not_before > now.monotonic {
             return Ok(());
@@ -273,8 +280,9 @@ impl Membership {
             Step::Join => {
                 let request = self.join(config, owned.expect("it may join")()).map_err(inexpressible)?;
                 self.topics.clone_from(&config.topics);
-                self.identity.joins = true;
-                (request, config.processing_time_max.saturating_add(JOIN_GRACE))
+                (self.identity.joins, self.repeats_join) = (true, false);
+                // The group may take `processing_time_max`, but a dead connection must not: the join is repeated instead.
+                (request, patience.max(JOIN_TIMEOUT_MIN))
             }
             Step::Sync => match self.sync(now, cluster)? {
                 Some(request) => (request, patience),
@@ -283,7 +291,7 @@ impl Membership {
             Step::Beat => (self.heartbeat(), patience.min(config.session_timeout)),
             Step::Leave => (self.leaving(), patience.min(config.session_timeout)),
         };
-        self.check_at = now.monotonic + JOIN_CHECK;
+        self.check_at = now.monotonic + SILENCE_CHECK;
         let id = cluster.call_within(now, target, request, timeout);
         self.call = Some(Call { id, step, node: coordinator.node() });
         Ok(())
@@ -294,7 +302,7 @@ impl Membership {
         // A leader that waits for metadata comes back when they are there, or when it is tired of waiting.
         let tired = self.lead.as_ref().filter(|_| self.phase == Phase::Joined).map(|lead| lead.until);
         let next = match (&self.call, self.phase) {
-            (Some(call), _) => (call.step == Step::Join).then_some(self.check_at),
+            (Some(_), _) => Some(self.check_at),
             (None, Phase::Left) => None,
             (None, Phase::Member) => Some(self.not_before.max(self.beat_at)),
             (None, Phase::Outside | Phase::Joined | Phase::Leaving) => Some(self.not_before),
@@ -448,8 +456,11 @@ impl Membership {
                 self.not_before = now.monotonic + RETRY_PAUSE;
                 // Another coordinator has to hear of this member soon.
                 self.beat_at = self.not_before;
-                if step == Step::Join {
-                    self.join_failed();
+                match (step, error) {
+                    // The group is probably still waiting for somebody, so the member goes on committing.
+                    (Step::Join, CallError::TimedOut) => self.repeats_join = true,
+                    (Step::Join, _) => self.join_failed(),
+                    _ => {}
                 }
                 return Ok(None);
             }

@@ -15,7 +15,7 @@ use crate::support::{
     cluster_config,
     coordinator::{Group, places},
     fill,
-    world::World,
+    world::{Loss, World},
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -376,4 +376,54 @@ fn the_coordinator_is_found_through_another_broker_if_the_first_is_isolated() {
     let mut world = world();
     world.brokers.isolated = Some(1);
     process(&mut world, &mut member(config()), 20);
+}
+
+/// A member of the group whose next join the coordinator holds.
+fn joining(world: &mut World) -> GroupConsumer {
+    let mut member = member(config());
+    process(world, &mut member, 5);
+    group(world).holds = true;
+    group(world).rebalance();
+    world.run(&mut member, 4 * SECOND);
+    member
+}
+
+#[test]
+fn a_join_on_a_dead_connection_is_repeated_within_the_session() {
+    for (loss, bound) in [(Loss::Reset, 3 * SECOND), (Loss::Dropped, 31 * SECOND)] {
+        let mut world = world();
+        let mut member = joining(&mut world);
+        world.lose_silently(2, loss);
+        group(&mut world).holds = false;
+        world.run_until(&mut member, bound, |_, world| group(world).is_stable());
+    }
+}
+
+#[test]
+fn a_member_keeps_its_partitions_and_commits_during_a_long_rebalance() {
+    let mut world = world();
+    let mut member = joining(&mut world);
+    world.run(&mut member, 100 * SECOND);
+    process(&mut world, &mut member, 5);
+    world.run(&mut member, 3 * SECOND);
+    assert_eq!(committed(&mut world), 11);
+    group(&mut world).holds = false;
+    until(&mut world, &mut member, |_, group| group.is_stable());
+    assert_eq!(member.next_rebalance(), None);
+}
+
+#[test]
+fn a_silent_leader_and_coordinator_is_left_long_before_the_request_timeout() {
+    let mut world = world();
+    let mut member = member(config());
+    process(&mut world, &mut member, 29);
+    world.mute(2);
+    group(&mut world).node = 3;
+    world.brokers.partition("t", 1).move_to(3);
+    fill(&mut world, 1, 1, 10);
+    world.run_until(&mut member, 12 * SECOND, |member, world| {
+        while member.next_record().is_some() {}
+        committed(world) == 40
+    });
+    assert_eq!(group(&mut world).joins, 1);
 }

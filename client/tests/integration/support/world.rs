@@ -48,6 +48,17 @@ struct Connection {
     waiting: VecDeque<Bytes>,
     /// Gone for the client; what it sent before may still reach the broker.
     dead: bool,
+    /// The broker has lost it, and the client was not told.
+    loss: Option<Loss>,
+}
+
+/// What happens to bytes on a connection that the other end has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The machine has started again.
+    Reset,
+    /// A firewall has forgotten the connection.
+    Dropped,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -133,6 +144,13 @@ impl World {
         }
     }
 
+    /// The node loses its connections without closing them. New ones work.
+    pub fn lose_silently(&mut self, node: i32, loss: Loss) {
+        for connection in self.connections.values_mut().filter(|it| it.node == node) {
+            connection.loss = Some(loss);
+        }
+    }
+
     fn bury(&mut self, id: ConnectionId) {
         if self.delay().as_nanos().is_multiple_of(2) {
             self.connections.remove(&id);
@@ -166,6 +184,7 @@ impl World {
                 busy: false,
                 waiting: VecDeque::new(),
                 dead: false,
+                loss: None,
             };
             self.connections.insert(dial.connection, connection);
             self.push(at, Event::Connected(dial.connection));
@@ -256,6 +275,10 @@ impl World {
             }
             Event::Request(id, frame) => {
                 let Some(connection) = self.connections.get_mut(&id) else { return };
+                if connection.loss == Some(Loss::Reset) {
+                    self.connections.remove(&id);
+                    return machine.handle(self.now, Input::Closed(id));
+                }
                 if connection.busy {
                     connection.waiting.push_back(frame);
                     return;
@@ -281,7 +304,7 @@ impl World {
         if first && self.keep_requests {
             self.requests.push((node, request.clone()));
         }
-        if self.nodes[&node].mute {
+        if self.nodes[&node].mute || self.connections[&id].loss.is_some() {
             return;
         }
         let silent = matches!(&request, Request::Produce(produce) if produce.acks == 0);

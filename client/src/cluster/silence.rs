@@ -1,0 +1,120 @@
+//! Finds dead connections before their calls time out.
+//!
+//! A machine that loses power closes no connection, and a client that only waits for a response never finds that out. So a
+//! silent connection gets an ApiVersions request, to which a restarted machine responds with a TCP reset. For a machine that
+//! stays away, the other brokers are asked whether its work has moved.
+//!
+//! Invariant: silence alone ends no call before its timeout, because brokers may hold requests and networks may be slow.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::{CallId, Cluster, Link, Place};
+use crate::{
+    connection::api_versions_request,
+    io::{ConnectionId, Monotonic, Now},
+    metadata::Metadata,
+};
+
+/// A connection is checked whenever it has owed a response for this much longer.
+pub(crate) const SILENCE_CHECK: Duration = Duration::from_secs(2);
+
+/// What has happened on a connection since its last frame.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    since: Monotonic,
+    checked: Option<Monotonic>,
+    /// Other brokers have taken over the work of this one.
+    is_replaced: bool,
+}
+
+impl Silence {
+    pub(super) fn starting(now: Monotonic) -> Self {
+        Self { since: now, ..Self::default() }
+    }
+
+    /// Whether it has lasted for [`SILENCE_CHECK`].
+    pub(super) fn is_long(&self) -> bool {
+        self.checked.is_some()
+    }
+}
+
+impl Link {
+    /// The time in which a connection owes no response does not count.
+    pub(super) fn before_request(&mut self, now: Monotonic) {
+        if self.connection.in_flight() == 0 {
+            self.silence = Silence::starting(now);
+        }
+    }
+
+    pub(super) fn silence_deadline(&self) -> Option<Monotonic> {
+        let waits = self.give_up.is_none() && self.connection.in_flight() > 0;
+        waits.then(|| self.silence.checked.unwrap_or(self.silence.since) + SILENCE_CHECK)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Leader,
+    InSync,
+}
+
+/// The roles that each broker has in at least one known partition.
+pub(super) struct Roles(BTreeSet<(i32, Role)>);
+
+impl Roles {
+    pub(super) fn of(metadata: &Metadata) -> Self {
+        let mut roles = BTreeSet::new();
+        for partition in metadata.topics.values().flat_map(|topic| topic.partitions.values()) {
+            roles.extend(partition.leader.map(|node| (node, Role::Leader)));
+            roles.extend(partition.in_sync.iter().map(|node| (*node, Role::InSync)));
+        }
+        Self(roles)
+    }
+}
+
+impl Cluster {
+    /// Another broker has taken over from this coordinator.
+    pub(crate) fn replace_coordinator(&mut self, node: i32) {
+        self.mark_replaced(Place::Coordinator(node));
+    }
+
+    pub(super) fn note_lost_roles(&mut self, before: &Roles) {
+        for (node, _) in before.0.difference(&Roles::of(&self.metadata).0) {
+            self.mark_replaced(Place::Node(*node));
+        }
+    }
+
+    fn mark_replaced(&mut self, place: Place) {
+        self.links.values_mut().filter(|link| link.place == place).for_each(|link| link.silence.is_replaced = true);
+    }
+
+    pub(super) fn check_silent_links(&mut self, now: Now) {
+        let is_due = |link: &Link| link.silence_deadline().is_some_and(|at| at <= now.monotonic);
+        let due: Vec<ConnectionId> = self.links.iter().filter(|(_, link)| is_due(link)).map(|(id, _)| *id).collect();
+        due.into_iter().for_each(|id| self.check_silent_link(now, id));
+    }
+
+    fn check_silent_link(&mut self, now: Now, id: ConnectionId) {
+        let is_throttled = matches!(self.links[&id].place, Place::Node(node) if self.is_throttled(node));
+        let link = self.links.get_mut(&id).expect("the caller found it");
+        if is_throttled {
+            link.silence.since = now.monotonic;
+            link.silence.checked = None;
+            return;
+        }
+        link.silence.checked = Some(now.monotonic);
+        // The requests of this check have no deadlines of their own.
+        let is_overdue = link.connection.oldest().is_some_and(|call| !self.calls.contains_key(&call))
+            && now.monotonic.since(link.silence.since) >= self.config.request_timeout;
+        if link.silence.is_replaced || is_overdue {
+            self.closes.push(id);
+            return self.lose(now, id, "the broker has stopped responding");
+        }
+        self.refresh.wanted |= matches!(link.place, Place::Node(_));
+        if link.takes_calls(now.monotonic) {
+            let frame = link.connection.send(CallId(self.next_call), &api_versions_request(), true);
+            self.next_call += 1;
+            self.greetings.extend(frame.ok().map(|frame| (id, frame)));
+        }
+    }
+}
