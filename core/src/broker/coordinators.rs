@@ -70,8 +70,13 @@ impl Broker {
     pub(super) fn begin_coordinating(&mut self, now: Now, id: GroupId) {
         let Some(replica) = self.replicas.get(&id) else { return };
         let Some(state) = replica.machine.coordinator() else { return };
-        let context =
-            LeaderContext { now, agreed_wall: self.peers.agreed_wall(now), config: &self.config, image: &self.image };
+        let context = LeaderContext {
+            now,
+            agreed_wall: self.peers.agreed_wall(now),
+            config: &self.config,
+            image: &self.image,
+            has_full_disk: self.has_full_disk(),
+        };
         self.coordinators.lead(&context, id, replica.group.term(), state);
         self.transactions.coordinator_changed(id);
         self.wake_coordinator_requests();
@@ -81,8 +86,13 @@ impl Broker {
         if !self.coordinators.is_due(now.monotonic) {
             return;
         }
-        let context =
-            LeaderContext { now, agreed_wall: self.peers.agreed_wall(now), config: &self.config, image: &self.image };
+        let context = LeaderContext {
+            now,
+            agreed_wall: self.peers.agreed_wall(now),
+            config: &self.config,
+            image: &self.image,
+            has_full_disk: self.has_full_disk(),
+        };
         let state_of = |id| self.replicas[&id].machine.coordinator().expect("the runtime leads coordinators only");
         let entries = self.coordinators.poll(&context, state_of);
         self.queue_entries(entries);

@@ -17,6 +17,9 @@ use crate::{
     time::{Monotonic, Now, Wall},
 };
 
+/// A node that restarts more often than the interval must still get to its first round.
+const FIRST_CHECK: Duration = Duration::from_secs(30);
+
 /// When partitions are looked at next, and which.
 #[derive(Debug)]
 pub(super) struct ProducerExpiry {
@@ -27,7 +30,7 @@ pub(super) struct ProducerExpiry {
 
 impl ProducerExpiry {
     pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
-        Self { at: now + interval, passed: None }
+        Self { at: now + interval.min(FIRST_CHECK), passed: None }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {

@@ -95,6 +95,13 @@ impl Story {
         self.world.call(self.connection, request, version)
     }
 
+    fn restart_node(&mut self) {
+        self.world.kill(NodeId(1));
+        self.world.start(NodeId(1));
+        self.world.run_for(Duration::from_secs(7));
+        self.connection = self.world.connect(NodeId(1));
+    }
+
     /// On a connection that the producer has left.
     fn late<R: RequestMessage>(&mut self, request: &R, version: i16) {
         let connection = self.world.connect(NodeId(1));
@@ -470,4 +477,30 @@ fn a_marker_passes_a_full_disk() {
     let told = story.fetch(0);
     assert_eq!(told.last_stable_offset, told.high_watermark, "the transaction has timed out");
     assert_eq!(story.world.produce(connection, batch(&["b"])).error_code, ErrorCode::KafkaStorageError);
+}
+
+#[test]
+fn a_timeout_goes_on_under_the_next_coordinator() {
+    let mut story = Story::new();
+    for value in ["a", "b"] {
+        assert_eq!(story.write(12, 0, value), ErrorCode::None);
+        (0..4).for_each(|_| story.restart_node());
+        assert!(!story.committed().1, "28 of 30 s have passed");
+        (0..2).for_each(|_| story.restart_node());
+        assert_eq!(story.committed(), stable(&[]));
+        assert_eq!(story.end(5, false), ErrorCode::None);
+    }
+}
+
+#[test]
+fn offsets_expire_although_no_coordinator_lasts_for_a_check_interval() {
+    let mut story = Story::with(|config| {
+        small(config);
+        config.offsets_retention = Duration::from_secs(20);
+    });
+    assert_eq!((story.send_offset(5, 1), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    story.restart_node();
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 1));
+    (0..4).for_each(|_| story.restart_node());
+    assert_eq!(story.stable_offset(), (ErrorCode::None, -1));
 }

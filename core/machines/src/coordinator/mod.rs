@@ -12,7 +12,7 @@ pub mod group;
 pub mod runtime;
 pub mod transaction;
 
-use std::fmt::Debug;
+use std::{fmt::Debug, time::Duration};
 
 pub use any_coordinator::{AnyOutput, AnyReply, AnyState, Registered};
 use kauri_base::{
@@ -24,6 +24,8 @@ use kauri_protocol::ErrorCode;
 use kauri_replication::command::StateMachine;
 
 use crate::{metadata::MetadataImage, participant::Participant};
+
+const FIRST_EXPIRY_CHECK: Duration = Duration::from_secs(5);
 
 /// Every coordinator of this build.
 pub static REGISTRY: &[Registered] =
@@ -73,6 +75,14 @@ pub struct LeaderContext<'a> {
     pub agreed_wall: Option<Wall>,
     pub config: &'a NodeConfig,
     pub image: &'a MetadataImage,
+    pub has_full_disk: bool,
+}
+
+impl LeaderContext<'_> {
+    /// When a new leader first looks for what has expired. After a whole interval, frequent elections would prevent that.
+    fn first_expiry_check(&self) -> Monotonic {
+        self.now.monotonic + self.config.offsets_retention_check.min(FIRST_EXPIRY_CHECK)
+    }
 }
 
 /// The kind of machine that a new topic with this name gets.

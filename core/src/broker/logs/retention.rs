@@ -27,7 +27,8 @@ pub(super) struct RetentionClock {
 
 impl RetentionClock {
     pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
-        Self { at: now + interval }
+        // Kafka's log.initial.task.delay.ms: a node that restarts often must still get to its first check.
+        Self { at: now + interval.min(Duration::from_secs(30)) }
     }
 
     /// A shorter interval takes effect without waiting for the end of the longer one.

@@ -37,10 +37,10 @@ pub struct GroupsLeader {
 }
 
 impl Leader<GroupsState> for GroupsLeader {
-    fn new(LeaderContext { now, config, .. }: &LeaderContext<'_>) -> Self {
+    fn new(context: &LeaderContext<'_>) -> Self {
         Self {
-            timers: Timers::new(config.group_initial_delay),
-            expire_offsets_at: now.monotonic + config.offsets_retention_check.min(config.offsets_retention),
+            timers: Timers::new(context.config.group_initial_delay),
+            expire_offsets_at: context.first_expiry_check(),
         }
     }
 
@@ -49,7 +49,7 @@ impl Leader<GroupsState> for GroupsLeader {
     }
 
     fn poll(&mut self, context: &LeaderContext<'_>, state: &GroupsState) -> Vec<GroupCommand> {
-        let LeaderContext { now, agreed_wall, config, image } = *context;
+        let LeaderContext { now, agreed_wall, config, image, .. } = *context;
         let mut due = Vec::new();
         self.timers.poll(now.monotonic, state, &mut due);
         if self.expire_offsets_at <= now.monotonic {

@@ -114,6 +114,7 @@ fn with_context<T>(monotonic: Monotonic, work: impl FnOnce(&LeaderContext<'_>) -
     work(&LeaderContext {
         now: Now { monotonic, wall: Wall(0) },
         agreed_wall: None,
+        has_full_disk: false,
         config,
         image: &MetadataImage::empty(),
     })

@@ -28,6 +28,8 @@ pub enum Action {
     End { producer: ProducerIdentity, is_commit: bool, spare: Option<ProducerId> },
     /// The transaction has timed out.
     Expire { number: u64 },
+    /// Leaders have seen the transaction open for this long in all. The next one goes on from here.
+    Age { number: u64, age_ms: u32 },
     /// Every participant has applied the marker.
     Complete { number: u64 },
     /// The id has not changed since this entry, which is long ago.
@@ -103,6 +105,11 @@ impl Command for TransactionCommand {
                 out.put_u8(4);
                 out.put_u64(*number);
             }
+            Action::Age { number, age_ms } => {
+                out.put_u8(9);
+                out.put_u64(*number);
+                out.put_u32(*age_ms);
+            }
             Action::Complete { number } => {
                 out.put_u8(5);
                 out.put_u64(*number);
@@ -143,6 +150,7 @@ impl Command for TransactionCommand {
             5 => Action::Complete { number: from.u64()? },
             6 => Action::Forget { changed: LogIndex(from.u64()?) },
             7 => Action::Resolve { producer: ProducerId(from.i64()?), number: from.u64()?, aborts: from.bool()? },
+            9 => Action::Age { number: from.u64()?, age_ms: from.u32()? },
             _ => return Err(CodecError::Value("the kind of a transaction command")),
         };
         Ok(Self { id, action })

@@ -1,8 +1,12 @@
 //! The leader's side of the transaction coordinator: timeouts, the expiry of ids, and which ids need markers.
 //!
-//! A new leader gives each open transaction its full timeout again, so a timeout may come late and never early.
+//! Invariant: a timeout may come late and never early, whatever the wall clocks say. A leader measures with its monotonic
+//! clock and logs the age of each open transaction from time to time. The next leader goes on from that age.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use kauri_base::{
     ids::MachineKind,
@@ -12,6 +16,10 @@ use kauri_base::{
 
 use super::{Action, Refusal, Reply, TransactionCommand, TransactionalId, TransactionsState, state::Intent};
 use crate::coordinator::{Coordinator, Leader, LeaderContext};
+
+/// The pause between two [`Action::Age`] of a transaction. Most transactions end before the first one.
+const AGE_PAUSE_MIN: Duration = Duration::from_secs(1);
+const AGE_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 impl Coordinator for TransactionsState {
     const KIND: MachineKind = MachineKind(3);
@@ -29,11 +37,20 @@ impl Coordinator for TransactionsState {
 
 #[derive(Debug)]
 pub struct TransactionsLeader {
-    /// When each open transaction times out, and its number.
-    timeouts: BTreeMap<TransactionalId, (Monotonic, u64)>,
+    /// Of each open transaction, with its time in `due`.
+    timeouts: BTreeMap<TransactionalId, (Monotonic, Timeout)>,
     due: BTreeSet<(Monotonic, TransactionalId)>,
     ending: Vec<TransactionalId>,
     forget_at: Monotonic,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Timeout {
+    number: u64,
+    /// When this leader began to measure, and how old the transaction was then.
+    since: Monotonic,
+    age: Duration,
+    expires: Monotonic,
 }
 
 impl TransactionsLeader {
@@ -42,16 +59,24 @@ impl TransactionsLeader {
         std::mem::take(&mut self.ending)
     }
 
-    fn stop_timeout(&mut self, id: &TransactionalId) -> Option<u64> {
-        let (at, number) = self.timeouts.remove(id)?;
+    fn run_timeout(&mut self, now: Monotonic, id: TransactionalId, timeout: Timeout) {
+        // The pauses grow, so that short leaderships count and long transactions cost few entries.
+        let pause = (now.since(timeout.since) / 4).clamp(AGE_PAUSE_MIN, AGE_PAUSE_MAX);
+        let at = timeout.expires.min(now + pause);
+        self.due.insert((at, id.clone()));
+        self.timeouts.insert(id, (at, timeout));
+    }
+
+    fn stop_timeout(&mut self, id: &TransactionalId) -> Option<Timeout> {
+        let (at, timeout) = self.timeouts.remove(id)?;
         self.due.remove(&(at, id.clone()));
-        Some(number)
+        Some(timeout)
     }
 }
 
 impl Leader<TransactionsState> for TransactionsLeader {
-    fn new(LeaderContext { now, config, .. }: &LeaderContext<'_>) -> Self {
-        let forget_at = now.monotonic + config.offsets_retention_check;
+    fn new(context: &LeaderContext<'_>) -> Self {
+        let forget_at = context.first_expiry_check();
         Self { timeouts: BTreeMap::new(), due: BTreeSet::new(), ending: Vec::new(), forget_at }
     }
 
@@ -60,10 +85,13 @@ impl Leader<TransactionsState> for TransactionsLeader {
             Intent::RunTimeout { id, .. }
                 if planted!(TimeoutEndsNextTransaction) && self.timeouts.contains_key(&id) => {}
             Intent::SendMarkers(id) if planted!(TimeoutEndsNextTransaction) => self.ending.push(id),
-            Intent::RunTimeout { id, number, timeout } => {
+            Intent::RunTimeout { id, number, timeout, age } => {
                 self.stop_timeout(&id);
-                self.due.insert((now + timeout, id.clone()));
-                self.timeouts.insert(id, (now + timeout, number));
+                self.run_timeout(
+                    now,
+                    id,
+                    Timeout { number, since: now, age, expires: now + timeout.saturating_sub(age) },
+                );
             }
             Intent::SendMarkers(id) => {
                 self.stop_timeout(&id);
@@ -76,8 +104,18 @@ impl Leader<TransactionsState> for TransactionsLeader {
         let now = context.now.monotonic;
         let mut commands = Vec::new();
         while let Some((_, id)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
-            let number = self.stop_timeout(&id).expect("what is due has a timeout");
-            commands.push(TransactionCommand { id, action: Action::Expire { number } });
+            let timeout @ Timeout { number, since, age, expires } =
+                self.stop_timeout(&id).expect("what is due has a timeout");
+            if expires <= now {
+                commands.push(TransactionCommand { id, action: Action::Expire { number } });
+                continue;
+            }
+            // The last room of a full disk is for aborts and markers.
+            if !context.has_full_disk {
+                let age_ms = u32::try_from((age + now.since(since)).as_millis()).expect("it is below the timeout");
+                commands.push(TransactionCommand { id: id.clone(), action: Action::Age { number, age_ms } });
+            }
+            self.run_timeout(now, id, timeout);
         }
         if self.forget_at <= now {
             self.forget_at = now + context.config.offsets_retention_check;

@@ -29,7 +29,7 @@ pub struct TransactionsState {
 /// What the leader has to do for an id.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Intent {
-    RunTimeout { id: TransactionalId, number: u64, timeout: Duration },
+    RunTimeout { id: TransactionalId, number: u64, timeout: Duration, age: Duration },
     SendMarkers(TransactionalId),
 }
 
@@ -100,6 +100,7 @@ impl TransactionsState {
                 return Ok(known.result_of(number));
             }
             Action::Expire { number } => known.expire(number, term),
+            Action::Age { number, age_ms } => known.record_age(number, age_ms),
             Action::Complete { number } => known.complete(number),
             Action::Forget { changed } => {
                 if known.changed.0 == changed && !known.phase.is_running() {
@@ -139,8 +140,9 @@ impl TransactionsState {
 
 fn intent(id: &TransactionalId, known: &Transaction) -> Option<Intent> {
     let timeout = Duration::from_millis(known.timeout_ms.into());
+    let age = Duration::from_millis(known.age_ms.into());
     match known.phase {
-        Phase::Open => Some(Intent::RunTimeout { id: id.clone(), number: known.number, timeout }),
+        Phase::Open => Some(Intent::RunTimeout { id: id.clone(), number: known.number, timeout, age }),
         Phase::Ending(_) => Some(Intent::SendMarkers(id.clone())),
         Phase::Empty | Phase::Complete { .. } => None,
     }

@@ -42,6 +42,8 @@ pub struct Transaction {
     pub phase: Phase,
     pub participants: BTreeSet<GroupId>,
     pub started: Wall,
+    /// The open transaction is at least this old, by the monotonic clocks of its coordinators.
+    pub(super) age_ms: u32,
     /// The last command that changed the id.
     pub(super) changed: (LogIndex, Wall),
     /// The id counts for this user's share of the coordinator.
@@ -76,7 +78,7 @@ impl Phase {
 
 impl Transaction {
     /// In an image, at most, without the id's text, its owner and the participants.
-    pub(super) const BYTES: usize = 96;
+    pub(super) const BYTES: usize = 101;
 
     pub(super) fn new(producer: ProducerIdentity, timeout_ms: u32) -> Self {
         Self {
@@ -88,6 +90,7 @@ impl Transaction {
             phase: Phase::Empty,
             participants: BTreeSet::new(),
             started: Wall(0),
+            age_ms: 0,
             changed: Default::default(),
             owner: None,
         }
@@ -144,7 +147,7 @@ impl Transaction {
             Phase::Ending(_) if !planted!(JoinWhileEnding) => return Err(Refusal::Ending),
             Phase::Open => {}
             Phase::Empty | Phase::Ending(_) | Phase::Complete { .. } => {
-                (self.phase, self.started) = (Phase::Open, now);
+                (self.phase, self.started, self.age_ms) = (Phase::Open, now, 0);
                 (self.number, self.commits) = (self.number + 1, self.commits << 1);
                 self.participants.clear();
             }
@@ -194,6 +197,12 @@ impl Transaction {
         if self.phase == Phase::Open && (self.number == number || planted!(TimeoutEndsNextTransaction)) {
             sometimes!(TransactionTimedOut);
             self.decide(false, true, term);
+        }
+    }
+
+    pub(super) fn record_age(&mut self, number: u64, age_ms: u32) {
+        if self.number == number {
+            self.age_ms = self.age_ms.max(age_ms);
         }
     }
 
@@ -277,6 +286,7 @@ impl Transaction {
         out.put_count(self.participants.len());
         self.participants.iter().for_each(|group| out.put_u64(group.0));
         out.put_i64(self.started.0);
+        out.put_u32(self.age_ms);
         out.put_u64(self.changed.0.0);
         out.put_i64(self.changed.1.0);
         UserId::encode_owner(self.owner, out);
@@ -298,6 +308,7 @@ impl Transaction {
             },
             participants: from.list(8, |from| from.u64().map(GroupId))?.into_iter().collect(),
             started: Wall(from.i64()?),
+            age_ms: from.u32()?,
             changed: (LogIndex(from.u64()?), Wall(from.i64()?)),
             owner: UserId::decode_owner(from)?,
         })
