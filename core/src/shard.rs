@@ -452,6 +452,7 @@ fn settle(
 
 /// Nobody is there to be answered any more.
 fn forget(requests: &mut BTreeMap<RequestId, Started>, broker: &mut Broker, connection: ConnectionId) {
+    broker.producer_connection_closed(connection);
     let first = RequestId { connection, sequence: 0 };
     let last = RequestId { connection, sequence: u64::MAX };
     let gone: Vec<RequestId> = requests.range(first..=last).map(|(id, _)| *id).collect();

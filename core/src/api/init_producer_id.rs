@@ -122,12 +122,7 @@ fn submit(broker: &mut Broker, now: Now, context: &RequestContext, (id, action):
         return finish(context, Err(error));
     }
     wait((id, action), |broker, now, context, (id, action), TransactionEvent(outcome)| match outcome {
-        Ok(Reply::Producer(producer)) => {
-            if let Ok(partition) = transactions::coordinated(broker, &id) {
-                broker.bind_producer(partition, &id, producer, context.id.connection);
-            }
-            finish(context, Ok(producer))
-        }
+        Ok(Reply::Producer(producer)) => finish(context, Ok(producer)),
         Ok(reply) => unreachable!("Init replies with a producer, not with {reply:?}"),
         // The command has aborted a transaction. Submitted again, it waits for the markers.
         Err(ErrorCode::ConcurrentTransactions) if now.monotonic < context.started + TRANSACTION_WAIT => {

@@ -179,8 +179,15 @@ mod tests {
         let body = Reader::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0, 0]));
         let id = RequestId { connection: ConnectionId(1), sequence: 0 };
         let address = core::net::Ipv4Addr::LOCALHOST.into();
-        let client =
-            Client { id: String::new(), address, listener: "", is_tls: false, login: Default::default() }.into();
+        let client = Client {
+            id: String::new(),
+            address,
+            connected: Default::default(),
+            listener: "",
+            is_tls: false,
+            login: Default::default(),
+        }
+        .into();
         let context = RequestContext {
             id,
             client,

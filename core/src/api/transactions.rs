@@ -49,8 +49,10 @@ pub(super) fn submit(
     // Within one epoch, only its connection tells a late request from a new one.
     if let Action::Join { producer, .. } | Action::End { producer, spare: None, .. } = action {
         let is_commit = matches!(action, Action::End { is_commit: true, .. });
-        let attempt = (context.id.connection, (context.api as u64) << 1 | u64::from(is_commit));
-        if is_current(broker, partition, id, producer) && !broker.admits_request(partition, id, producer, attempt) {
+        let fingerprint = (context.api as u64) << 1 | u64::from(is_commit);
+        if is_current(broker, partition, id, producer)
+            && !broker.admits_request(partition, id, producer, context, fingerprint)
+        {
             return Err(ErrorCode::ConcurrentTransactions);
         }
     }

@@ -73,9 +73,13 @@ fn commit(
     let partition = offset_commit::coordinated_with_room(broker, context, &group, &topics)?;
     // In every version: a late copy within the same transaction would move offsets back.
     let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
-    let attempt = (context.id.connection, fingerprint(&topics));
-    if !broker.admits_request(partition, &request.transactional_id, producer, attempt) {
-        return Err(ErrorCode::CoordinatorLoadInProgress);
+    if !broker.admits_request(partition, &request.transactional_id, producer, context, fingerprint(&topics)) {
+        // kafkajs, which sends version 1, repeats this request after no other error. Not all newer clients do so after this one.
+        return Err(if context.version <= 1 {
+            ErrorCode::UnknownTopicOrPartition
+        } else {
+            ErrorCode::CoordinatorLoadInProgress
+        });
     }
     let (member, instance) = (groups::member(&request.member_id), groups::instance(request.group_instance_id.as_ref()));
     let commit = CommitOffsets { generation: request.generation_id, member, instance, topics };

@@ -111,9 +111,9 @@ impl Broker {
         })?;
         let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
         let version = if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 };
-        let attempt = (context.id.connection, header.producer.base_sequence.unsigned_abs().into());
+        let fingerprint = header.producer.base_sequence.unsigned_abs().into();
         // From version 2 on, a late batch has the epoch of an earlier transaction.
-        if version == 1 && !self.admits_request(group, id, producer, attempt) {
+        if version == 1 && !self.admits_request(group, id, producer, context, fingerprint) {
             return Err(refusal(ErrorCode::NotEnoughReplicas, "send the batch again to confirm this connection"));
         }
         self.write_in_transaction(now, (id, version), (group, producer), Write::Batch(proposal));

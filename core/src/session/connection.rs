@@ -145,6 +145,7 @@ impl Connection {
             client: Arc::new(Client {
                 id: String::new(),
                 address,
+                connected: now,
                 listener: NodeConfig::LISTENER,
                 is_tls,
                 login: Login { session: user.as_deref().map(Session::of_certificate), ..Login::default() },

@@ -44,6 +44,8 @@ pub struct Client {
     /// Its `client.id`, or empty.
     pub id: String,
     pub address: IpAddr,
+    /// When the connection was accepted.
+    pub connected: Monotonic,
     /// The name of the listener that it connected to.
     pub listener: &'static str,
     pub is_tls: bool,

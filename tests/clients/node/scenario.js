@@ -1,6 +1,7 @@
 // The scenario with kafkajs: admin and produce. Its consumer needs a group, so what was written is checked by offsets.
 'use strict'
 
+const net = require('net')
 const { CompressionTypes, Kafka, logLevel } = require('kafkajs')
 
 const PARTITIONS = 3
@@ -25,6 +26,24 @@ function records(way, partition) {
 async function eventually(ask) {
   const end = Date.now() + 30_000
   while (!(await ask())) check(Date.now() < end, `${ask} does not become true`)
+}
+
+// kafkajs does not repeat EndTxn, and repeats TxnOffsetCommit after one error only.
+async function commitAfterReconnect(brokers, topic) {
+  const sockets = []
+  const socketFactory = ({ host, port, onConnect }) => sockets[sockets.push(net.connect({ host, port }, onConnect)) - 1]
+  const close = (socket) => socket.destroyed || new Promise((closed) => socket.once('close', closed).end())
+  const kafka = new Kafka({ brokers, socketFactory, logLevel: logLevel.NOTHING })
+  const producer = kafka.producer({ transactionalId: topic, idempotent: true, maxInFlightRequests: 1 })
+  await producer.connect()
+  const transaction = await producer.transaction()
+  await transaction.send({ topic, messages: [{ partition: 0, value: 'in a transaction' }] })
+  for (const offset of ['1', '2']) {
+    await transaction.sendOffsets({ consumerGroupId: `${topic}-readers`, topics: [{ topic, partitions: [{ partition: 0, offset }] }] })
+    await Promise.all(sockets.map(close))
+  }
+  await transaction.commit()
+  await producer.disconnect()
 }
 
 async function main() {
@@ -89,6 +108,7 @@ async function main() {
   const described = await admin.describeGroups([groupId])
   check(described.groups[0].state === 'Empty', JSON.stringify(described))
   await admin.deleteGroups([groupId])
+  await commitAfterReconnect(brokers, topic)
   await admin.deleteTopics({ topics: [topic] })
   while ((await admin.listTopics()).includes(topic));
   await admin.disconnect()

@@ -95,6 +95,14 @@ impl Story {
         self.world.call(self.connection, request, version)
     }
 
+    /// A connection that is opened a moment later, and whose correlation ids follow this one.
+    fn connect_counting_from(&mut self, correlation: i32) -> ConnectionId {
+        self.world.run_for(Duration::from_millis(10));
+        let connection = self.world.connect(NodeId(1));
+        self.world.clients.get_mut(&connection).unwrap().next_correlation = correlation;
+        connection
+    }
+
     fn restart_node(&mut self) {
         self.world.kill(NodeId(1));
         self.world.start(NodeId(1));
@@ -261,15 +269,54 @@ fn late_offsets_are_not_committed() {
 }
 
 #[test]
-fn another_process_commits_after_a_restart_at_its_second_attempt() {
+fn a_new_coordinator_asks_for_a_repetition_only_if_the_epoch_had_an_earlier_transaction() {
     let mut story = Story::new();
     story.write(11, 0, "a");
-    story.world.kill(NodeId(1));
-    story.world.start(NodeId(1));
-    story.world.run_for(Duration::from_secs(5));
-    story.connection = story.world.connect(NodeId(1));
-    assert_eq!([story.end(4, true), story.end(4, true)], [ErrorCode::ConcurrentTransactions, ErrorCode::None]);
+    story.restart_node();
+    assert_eq!(story.end(4, true), ErrorCode::None);
+    assert_eq!([story.write(11, 1, "b"), story.write(11, 1, "b")], [ErrorCode::NotEnoughReplicas, ErrorCode::None]);
+    story.restart_node();
+    story.late(&end(story.producer, true), 4);
+    assert_eq!([story.end(4, false), story.end(4, false)], [ErrorCode::ConcurrentTransactions, ErrorCode::None]);
     assert_eq!(story.committed(), stable(&["a"]));
+}
+
+#[test]
+fn a_producer_that_reconnects_ends_each_transaction_at_its_first_attempt() {
+    let mut story = Story::new();
+    for (round, is_commit) in [(1, true), (2, false), (3, true)] {
+        if round > 1 {
+            assert_eq!(story.send_offset(1, round.into()), ErrorCode::UnknownTopicOrPartition);
+        }
+        assert_eq!(story.send_offset(1, round.into()), ErrorCode::None);
+        story.world.close(story.connection);
+        story.connection = story.connect_counting_from(100 * round);
+        assert_eq!(story.end(1, is_commit), ErrorCode::None);
+    }
+    story.world.run_for(Duration::from_millis(100));
+    assert_eq!(story.stable_offset(), (ErrorCode::None, 3));
+}
+
+#[test]
+fn a_late_end_is_not_taken_for_a_reconnect() {
+    for sign in ["old connection", "old correlation id", "the producer is connected", "its correlation ids restart"] {
+        let mut story = Story::new();
+        story.write(11, 0, "a");
+        let old = story.connect_counting_from(900);
+        story.connection = story.connect_counting_from(if sign == "its correlation ids restart" { 0 } else { 100 });
+        assert_eq!(story.end(4, true), ErrorCode::None);
+        assert_eq!([story.write(11, 1, "b"), story.write(11, 1, "b")][1], ErrorCode::None);
+        if sign != "the producer is connected" {
+            story.world.close(story.connection);
+        }
+        story.connection = match sign {
+            "old connection" => old,
+            "old correlation id" => story.connect_counting_from(50),
+            _ => story.connect_counting_from(900),
+        };
+        assert_eq!(story.end(4, true), ErrorCode::ConcurrentTransactions, "{sign}");
+        assert_eq!(story.committed().0, ["a"], "{sign}");
+    }
 }
 
 #[test]

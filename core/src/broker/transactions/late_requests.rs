@@ -5,16 +5,23 @@
 //! request on any other connection with a retriable error, and moves to that connection when a refused request comes again.
 //! Nobody repeats a late copy, because its connection is closed.
 //!
+//! kafkajs does not repeat EndTxn, so a transaction coordinator skips the refusal if the request cannot be such a copy: see
+//! [`Known::rules_out_late_copy`].
+//!
 //! Invariant: forgetting a connection costs its producer one retry, and admits nothing more.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use kauri_protocol::api::ApiKey;
 
 use crate::{
     broker::{Broker, Machine},
-    coordinator::transaction::TransactionalId,
+    coordinator::transaction::{TransactionalId, TransactionsState},
     ids::{ConnectionId, GroupId, ProducerEpoch, ProducerId, Term},
     limits::{PRODUCER_BATCHES, PRODUCERS_MAX, TRANSACTIONAL_ID_BYTES_MAX},
     participant::ProducerIdentity,
+    session::RequestContext,
+    time::Monotonic,
 };
 
 /// When `recent` is full it replaces `older`. So invented producers push out only those that are silent meanwhile.
@@ -22,6 +29,8 @@ use crate::{
 pub(super) struct ProducerConnections {
     recent: BTreeMap<Key, Known>,
     older: BTreeMap<Key, Known>,
+    /// Connections that had a request admitted and are not closed yet.
+    open: BTreeSet<ConnectionId>,
 }
 
 /// Any client can name any producer, but only a transactional id that it may write to.
@@ -31,16 +40,46 @@ type Key = (GroupId, ProducerId, TransactionalId);
 struct Known {
     term: Term,
     epoch: ProducerEpoch,
-    connection: Option<ConnectionId>,
+    /// The last admitted request.
+    last: Option<Attempt>,
+    /// An EndTxn was admitted. The state may not show it yet.
+    has_ended: bool,
+    /// The correlation ids of the admitted requests have only grown.
+    is_numbered_in_order: bool,
     /// Since the last admitted request, and all of one connection.
-    refused: VecDeque<Attempt>,
+    refused: VecDeque<(ConnectionId, u64)>,
 }
 
-/// A request's connection, and a number that is equal for its repetitions.
-type Attempt = (ConnectionId, u64);
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    api: ApiKey,
+    connection: ConnectionId,
+    connected: Monotonic,
+    started: Monotonic,
+    correlation: i32,
+    /// Equal for the repetitions of a request.
+    fingerprint: u64,
+}
+
+impl Known {
+    /// Whether a request to a transaction coordinator cannot belong to an earlier transaction than the last admitted one.
+    ///
+    /// Either the epoch has no earlier transaction, or the producer has reconnected and sent this request later. The age of the
+    /// connection alone does not show that, because a proxy or a lost packet can delay a connection with its first request.
+    /// That request then has an old correlation id, or a low one if its client counts for each connection.
+    fn rules_out_late_copy(&self, attempt: &Attempt, is_new: bool, open: &BTreeSet<ConnectionId>) -> bool {
+        let follows = |last: Attempt| {
+            !open.contains(&last.connection)
+                && last.started < attempt.connected
+                && last.correlation < attempt.correlation
+        };
+        matches!(attempt.api, ApiKey::AddPartitionsToTxn | ApiKey::AddOffsetsToTxn | ApiKey::EndTxn)
+            && (is_new && !self.has_ended || self.is_numbered_in_order && self.last.is_some_and(follows))
+    }
+}
 
 impl ProducerConnections {
-    /// `is_new`: the group's state has not seen this epoch, so no earlier transaction of it can have left a late request.
+    /// `is_new`: by the group's state, no earlier transaction of this epoch can have left a late request.
     fn admits(
         &mut self,
         group: GroupId,
@@ -53,14 +92,16 @@ impl ProducerConnections {
             // No coordinator knows such an id.
             return true;
         }
-        let (key, connection) = ((group, producer.id, id.into()), attempt.0);
+        let (key, connection) = ((group, producer.id, id.into()), attempt.connection);
         if self.recent.len() >= PRODUCERS_MAX / 2 {
             self.older = std::mem::take(&mut self.recent);
         }
         let new = || Known {
             term,
             epoch: producer.epoch,
-            connection: is_new.then_some(connection),
+            last: None,
+            has_ended: false,
+            is_numbered_in_order: true,
             refused: VecDeque::new(),
         };
         let known = self.recent.entry(key).or_insert_with_key(|key| self.older.remove(key).unwrap_or_else(new));
@@ -71,8 +112,14 @@ impl ProducerConnections {
             // The epoch decides such a request.
             return true;
         }
-        if known.connection == Some(connection) || known.refused.contains(&attempt) {
-            known.connection = Some(connection);
+        if known.last.map_or(is_new && known.refused.is_empty(), |last| last.connection == connection)
+            || known.refused.contains(&(connection, attempt.fingerprint))
+            || known.rules_out_late_copy(&attempt, is_new, &self.open)
+        {
+            known.is_numbered_in_order &= known.last.is_none_or(|last| last.correlation < attempt.correlation);
+            known.has_ended |= attempt.api == ApiKey::EndTxn;
+            known.last = Some(attempt);
+            self.open.insert(connection);
             known.refused.clear();
             return true;
         }
@@ -81,7 +128,7 @@ impl ProducerConnections {
         if known.refused.len() == 2 * PRODUCER_BATCHES {
             known.refused.pop_front();
         }
-        known.refused.push_back(attempt);
+        known.refused.push_back((connection, attempt.fingerprint));
         planted!(LateRequestAccepted)
     }
 }
@@ -93,7 +140,8 @@ impl Broker {
         group: GroupId,
         id: &str,
         producer: ProducerIdentity,
-        attempt: Attempt,
+        context: &RequestContext,
+        fingerprint: u64,
     ) -> bool {
         let replica = &self.replicas[&group];
         let has_seen = match (&replica.machine, self.participant(group)) {
@@ -103,24 +151,20 @@ impl Broker {
                     // From version 2 on, a marker has the epoch of the next transaction.
                     || state.last_marker(producer.id).is_some_and(|marker| marker.producer == producer && !marker.fences)
             }
-            // A transaction coordinator has handed the epoch out.
-            (_, None) => true,
+            (_, None) => {
+                let known = self.coordinator::<TransactionsState>(group).and_then(|state| state.get(id));
+                known.is_none_or(|known| known.shares_epoch)
+            }
         };
+        let &RequestContext { api, started, correlation, .. } = context;
+        let (connection, connected) = (context.id.connection, context.client.connected);
+        let attempt = Attempt { api, connection, connected, started, correlation, fingerprint };
         let is_new = !has_seen && replica.is_serving();
         self.transactions.connections.admits(group, replica.group.term(), (id, producer), is_new, attempt)
     }
 
-    /// A transaction coordinator hands out a new epoch on this connection.
-    pub(crate) fn bind_producer(
-        &mut self,
-        group: GroupId,
-        id: &str,
-        producer: ProducerIdentity,
-        connection: ConnectionId,
-    ) {
-        if let Some(term) = self.led_term(group) {
-            self.transactions.connections.admits(group, term, (id, producer), true, (connection, 0));
-        }
+    pub(crate) fn producer_connection_closed(&mut self, connection: ConnectionId) {
+        self.transactions.connections.open.remove(&connection);
     }
 }
 
@@ -128,12 +172,24 @@ impl Broker {
 mod tests {
     use super::*;
 
+    fn produce(connection: u64, fingerprint: u64) -> Attempt {
+        let (connected, started, correlation) = Default::default();
+        Attempt {
+            api: ApiKey::Produce,
+            connection: ConnectionId(connection),
+            connected,
+            started,
+            correlation,
+            fingerprint,
+        }
+    }
+
     /// Whether each (term, epoch, connection, request) is admitted, for an epoch that the state knows if it is 0.
     fn admitted<const N: usize>(requests: [(u64, i16, u64, u64); N]) -> [bool; N] {
         let mut connections = ProducerConnections::default();
         requests.map(|(term, epoch, connection, request)| {
             let producer = ProducerIdentity::new(1, epoch);
-            connections.admits(GroupId(1), Term(term), ("t", producer), epoch > 0, (ConnectionId(connection), request))
+            connections.admits(GroupId(1), Term(term), ("t", producer), epoch > 0, produce(connection, request))
         })
     }
 
@@ -149,7 +205,7 @@ mod tests {
         let mut connections = ProducerConnections::default();
         let mut admits = |group, id, producer: usize| {
             let producer = ProducerIdentity::new(producer.try_into().unwrap(), 0);
-            connections.admits(GroupId(group), Term(1), (id, producer), false, (ConnectionId(group), 0))
+            connections.admits(GroupId(group), Term(1), (id, producer), false, produce(group, 0))
         };
         assert!((0..PRODUCERS_MAX - 1).all(|producer| !admits(2, "forger", producer)));
         assert!(!admits(1, "t", 0));

@@ -98,8 +98,12 @@ impl<T> Kafka<T> {
     }
 
     /// See [`Wire::use_lone_connection`].
-    pub(super) fn use_lone_connection(&mut self) {
-        self.wire.use_lone_connection();
+    pub(super) fn use_lone_connection(&mut self, correlation: i32) {
+        self.wire.use_lone_connection(correlation);
+    }
+
+    pub(super) fn last_correlation(&self) -> i32 {
+        self.wire.last_correlation()
     }
 
     pub(super) fn handle(&mut self, input: ClientInput, history: &mut History) {

@@ -31,7 +31,8 @@ pub(super) struct Wire<T> {
     next_correlation: i32,
     /// By node. Lone connections have keys above all nodes.
     connections: BTreeMap<usize, Connection<T>>,
-    is_next_lone: bool,
+    /// The correlation id of the next request, if that gets a lone connection.
+    next_lone: Option<i32>,
     dials: Vec<(ClientSocket, String)>,
     sends: Vec<(ClientSocket, Vec<Bytes>)>,
     closes: Vec<ClientSocket>,
@@ -62,7 +63,7 @@ impl<T> Wire<T> {
             next_socket: 0,
             next_correlation: 0,
             connections: BTreeMap::new(),
-            is_next_lone: false,
+            next_lone: None,
             dials: Vec::new(),
             sends: Vec::new(),
             closes: Vec::new(),
@@ -76,20 +77,24 @@ impl<T> Wire<T> {
     }
 
     /// The next request gets a connection of its own, which is closed after the response.
-    pub(super) fn use_lone_connection(&mut self) {
-        self.is_next_lone = true;
+    pub(super) fn use_lone_connection(&mut self, correlation: i32) {
+        self.next_lone = Some(correlation);
+    }
+
+    pub(super) fn last_correlation(&self) -> i32 {
+        self.next_correlation - 1
     }
 
     /// Sends a request to a node, over a new connection if there is none.
     pub(super) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
-        let key = if std::mem::take(&mut self.is_next_lone) { LONE + self.next_socket as usize } else { node };
+        let key = if self.next_lone.is_some() { LONE + self.next_socket as usize } else { node };
         let connection = self.connections.entry(key).or_insert_with(|| {
             let socket = ClientSocket(self.next_socket);
             self.next_socket += 1;
             self.dials.push((socket, host(node)));
             Connection { socket, is_up: false, unsent: Vec::new(), pending: VecDeque::new() }
         });
-        let correlation = self.next_correlation;
+        let correlation = self.next_lone.take().unwrap_or(self.next_correlation);
         self.next_correlation += 1;
         let frame = request_frame(request, version, correlation, Some(self.name.clone()))
             .expect("clients send what the version has");

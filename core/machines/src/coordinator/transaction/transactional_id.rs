@@ -39,6 +39,8 @@ pub struct Transaction {
     pub number: u64,
     /// Bit `i`: transaction `number - i` committed.
     commits: u64,
+    /// A transaction has ended within the current epoch, so the epoch does not fence its late requests.
+    pub shares_epoch: bool,
     pub phase: Phase,
     pub participants: BTreeSet<GroupId>,
     pub started: Wall,
@@ -87,6 +89,7 @@ impl Transaction {
             timeout_ms,
             number: 0,
             commits: 0,
+            shares_epoch: false,
             phase: Phase::Empty,
             participants: BTreeSet::new(),
             started: Wall(0),
@@ -248,13 +251,14 @@ impl Transaction {
         if fences {
             self.raise_epoch();
         }
+        self.shares_epoch = !fences;
         self.commits |= u64::from(is_commit);
         let marker = Marker { producer: self.producer, fences, number: self.number, is_commit, coordinator_epoch };
         self.phase = Phase::Ending(marker);
     }
 
     fn raise_epoch(&mut self) {
-        self.previous = Some(self.producer);
+        (self.previous, self.shares_epoch) = (Some(self.producer), false);
         self.producer.epoch.0 = self.producer.epoch.0.saturating_add(1);
     }
 
@@ -274,6 +278,7 @@ impl Transaction {
         out.put_u32(self.timeout_ms);
         out.put_u64(self.number);
         out.put_u64(self.commits);
+        out.put_bool(self.shares_epoch);
         match self.phase {
             Phase::Empty => out.put_u8(0),
             Phase::Open => out.put_u8(1),
@@ -299,6 +304,7 @@ impl Transaction {
             timeout_ms: from.u32()?,
             number: from.u64()?,
             commits: from.u64()?,
+            shares_epoch: from.bool()?,
             phase: match from.u8()? {
                 0 => Phase::Empty,
                 1 => Phase::Open,

@@ -183,7 +183,8 @@ pub(in crate::workload) struct Transactor {
     /// Where the consumer goes on in each partition.
     positions: BTreeMap<i32, i64>,
     asking: Option<(Target, Request, i16)>,
-    sent: VecDeque<(Target, Request, i16)>,
+    /// With the correlation id of its time, which a late copy keeps.
+    sent: VecDeque<((Target, Request, i16), i32)>,
     /// Since the chaos is over: the partitions that are not read to their end yet.
     unread: Option<Vec<i32>>,
     last_error: Option<ErrorCode>,
@@ -338,7 +339,7 @@ impl Transactor {
         if self.sent.len() == SENT_MAX {
             self.sent.pop_front();
         }
-        self.sent.push_back(request);
+        self.sent.push_back((request, self.kafka.last_correlation()));
     }
 
     fn target(producer: usize, operation: Operation) -> Target {
@@ -659,6 +660,12 @@ impl Errand for Transactor {
     fn ask(&mut self, now: Instant) -> Step {
         self.has_failed = false;
         let step = self.choose(now);
+        // A coordinator must tell a producer that reconnects from a late copy that arrives meanwhile.
+        let may_reconnect =
+            self.unread.is_none() && matches!(step, Step::Late | Step::Producer(_, Operation::End { .. }));
+        if may_reconnect && self.kafka.dice.below(4) == 0 {
+            self.kafka.crash();
+        }
         let target = match step {
             Step::Create => {
                 let node = self.kafka.any_node();
@@ -666,10 +673,10 @@ impl Errand for Transactor {
                 return step;
             }
             Step::Late => {
-                let (target, request, version) =
+                let ((target, request, version), correlation) =
                     self.sent.remove(self.kafka.dice.index(self.sent.len())).expect("it is there");
                 let node = self.nodes.get(&target).copied().unwrap_or_else(|| self.kafka.any_node());
-                self.kafka.use_lone_connection();
+                self.kafka.use_lone_connection(correlation);
                 self.send(now, node, &request, version, step);
                 return step;
             }
