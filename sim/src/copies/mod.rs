@@ -381,6 +381,12 @@ impl<'a> Platters<'a> {
         piece
     }
 
+    /// Whether a node still has the bytes of a segment, and cannot read them.
+    fn is_unreadable(&self, node: usize, piece: &Piece) -> bool {
+        let Piece::Segment { file, offset, bytes, .. } = piece else { return false };
+        !bytes.is_empty() && self.disks[node].readable(*file, *offset, bytes.len()).is_none()
+    }
+
     /// Up to where a node would still have everything of a group if its power failed now.
     pub(crate) fn end(&self, node: usize, group: GroupId) -> Option<LogIndex> {
         self.logs[node].end(group)
@@ -641,7 +647,10 @@ impl Copies {
         let mut why = String::new();
         for (hurt, piece) in &self.pieces {
             let piece = &platters.now(*hurt, piece);
-            if *hurt != node && platters.holds(node, piece) && self.copies_left(platters, node, piece) == 0 {
+            // An unreadable page may have grown beyond this node's segment. The node then has a part of it, and the rest in its WAL.
+            let may_hold = platters.holds(node, piece)
+                || platters.is_unreadable(*hurt, piece) && platters.holders(piece.group()).any(|holder| holder == node);
+            if *hurt != node && may_hold && self.copies_left(platters, node, piece) == 0 {
                 groups.insert(piece.group());
                 why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kauri_core::{
     ids::{FileSequence, GroupId},
-    io::FileName,
+    io::{DiskAction, FileName},
     shard::Shard,
 };
 use slog::{Logger, o};
@@ -188,6 +188,28 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
     }
     let excess = copies.deal_place(&platters(&disks), 2, (file, boundary), Harm::Flipped).unwrap_err();
     assert!(excess.reason.contains("no other node keeps an intact copy"), "{excess}");
+}
+
+#[test]
+fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter() {
+    let group = GroupId(4);
+    let file = FileName::Segment { group, base: Offset(0), kind: SegmentFile::Log };
+    let write = |disk: &mut Disk, offset, bytes| {
+        disk.perform(DiskAction::Write { file, offset, slices: vec![vec![7; bytes].into()] }, 0).unwrap();
+        disk.perform(DiskAction::Sync { file }, u64::MAX).unwrap();
+        disk.perform(DiskAction::SyncDirectory { directory: Directory::Group(group) }, u64::MAX).unwrap();
+    };
+    let mut disks: [Disk; 3] = Default::default();
+    disks.iter_mut().zip([9_000, 9_000, 5_000]).for_each(|(disk, bytes)| write(disk, 0, bytes));
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    assert_eq!(copies.deal_place(&platters(&disks), 0, (file, 7_000), Harm::Unreadable), Ok(()));
+    disks[0].make_unreadable(file, 7_000);
+    write(&mut disks[0], 9_000, 1_000);
+    let excess = copies.deal_node(&platters(&disks), 1, "gone").unwrap_err();
+    assert!(excess.reason.contains("last intact copy"), "{excess}");
+    // The third replica catches up.
+    write(&mut disks[2], 5_000, 5_000);
+    assert_eq!(copies.deal_node(&platters(&disks), 1, "gone"), Ok(()));
 }
 
 #[test]
