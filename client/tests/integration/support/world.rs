@@ -299,6 +299,10 @@ impl World {
         let header = RequestHeader::decode(&mut reader).unwrap();
         let request = Request::decode(header.api_key, &mut reader, header.api_version).unwrap();
         let patient = matches!(request, Request::Fetch(_)) && self.now.monotonic < until;
+        // A join that was held and given up must not count as one more.
+        if !first && matches!(request, Request::JoinGroup(_)) && !self.is_alive(id) {
+            return;
+        }
         // A group takes the time that it takes.
         let until = if matches!(request, Request::JoinGroup(_)) { self.now.monotonic + LONG } else { until };
         if first && self.keep_requests {
