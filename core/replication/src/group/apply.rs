@@ -34,6 +34,8 @@ impl Group {
     pub fn next_committed(&mut self, bytes: usize) -> Result<Committed, ApplyError> {
         let end = self.commit_index().min(self.persisted_index());
         let end = if planted!(AppliedBeforeCommit) { self.persisted_index() } else { end };
+        // An entry that was overwritten and appended again counts as durable before its second write gives it a hash.
+        let end = end.min(self.log().hashes().last());
         let mut entries = Vec::new();
         let mut size = 0;
         while self.delivered < end {
