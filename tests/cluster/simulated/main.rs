@@ -4,6 +4,7 @@ mod every_boundary;
 mod history;
 mod own;
 mod regressions;
+mod request_memory;
 mod scenarios;
 #[path = "../../../sim/template/simulation.rs"]
 mod template;
