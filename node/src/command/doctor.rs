@@ -254,6 +254,8 @@ enum NodeSeen {
 /// Why a partition cannot be written, or soon might not be.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
+    /// Every replica is empty, and waits to be filled by another one.
+    AllCopiesLost,
     /// So many voters have lost their disks that the others are no majority.
     MajorityLost,
     /// No replica has an intact copy of an entry.
@@ -297,6 +299,7 @@ impl Cause {
         matches!(
             self,
             Self::MajorityLost
+                | Self::AllCopiesLost
                 | Self::EntryLost
                 | Self::HistoriesDiffer { .. }
                 | Self::Held { .. }
@@ -310,6 +313,7 @@ impl Cause {
 
     const fn name(&self) -> &'static str {
         match self {
+            Self::AllCopiesLost => "all-copies-lost",
             Self::MajorityLost => "majority-lost",
             Self::EntryLost => "entry-lost",
             Self::HistoriesDiffer { .. } => "histories-differ",
@@ -333,6 +337,7 @@ impl Cause {
 
     fn why(&self) -> String {
         match self {
+            Self::AllCopiesLost => "all their replicas were on disks that are lost".to_owned(),
             Self::MajorityLost => "too many of their voters have lost their disks to ever elect a leader".to_owned(),
             Self::EntryLost => "an entry of their log is damaged on every replica that has it".to_owned(),
             Self::HistoriesDiffer { down } => {
@@ -389,6 +394,10 @@ impl Cause {
             }
             Self::GivenUp { .. } => {
                 "save what you need of diverged/ in its data directory, then remove that: see docs/diverged-replicas.md"
+            }
+            Self::AllCopiesLost => {
+                "if an old data directory or a backup exists, give it to `kauri recover` (docs/recover.md); otherwise copy \
+                 what you need from the other partitions, delete the topic, and create it again"
             }
             Self::MajorityLost | Self::EntryLost => {
                 "waiting does not help: keep every data directory, old ones too, stop all nodes, and run `kauri recover` \
@@ -539,8 +548,7 @@ impl Seen {
             return if !down.is_empty() {
                 Cause::NoMajority { down, of }
             } else if of > 0 && partition.reports.len() == of {
-                // Every replica is empty, and waits to be filled by another one.
-                Cause::MajorityLost
+                Cause::AllCopiesLost
             } else {
                 Cause::NoLeader { nodes: sorted(partition.nodes.iter().copied()) }
             };
@@ -679,7 +687,7 @@ mod tests {
         for from in [1, 2] {
             assert_eq!(lost([UP, NodeSeen::Down, UP], from), Some(Cause::NoMajority { down: vec![2], of: 3 }));
         }
-        assert_eq!(only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.voters.clear())), Some(Cause::MajorityLost));
+        assert_eq!(only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.voters.clear())), Some(Cause::AllCopiesLost));
         assert_eq!(
             only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.has_lost_entry = true)),
             Some(Cause::EntryLost)
