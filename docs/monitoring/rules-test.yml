@@ -2,6 +2,22 @@
 rule_files: [rules.yml]
 evaluation_interval: 1m
 tests:
+  # Compaction is stuck on a, catches up on b, and keeps up with bursts on c.
+  - interval: 1m
+    input_series:
+      - series: kauri_compaction_backlog_bytes{instance="a"}
+        values: 2147483648x80
+      - series: kauri_compaction_backlog_bytes{instance="b"}
+        values: 9000000000-10000000x80
+      - series: kauri_compaction_backlog_bytes{instance="c"}
+        values: 0+500000000x20 0+500000000x20 0+500000000x20 0+500000000x20
+    alert_rule_test:
+      - alertname: KauriCompactionBacklog
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: {instance: a}
+            exp_annotations:
+              summary: "compaction on a is 2GiB behind and does not catch up: see docs/compaction.md"
   # Node 3 is cut off. It misses node 1, which is not down.
   - interval: 1m
     input_series:

@@ -93,6 +93,14 @@ groups:
         expr: kauri_disk_full > 0
         annotations:
           summary: "{{ $labels.instance }} has no room on its disk and takes no records"
+      - alert: KauriCompactionBacklog
+        # A busy node may always have some. One that shrinks needs nobody.
+        expr: >-
+          min_over_time(kauri_compaction_backlog_bytes[30m]) > 2^30
+          and min_over_time(kauri_compaction_backlog_bytes[30m]) >= min_over_time(kauri_compaction_backlog_bytes[30m] offset 30m)
+        for: 30m
+        annotations:
+          summary: "compaction on {{ $labels.instance }} is {{ $value | humanize1024 }}B behind and does not catch up: see docs/compaction.md"
       - alert: KauriClockWrong
         expr: abs(kauri_clock_offset_seconds) > 60
         for: 10m

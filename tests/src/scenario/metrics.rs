@@ -60,7 +60,9 @@ pub(super) fn run(_: Extent) {
 
     cluster.nodes[0].kill();
     await_sums("all partitions led by two nodes, and not in sync", &cluster.nodes[1..], [all, all, 0.0]);
-    assert_eq!(["1", "3"].map(|peer| read(&cluster.nodes[1], "kauri_peer_up", &[("peer", peer)])), [0.0, 1.0]);
+    until("node 2 missing only node 1", PATIENCE, || {
+        (["1", "3"].map(|peer| read(&cluster.nodes[1], "kauri_peer_up", &[("peer", peer)])) == [0.0, 1.0]).then_some(())
+    });
     cluster.nodes[0].start();
     cluster.wait_until_ready();
     until("everything in sync", PATIENCE, || {
