@@ -27,8 +27,6 @@ use crate::{
 
 /// Payload handed to a state machine at once.
 const APPLY_BYTES: usize = 4 << 20;
-/// Groups send and expect this until membership changes.
-const FIRST_EPOCH: u32 = 1;
 
 impl Broker {
     pub(super) fn tick_if_due(&mut self, now: Now) {
@@ -161,7 +159,7 @@ impl Broker {
                 {
                     message.entries.truncate(first);
                 }
-                let envelope = Envelope { group: id, from: replica.group.replica(), to, epoch: FIRST_EPOCH };
+                let envelope = Envelope { group: id, from: replica.group.replica(), to };
                 if self.peers.send_raft(now, node, envelope, message).is_err() {
                     replica.group.unreachable(to);
                 }
@@ -379,9 +377,7 @@ impl Broker {
             }
             return;
         };
-        let known = envelope.to == replica.group.replica()
-            && envelope.epoch == FIRST_EPOCH
-            && replica.node_of(envelope.from) == Some(from);
+        let known = envelope.to == replica.group.replica() && replica.node_of(envelope.from) == Some(from);
         if !known {
             return;
         }

@@ -68,9 +68,6 @@ pub struct Envelope {
     pub group: GroupId,
     pub from: ReplicaId,
     pub to: ReplicaId,
-    /// Tells incarnations of the group's replicas apart: a number that the sender's group got with its creation
-    /// record and raises with every membership change it applies. Carried, not compared, here.
-    pub epoch: u32,
 }
 
 /// A Raft message in short, for whoever watches.
@@ -282,8 +279,8 @@ fn boolean(cursor: &mut Cursor) -> Result<bool, SectionError> {
     }
 }
 
-/// group, from, to, epoch, length of the message, count of entries
-const RAFT_FIXED_BYTES: usize = 8 + 8 + 8 + 4 + 4 + 4;
+/// group, from, to, length of the message, count of entries
+const RAFT_FIXED_BYTES: usize = 8 + 8 + 8 + 4 + 4;
 
 /// A Raft message taken apart, so that its size is known before anything is written.
 #[derive(Debug)]
@@ -339,7 +336,6 @@ impl RaftSection {
         out.put_u64(self.envelope.group.0);
         out.put_u64(self.envelope.from.0);
         out.put_u64(self.envelope.to.0);
-        out.put_u32(self.envelope.epoch);
         out.put_u32(self.message_bytes as u32);
         out.put_u32(self.payloads.len() as u32);
         for payload in &self.payloads {
@@ -374,7 +370,6 @@ fn decode_raft(cursor: &mut Cursor) -> Result<(Envelope, Message), SectionError>
         group: GroupId(cursor.u64().ok_or(cut)?),
         from: ReplicaId(cursor.u64().ok_or(cut)?),
         to: ReplicaId(cursor.u64().ok_or(cut)?),
-        epoch: cursor.u32().ok_or(cut)?,
     };
     let message_bytes = cursor.u32().ok_or(cut)?;
     let announced = cursor.u32().ok_or(cut)?;

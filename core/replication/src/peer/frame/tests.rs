@@ -46,7 +46,7 @@ fn hello() -> Hello {
 }
 
 fn envelope() -> Envelope {
-    Envelope { group: GroupId(7), from: ReplicaId(11), to: ReplicaId(12), epoch: 2 }
+    Envelope { group: GroupId(7), from: ReplicaId(11), to: ReplicaId(12) }
 }
 
 fn append(payloads: &[Bytes]) -> Message {
@@ -121,12 +121,12 @@ fn the_bytes_of_version_1_are_these() {
     raft(&mut frame, append(&[Bytes::from_static(b"abc")]));
     section::encode_control(ControlKind(0x0102), [Bytes::from_static(b"xyz")], &mut frame);
     let golden = concat!(
-        "0000013d",                                                 // length of what follows
+        "00000139",                                                 // length of what follows
         "4b415552",                                                 // magic
         "0001",                                                     // version
         "00",                                                       // lane
         "03",                                                       // flags
-        "3b2b1d71",                                                 // checksum
+        "f4c3a280",                                                 // checksum
         "c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1",                         // cluster
         "00000001",                                                 // from
         "00000002",                                                 // to
@@ -161,11 +161,10 @@ fn the_bytes_of_version_1_are_these() {
         "d2d2d2d2d2d2d2d2d2d2d2d2d2d2d2d2",                         // its directory
         "0000000000000029",                                         // position
         "02",                                                       // Raft
-        "00000047",                                                 // its length
+        "00000043",                                                 // its length
         "0000000000000007",                                         // group
         "000000000000000b",                                         // from
         "000000000000000c",                                         // to
-        "00000002",                                                 // epoch
         "0000001c",                                                 // length of the message
         "00000001",                                                 // entries
         "00000003",                                                 // length of the payload
@@ -369,8 +368,8 @@ fn any_section() -> impl Strategy<Value = Section> {
                 durable: WriteNumber(durable),
             }),
         });
-    let raft = (any::<[u64; 7]>(), any::<u32>(), vec((payload(), payload(), 0..3i32), 0..5), 0..19i32, any::<bool>());
-    let raft = raft.prop_map(|([group, from, to, term, index, commit, hint], epoch, entries, msg_type, reject)| {
+    let raft = (any::<[u64; 7]>(), vec((payload(), payload(), 0..3i32), 0..5), 0..19i32, any::<bool>());
+    let raft = raft.prop_map(|([group, from, to, term, index, commit, hint], entries, msg_type, reject)| {
         let entry = |(data, context, entry_type)| Entry { entry_type, term, index, data, context, ..Entry::default() };
         let message = Message {
             msg_type,
@@ -384,7 +383,7 @@ fn any_section() -> impl Strategy<Value = Section> {
             entries: entries.into_iter().map(entry).collect(),
             ..Message::default()
         };
-        Section::Raft(Envelope { group: GroupId(group), from: ReplicaId(from), to: ReplicaId(to), epoch }, message)
+        Section::Raft(Envelope { group: GroupId(group), from: ReplicaId(from), to: ReplicaId(to) }, message)
     });
     let control = (any::<u16>(), payload()).prop_map(|(kind, bytes)| Section::Control(ControlKind(kind), bytes));
     prop_oneof![hello.prop_map(Section::Hello), raft, control]

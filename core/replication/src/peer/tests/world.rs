@@ -460,7 +460,7 @@ impl World {
 }
 
 pub(super) fn envelope(group: u64) -> Envelope {
-    Envelope { group: GroupId(group), from: ReplicaId(1), to: ReplicaId(2), epoch: 0 }
+    Envelope { group: GroupId(group), from: ReplicaId(1), to: ReplicaId(2) }
 }
 
 pub(super) fn heartbeat(index: u64) -> Message {
