@@ -294,7 +294,7 @@ fn entries_that_nobody_paid_for_are_not_allocated() {
     // A mebibyte of two-byte entries is 50 MiB decoded; it is refused by counting.
     let body: Vec<u8> = [0x3a, 0x00].repeat(512 << 10);
     let mut section = Vec::new();
-    section.put_slice(&[0; 28]);
+    section.put_slice(&[0; 24]);
     section.put_u32(body.len() as u32);
     section.put_u32(0);
     section.put_slice(&body);
