@@ -111,7 +111,7 @@ impl Plan {
                 preferred_leader_after: Span::seconds(PREFERRED_LEADER_AFTER.as_secs()),
                 ..self.configuration
             };
-            self.heal = self.heal + DEFAULT_SESSION;
+            self.heal += DEFAULT_SESSION;
         }
     }
 

@@ -247,6 +247,7 @@ impl PartitionLog {
     }
 
     /// As [`PartitionLog::complete_chunks`], also for reads piece by piece: they go on as long as a plan comes back.
+    #[expect(clippy::result_large_err, reason = "the plan moves once for each read of the disk")]
     pub fn complete_piece(
         &mut self,
         mut plan: ChunkPlan,

@@ -27,6 +27,7 @@ pub enum SectionKind {
 
 /// One section of a frame.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "most sections are Raft messages, and a box would allocate for each")]
 pub enum Section {
     Hello(Hello),
     Raft(Envelope, Message),

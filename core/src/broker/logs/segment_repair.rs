@@ -365,7 +365,7 @@ impl PartitionLogs {
             ) {
                 Mended::Accepted => self.mending(group),
                 Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => {
-                    self.segment_repairs.give_up(now.monotonic, group)
+                    self.segment_repairs.give_up(now.monotonic, group);
                 }
             };
         }

@@ -223,7 +223,7 @@ impl PartitionLogs {
             let Some(message) = self.verifications.outbox.pop() else { return };
             match host.replicas.get(&message.group).and_then(|replica| replica.node_of(message.to)) {
                 Some(node) if node == host.config.node => {
-                    self.on_verification_message(host, now.monotonic, node, message)
+                    self.on_verification_message(host, now.monotonic, node, message);
                 }
                 Some(node) => {
                     // The leader repeats its request if either message is lost.

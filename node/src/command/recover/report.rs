@@ -241,7 +241,7 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
     }
     match (alone.all_here, alone.dropped.is_some() || group.commit > end) {
         _ if plan.is_restore() => {
-            writeln!(out, "  MAY BE LOST: whatever was acknowledged after the snapshot of this copy")?
+            writeln!(out, "  MAY BE LOST: whatever was acknowledged after the snapshot of this copy")?;
         }
         (true, true) => {}
         (true, false) => writeln!(out, "  lost: nothing; every member is here, and this copy ends latest")?,
