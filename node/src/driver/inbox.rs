@@ -12,8 +12,8 @@ use kauri_core::{io::Input, time::Monotonic};
 use super::{clock::Clock, event::Event};
 
 /// Events of clients in one turn at most. Peers are sent something at the end of each turn, and miss this node after half a
-/// second.
-const CLIENT_EVENTS_PER_TURN_MAX: usize = 1024;
+/// second. An echo can wait for two turns, and each event may be a request that takes a while.
+const CLIENT_EVENTS_PER_TURN_MAX: usize = 256;
 /// Other events of one turn: what came first should not wait for its effects until the queue is empty.
 const EVENTS_PER_TURN_MAX: usize = 4096;
 
@@ -110,7 +110,7 @@ mod tests {
         let (events, queue) = mpsc::channel();
         let mut inbox = Inbox::new(queue);
         let clock = Clock::new();
-        for number in 0..3000 {
+        for number in 0..750 {
             let connection = ConnectionId(number);
             events.send(Event::Input(Input::ClientClosed { connection })).unwrap();
         }
@@ -133,7 +133,7 @@ mod tests {
             assert!(seen.len() <= CLIENT_EVENTS_PER_TURN_MAX * (turn as usize + 1));
         }
         assert_eq!(links, 4);
-        assert_eq!(seen, (0..3000).collect::<Vec<_>>(), "clients keep their order, and none is forgotten");
+        assert_eq!(seen, (0..750).collect::<Vec<_>>(), "clients keep their order, and none is forgotten");
         assert!(!inbox.wait(Some(clock.monotonic()), clock), "there is nothing left");
     }
 }
