@@ -34,7 +34,8 @@ pub enum DataDirectoryError {
 
 const LOCK: &str = "lock";
 /// What a data directory may hold at its top. `lost+found` is what an ext4 volume mounted there brings along.
-const KNOWN: [&str; 8] = [LOCK, "identity", "identity.new", "wal", "checkpoints", "images", "groups", "lost+found"];
+const KNOWN: [&str; 10] =
+    [LOCK, "identity", "identity.new", "wal", "checkpoints", "images", "groups", "previous", "diverged", "lost+found"];
 
 impl DataDirectory {
     /// Opens the directory, creating it if there is none, and locks it. A directory with foreign files is refused
@@ -161,5 +162,15 @@ mod tests {
         let file = root.path().join("thesis.tex");
         let error = DataDirectory::open(&file).unwrap_err();
         assert_eq!(error.to_string(), format!("{} is not a directory", file.display()));
+    }
+
+    #[test]
+    fn a_directory_with_files_that_the_node_has_set_aside_can_be_opened() {
+        use kauri_core::io::{Directory, PreviousFiles};
+        let root = tempfile::tempdir().unwrap();
+        for name in [PreviousFiles::PATH.to_owned(), Directory::Diverged.path()] {
+            fs::create_dir(root.path().join(name)).unwrap();
+        }
+        assert!(DataDirectory::open(root.path()).is_ok());
     }
 }
