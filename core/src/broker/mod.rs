@@ -596,6 +596,10 @@ impl Broker {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
+        if self.distrusted.is_some() {
+            // Only the write of the identity is awaited.
+            return None;
+        }
         let fixed = [Some(self.schedule.next_deadline()), self.peers.next_deadline(), self.waits.next_deadline()];
         let disk = earliest(self.wal.next_deadline(), self.checkpoint_deadline()).filter(|_| self.is_level_durable());
         let rest = [
