@@ -30,7 +30,9 @@ pub(crate) struct Restore {
     /// What was acknowledged when the first copy was taken.
     survivors: BTreeSet<Value>,
     has_come: bool,
-    /// Where the log of each replica ended when it was first seen after the restore.
+    /// Groups in which a leader has served since the restore. Until then no history has won.
+    decided: BTreeSet<GroupId>,
+    /// Where the log of each replica ended when it was first seen after that.
     ends: BTreeMap<(GroupId, ReplicaId), LogIndex>,
 }
 
@@ -42,7 +44,8 @@ impl Restore {
     /// After the restore: the view without the replicas that have only applied what they were restored with.
     pub(crate) fn without_restored(&mut self, view: &NodeView) -> Option<NodeView> {
         let mut view = self.has_come.then(|| view.clone())?;
-        for replica in &view.groups {
+        self.decided.extend(view.groups.iter().filter(|replica| replica.serves).map(|leader| leader.group));
+        for replica in view.groups.iter().filter(|replica| self.decided.contains(&replica.group)) {
             self.ends.entry((replica.group, replica.replica)).or_insert(replica.last);
         }
         view.groups.retain(|replica| self.has_gone_on(replica));
@@ -50,7 +53,7 @@ impl Restore {
     }
 
     fn has_gone_on(&self, replica: &GroupView) -> bool {
-        replica.is_leader || self.ends.get(&(replica.group, replica.replica)).is_some_and(|end| replica.applied > *end)
+        replica.serves || self.ends.get(&(replica.group, replica.replica)).is_some_and(|end| replica.applied > *end)
     }
 }
 
