@@ -7,14 +7,16 @@ use std::collections::BTreeSet;
 use super::{Broker, Machine, Replica};
 use crate::{
     command::StateMachine,
+    coordinator::batch,
     ids::{GroupId, LogIndex, NodeId, ReplicaId},
     limits::{self, PEER_GROUP_WINDOW_BYTES, PREFERRED_LEADER_AFTER_MAX},
     metadata::{MetadataCommand, commands::FormCluster, state::MetadataIntent},
+    partition::PartitionCommand,
     replication::{
         group::{ReplicaProgress, ReplicationState},
         peer::Peers,
     },
-    time::Now,
+    time::{Now, Wall},
 };
 
 /// A node whose disk is full leads its partitions for so long, should there soon be room again.
@@ -234,6 +236,19 @@ impl Broker {
                 if replica.configured.is_none() {
                     replica.configured = Some(crate::ids::ImageVersion(0));
                     self.propose_first(now, id, command.kind(), command.encode());
+                }
+                false
+            }
+            // The metadata needs none: after a full stop, nodes register before they serve.
+            Machine::Coordinator(_) | Machine::Partition(_) if replica.group.needs_distinct_entry() => {
+                if replica.group.applied() == replica.group.last_index() {
+                    // Commands without an effect, which a full disk takes too.
+                    let nothing = PartitionCommand::ExpireProducers { before: Wall(i64::MIN) };
+                    let (kind, data) = match replica.partition() {
+                        Some(_) => (nothing.kind(), nothing.into_data()),
+                        None => (batch::ENTRY_KIND, bytes::Bytes::new()),
+                    };
+                    self.propose_first(now, id, kind, data);
                 }
                 false
             }

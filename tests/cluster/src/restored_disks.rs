@@ -167,6 +167,27 @@ fn without_a_majority_the_partition_stops_although_the_old_history_has_the_highe
 }
 
 #[test]
+fn the_first_record_after_a_restore_is_kept_although_no_follower_has_heard_of_its_commit() {
+    // Terms without records, of which the first comes again.
+    let mut world = restored(|world| {
+        NODES.into_iter().for_each(|node| world.kill(node));
+        NODES[..2].iter().for_each(|node| world.start(*node));
+        world.run_for(3 * SECOND);
+        (0..2).for_each(|_| restart_all(world));
+        write(world, &["lost-1"]);
+    });
+    let leader = world.run_until_led(GROUP);
+    let connection = world.connect(leader);
+    assert_eq!(world.produce(connection, batch(&["b"])).error_code, ErrorCode::None);
+    world.kill(leader);
+    world.start(NEWEST);
+    world.run_for(15 * SECOND);
+    world.kill(NEWEST);
+    world.start(leader);
+    rejoin(&mut world, 2, &["a", "b"]);
+}
+
+#[test]
 fn a_crash_at_any_step_loses_no_file_and_ends_with_a_new_replica() {
     for steps in 0..16 {
         let mut world = restored(|world| write(world, &["lost-1"]));

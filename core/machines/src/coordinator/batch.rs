@@ -50,5 +50,9 @@ pub fn decode<C: Command>(data: &[u8]) -> Result<Vec<(WaiterToken, C)>, CodecErr
 /// The commands of a committed entry. Panics if it is malformed, which quarantines the replica.
 pub fn commands<C: Command>(entry: &Entry) -> Vec<(WaiterToken, C)> {
     assert_eq!(entry.header.kind, ENTRY_KIND, "entries of coordinators are of one kind");
+    // What a leader appends only to make its history distinct.
+    if entry.data.is_empty() {
+        return Vec::new();
+    }
     decode(&entry.data).expect("a leader encoded it at a level that this replica supports")
 }

@@ -55,6 +55,17 @@ impl Group {
         self.divergence.is_confirmed
     }
 
+    /// Whether this leader, which has applied its empty first entry, must apply a command before it serves.
+    ///
+    /// The first leader after a full stop may repeat a term of a lost history, and the empty entries are equal then. Followers
+    /// defend only what they know to be committed. A command carries the time, so no other history has it.
+    pub fn needs_distinct_entry(&self) -> bool {
+        !self.divergence.is_confirmed
+            && self.divergence.commit_at_start > LogIndex::TRUNCATED_AT_CREATION
+            && !self.is_single_voter()
+            && !self.log().hashes().has_command_in_term(self.applied)
+    }
+
     /// Whether this replica has met another history, and knows no leader that a majority follows.
     pub fn has_unresolved_conflict(&self) -> bool {
         self.divergence.has_conflict && !self.has_established_leader()

@@ -112,6 +112,11 @@ impl Hashes {
         self.milestones[..self.milestones_to(index)].last().map(|milestone| milestone.hash)
     }
 
+    /// Whether the term of the entry at `index` has a command up to there.
+    pub(super) fn has_command_in_term(&self, index: LogIndex) -> bool {
+        self.milestones[..self.milestones_to(index)].last().is_some_and(|milestone| milestone.is_command)
+    }
+
     pub(super) fn history(&self, index: LogIndex) -> History {
         let end = self.milestones_to(index);
         let hash = self.at(index).expect("an entry that is on the disk has a hash");
