@@ -94,10 +94,9 @@ impl World {
     }
 }
 
-/// Two clusters differ in everything that requests can name, and a user without rights sends both the same.
-#[test]
-fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
-    let (mut empty, mut full) = (World::secured(1, secure), World::secured(1, secure));
+/// A cluster with everything that requests can name.
+fn full_cluster() -> World {
+    let mut full = World::secured(1, secure);
     full.create_topic(1);
     let administrator = full.connect(NODE);
     for key_type in [0, 1] {
@@ -111,10 +110,18 @@ fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
     full.call(administrator, &password_request("a", "secret"), 0);
     full.set_quota("a", "producer_byte_rate", Some(1.0));
     full.grant(&[allow("a", Operation::All, Resource::Topic, "*"), allow("a", Operation::All, Resource::Group, "*")]);
-
-    let applied = |world: &World| world.groups(NODE).values().map(|group| group.applied).collect::<Vec<_>>();
     full.run_for(A_WHILE);
-    let before = (applied(&empty), applied(&full));
+    full
+}
+
+/// Two clusters differ in everything that requests can name, and a user without rights sends both the same.
+#[test]
+fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
+    let (mut empty, mut full) = (World::secured(1, secure), full_cluster());
+    // An open transaction logs its age without any request.
+    let mut untouched = full_cluster();
+    let applied = |world: &World| world.groups(NODE).values().map(|group| group.applied).collect::<Vec<_>>();
+    let before = applied(&empty);
     for frame in hostile::frames() {
         let api = ApiKey::try_from(i16::from_be_bytes([frame[0], frame[1]])).unwrap();
         let [of_empty, of_full] = [&mut empty, &mut full].map(|world| {
@@ -128,8 +135,9 @@ fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
             seen
         });
         assert_eq!(of_empty, of_full, "{api} in {frame:?}");
+        untouched.run_for(full.clocks().monotonic.since(untouched.clocks().monotonic));
     }
-    assert_eq!((applied(&empty), applied(&full)), before);
+    assert_eq!((applied(&empty), applied(&full)), (before, applied(&untouched)));
 }
 
 #[test]
