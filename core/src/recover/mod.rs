@@ -228,10 +228,8 @@ impl Plan {
             places,
         };
         plan.offsets = plan.alone().filter_map(|(id, alone)| Some((id, offsets(given, id, alone)?))).collect();
-        plan.restore = is_restore.then(|| Restore {
-            excluded: plan.alone().map(|(id, alone)| (id, alone.removed.clone())).collect(),
-            last_group: ids.last().copied().unwrap_or_default(),
-        });
+        plan.restore = is_restore
+            .then(|| Restore { excluded: plan.alone().map(|(id, alone)| (id, alone.removed.clone())).collect() });
         Ok(plan)
     }
 

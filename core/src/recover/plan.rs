@@ -103,6 +103,8 @@ pub struct Alone {
     pub followers: Vec<usize>,
     /// Directories whose copies of the group are given up.
     pub given_up: Vec<usize>,
+    /// Directories whose copies have another history. Their nodes replace them, and keep their files.
+    pub diverged: Vec<usize>,
     /// Directories whose copies become learners, so that they cannot elect a leader among themselves.
     pub demoted: Vec<usize>,
 }
@@ -126,10 +128,14 @@ impl Copy<'_> {
         !self.membership.voters.is_empty()
     }
 
+    fn can_start(&self) -> bool {
+        self.belongs && !self.unfinished && !self.is_cut
+    }
+
     /// Whether it can follow a group that goes on behind `end` of `best`: what it may have applied is kept there.
     fn can_follow(&self, best: &Self, end: LogIndex) -> bool {
         let commit = self.commit();
-        self.belongs && !self.unfinished && !self.is_cut && commit <= end && !self.differs_from(best, commit)
+        self.can_start() && commit <= end && !self.differs_from(best, commit)
     }
 
     /// Whether the two logs are known to have different entries at or before `index`. Terms can repeat after a restore.
@@ -290,10 +296,20 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
                 } else {
                     others
                 };
-                let followers = others
-                    .into_iter()
-                    .filter(|other| other.start.replica != copy.start.replica && other.can_follow(copy, usable.end));
-                Verdict::Alone(alone(copy, &usable, copies, &members, &followers.collect::<Vec<_>>()))
+                // The leader finds such a copy when it adds it. Its node then keeps the files aside, and gets a new replica.
+                let has_diverged = |other: &Copy<'_>| {
+                    is_restore && other.can_start() && other.differs_from(copy, other.commit().min(usable.end))
+                };
+                let stays = |other: &&Copy<'_>| {
+                    other.start.replica != copy.start.replica
+                        && (other.can_follow(copy, usable.end) || has_diverged(other))
+                };
+                let staying: Vec<&Copy<'_>> = others.into_iter().filter(stays).collect();
+                let mut alone = alone(copy, &usable, copies, &members, &staying);
+                alone.diverged =
+                    staying.iter().filter(|other| has_diverged(other)).map(|other| other.directory).collect();
+                alone.followers.retain(|directory| !alone.diverged.contains(directory));
+                Verdict::Alone(alone)
             }
             None => Verdict::NoCopy,
         }
@@ -336,6 +352,7 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
         removed,
         followers,
         given_up,
+        diverged: Vec::new(),
         demoted,
     }
 }

@@ -103,17 +103,28 @@ fn a_copy_with_other_records_is_replaced() {
     let mut world = World::formed(3);
     world.create_topic(3);
     let common = NODES.map(|node| snapshot(&mut world, node));
-    write(&mut world, "lost");
+    // The lost history is the longer one, in the metadata too.
+    for name in ["a", "b", "c", "d", "e", "f"] {
+        world.create_topics(NODES[0], &[name], 1, 3);
+        let leader = world.run_until_led(GROUP);
+        let connection = world.connect(leader);
+        assert_eq!(world.produce(connection, batch(&["lost"])).error_code, ErrorCode::None);
+    }
     let first = snapshot(&mut world, NODES[0]);
     restore(&mut world, &common);
     NODES.into_iter().for_each(|node| world.start(node));
     write(&mut world, "kept");
+    world.create_topics(NODES[2], &["reuses-a-group-id"], 1, 3);
     let third = snapshot(&mut world, NODES[2]);
     restore(&mut world, &[first, common[1].clone(), third]);
     let (_, before) = plan(&mut world, &NODES);
-    assert_eq!(before.alone().last().unwrap().1.given_up, [0]);
+    assert!(before.alone().take(2).all(|(_, alone)| alone.diverged == [0]), "{before:?}");
     recover(&mut world, &NODES, usize::MAX).unwrap();
     assert_continues_from_node_3(&mut world, &["kept"]);
+    assert!(world.metric(NODES[0], "kauri_diverged_replicas") >= 2);
+    world.start(NODES[2]);
+    world.run_until_three_vote(GroupId(2));
+    assert_eq!(world.metadata(NODES[0], &[]).topics.len(), 2);
 }
 
 /// Snapshots of an idle cluster look like a full stop, so the operator has to say that they are restored.

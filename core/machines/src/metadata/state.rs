@@ -50,8 +50,6 @@ pub struct MetadataState {
 pub struct Restore {
     /// The groups that continue from one copy, and the replicas that each has excluded.
     pub excluded: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
-    /// The highest id in any directory.
-    pub last_group: GroupId,
 }
 
 /// What the leader of the metadata group has to propose before it serves.
@@ -104,11 +102,6 @@ impl MetadataState {
     /// Gives all restored groups a new target, so that their leaders add the other replicas again. An excluded replica gets
     /// a new id: its node deletes what it has, and never creates it with the group's first membership.
     pub fn continue_after(&mut self, restore: &Restore, version: ImageVersion) {
-        // Such groups come from another history of the metadata. A new topic must not inherit their records.
-        if restore.last_group.0 >= self.next_group {
-            Arc::make_mut(&mut self.image.deleted).insert(GroupId(self.next_group), restore.last_group);
-            self.next_group = restore.last_group.0 + 1;
-        }
         for (group, excluded) in &restore.excluded {
             let Some(mut partition) = self.image.partition_of_group(*group).cloned() else { continue };
             partition.created = partition.created_with().to_vec();

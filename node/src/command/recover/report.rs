@@ -215,11 +215,10 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
         writeln!(out, "  {} keeps its copy, and gets what that lacks", paths[*number].display())?;
     }
     for number in alone.given_up.iter().filter(|_| plan.is_restore()) {
-        writeln!(
-            out,
-            "  GIVEN UP: the copy in {} does not fit this one, and will be deleted",
-            paths[*number].display()
-        )?;
+        writeln!(out, "  GIVEN UP: the copy in {} cannot catch up, and will be deleted", paths[*number].display())?;
+    }
+    for number in &alone.diverged {
+        writeln!(out, "  DIVERGED: {} has other entries; its node keeps them in diverged/", paths[*number].display())?;
     }
     if !alone.fills.is_empty() {
         let indexes: Vec<LogIndex> = alone.fills.keys().copied().collect();
@@ -323,6 +322,7 @@ pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) ->
                 "filled": alone.fills.iter().map(|(index, (number, _))| json!({"index": index.0, "path": path(*number)}))
                     .collect::<Vec<Value>>(),
                 "copies_that_follow": alone.followers.iter().map(|number| path(*number)).collect::<Vec<_>>(),
+                "copies_diverged": alone.diverged.iter().map(|number| path(*number)).collect::<Vec<_>>(),
                 "copies_given_up": alone.given_up.iter().map(|number| path(*number)).collect::<Vec<_>>(),
             });
         }
