@@ -23,12 +23,12 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 HOUR_MS = 3_600_000
 # Name: records, keys to draw from, bytes of a value, compression, MiB for keys.
 WORKLOADS = {
-    "warm-up": (500_000, 250_000, 100, "lz4", 128),
-    "few-keys": (500_000, 900, 1000, "none", 128),
-    "large-values": (500_000, 500_000, 1000, "none", 128),
-    "small-values": (2_000_000, 1_000_000, 100, "none", 128),
-    "compressed": (2_000_000, 1_000_000, 100, "lz4", 128),
-    "keys-beyond-memory": (2_000_000, 4_000_000, 100, "none", 8),
+    "warm-up": (300_000, 150_000, 100, "lz4", 128),
+    "few-keys": (250_000, 900, 1000, "none", 128),
+    "large-values": (250_000, 250_000, 1000, "none", 128),
+    "small-values": (800_000, 400_000, 100, "none", 128),
+    "compressed": (800_000, 400_000, 100, "lz4", 128),
+    "keys-beyond-memory": (800_000, 1_600_000, 100, "none", 4),
 }
 
 
