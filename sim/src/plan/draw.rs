@@ -25,8 +25,9 @@ use crate::{
 pub(super) const CHAOS: Span = Span::seconds(100);
 /// Elections, retries that back off and reading everything again fit well into this.
 const HEAL: Span = Span::seconds(60);
-/// With default timeouts, a process that crashes at the end of the chaos holds its group up for a session of 45 s.
-const DEFAULT_SESSION: Span = Span::seconds(45);
+/// With default timeouts, a process that crashes at the end of the chaos holds its group up for a session of 45 s, or for
+/// two if the coordinator keeps changing.
+const DEAD_MEMBER: Span = Span::seconds(90);
 /// A cluster first forms, most of the time, in peace.
 pub(super) const QUIET_START: Span = Span::seconds(5);
 /// Groups of a run at least, the metadata group included.

@@ -6,7 +6,7 @@ use kauri_base::{
 };
 
 use super::{
-    commands::GroupCommand,
+    commands::{Action, GroupCommand},
     reply::{GroupReply, Refusal},
     state::{GroupsState, WatchGroup},
     timers::Timers,
@@ -52,6 +52,8 @@ impl Leader<GroupsState> for GroupsLeader {
         let LeaderContext { now, agreed_wall, config, image, .. } = *context;
         let mut due = Vec::new();
         self.timers.poll(now.monotonic, state, &mut due);
+        // The last room of a full disk is for commands that cannot wait.
+        due.retain(|command| !(context.has_full_disk && matches!(command.action, Action::RecordSilence(_))));
         if self.expire_offsets_at <= now.monotonic {
             self.expire_offsets_at = now.monotonic + config.offsets_retention_check.min(config.offsets_retention);
             let retention = i64::try_from(config.offsets_retention.as_millis()).unwrap_or(i64::MAX);

@@ -16,6 +16,8 @@ pub struct Member {
     pub assignment: Bytes,
     /// The last command that this member sent: who calls it silent must have seen that.
     pub active: LogIndex,
+    /// How long coordinators had not heard it when one last logged that.
+    pub silent_ms: u32,
 }
 
 /// What a member says about itself when it joins.
@@ -118,13 +120,14 @@ impl Place {
 
 impl Member {
     /// The least that one takes in an image.
-    pub(super) const BYTES_MIN: usize = 30;
+    pub(super) const BYTES_MIN: usize = 34;
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         self.profile.encode(out);
         self.place.encode(out);
         out.put_counted(&self.assignment);
         out.put_u64(self.active.0);
+        out.put_u32(self.silent_ms);
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -133,6 +136,7 @@ impl Member {
             place: Place::decode(from)?,
             assignment: Bytes::copy_from_slice(from.counted()?),
             active: LogIndex(from.u64()?),
+            silent_ms: from.u32()?,
         })
     }
 }

@@ -1,7 +1,8 @@
 //! What the coordinator measures: how long members are silent, and how long a generation takes to form.
 //!
-//! Owns the time of the groups of one partition while this node leads it, and says which commands are due. Nothing of it is
-//! replicated: a new leader begins to measure anew, so that nobody is taken for silent because of a failover.
+//! Owns the time of the groups of one partition while this node leads it, and says which commands are due. A new leader
+//! starts all sessions again, so that no member expires because of a failover. Long silences are logged, and a member also
+//! expires after two sessions of silence under any number of leaders. Frequent elections would otherwise keep it for ever.
 //!
 //! Invariant: a group about which something is to be done has one deadline, at that moment or before.
 
@@ -18,7 +19,7 @@ use kauri_base::{
 
 use super::{
     classic::{ClassicGroup, Phase},
-    commands::{Action, CompleteJoin, ExpireMember, ExpireSync, GroupCommand},
+    commands::{Action, CompleteJoin, ExpireMember, ExpireSync, GroupCommand, RecordSilence},
     member::{Member, Place},
     names::{GroupName, MemberId},
     state::GroupsState,
@@ -26,6 +27,8 @@ use super::{
 
 /// A command that was asked for and is not applied is asked for again after this.
 const REPEAT: Duration = Duration::from_secs(1);
+/// Silences of at least this length are logged, this often. Clients send a heartbeat every 3 s by default.
+const SILENCE_STEP: Duration = Duration::from_secs(5);
 /// An id that was given out counts once more for so many bytes of its group's name, which it keeps in memory.
 const NAME_BYTES_PER_ID: usize = 256;
 
@@ -46,13 +49,38 @@ struct Timer {
     members: usize,
     /// When the number of members last grew.
     grew: Monotonic,
-    heard: BTreeMap<MemberId, Monotonic>,
+    heard: BTreeMap<MemberId, Heard>,
+    /// When silences are logged next.
+    record_at: Monotonic,
     /// Members that waited for an answer of ours at the last look.
     waited: BTreeSet<MemberId>,
     /// Ids that were given out and not used, until when they are good (KIP-394). A generation waits for them.
     given: BTreeMap<MemberId, Monotonic>,
     /// Who got the last of them.
     given_to: Option<UserId>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Heard {
+    /// A member's last sign of life, or the start of this leader.
+    at: Monotonic,
+    /// Its silence under earlier leaders.
+    silent_before: Duration,
+}
+
+impl Heard {
+    fn at(at: Monotonic) -> Self {
+        Self { at, silent_before: Duration::ZERO }
+    }
+
+    fn expires(self, session: Duration) -> Monotonic {
+        self.at + session.min((2 * session).saturating_sub(self.silent_before))
+    }
+
+    fn silent_ms(self, now: Monotonic) -> u32 {
+        let silence = self.silent_before + now.since(self.at);
+        if silence < SILENCE_STEP { 0 } else { u32::try_from(silence.as_millis()).unwrap_or(u32::MAX) }
+    }
 }
 
 impl Timers {
@@ -67,7 +95,7 @@ impl Timers {
     /// A sign of life.
     pub fn heard(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) {
         if let Some(heard) = self.groups.get_mut(group).and_then(|timer| timer.heard.get_mut(member)) {
-            *heard = now;
+            *heard = Heard::at(now);
         }
     }
 
@@ -195,7 +223,18 @@ impl Timer {
                 is_missed.then_some((formation, Action::ExpireSync(ExpireSync { generation })))
             }
         };
-        let mut next = None;
+        if self.record_at <= now {
+            self.record_at = now + SILENCE_STEP;
+            let changed = group.members().iter().filter_map(|(id, member)| {
+                let silent_ms = self.heard[id].silent_ms(now);
+                (silent_ms != member.silent_ms).then(|| (id.clone(), silent_ms))
+            });
+            let members: Vec<_> = changed.collect();
+            if !members.is_empty() {
+                command(Action::RecordSilence(RecordSilence { members }));
+            }
+        }
+        let mut next = (!group.members().is_empty()).then_some(self.record_at);
         let mut at = |due: Monotonic, action: Action| {
             if due <= now {
                 command(action);
@@ -211,7 +250,7 @@ impl Timer {
             if !waits(member) {
                 let session = Duration::from_millis(member.profile.session_timeout.into());
                 let expire = ExpireMember { member: id.clone(), active: member.active };
-                at(self.heard[id] + session, Action::ExpireMember(expire));
+                at(self.heard[id].expires(session), Action::ExpireMember(expire));
             }
         }
         self.given.values().fold(next, |next, until| earliest(next, Some(*until)))
@@ -221,7 +260,7 @@ impl Timer {
     fn follow(&mut self, now: Monotonic, group: &ClassicGroup) {
         let members = group.members();
         let phase = Some((group.phase(), group.generation()));
-        let has_moved = self.phase != phase;
+        let (is_first_look, has_moved) = (self.phase.is_none(), self.phase != phase);
         if has_moved {
             // Members ask for their assignments in the time that the generation has, not in that of each phase.
             let is_formed = self.phase == Some((Phase::CompletingRebalance, group.generation()));
@@ -237,10 +276,11 @@ impl Timer {
         self.given.retain(|id, _| !members.contains_key(id));
         self.heard.retain(|id, _| members.contains_key(id));
         for (id, member) in members {
+            let silent_before = Duration::from_millis(member.silent_ms.into());
             // Who waits for us cannot speak, and has its whole session from the answer on.
-            let heard = self.heard.entry(id.clone()).or_insert(now);
-            if waits(member) || self.waited.contains(id) || has_moved && member.place != Place::Away {
-                *heard = now;
+            let heard = self.heard.entry(id.clone()).or_insert(Heard { at: now, silent_before });
+            if waits(member) || self.waited.contains(id) || has_moved && !is_first_look && member.place != Place::Away {
+                *heard = Heard::at(now);
             }
         }
         self.waited = members.iter().filter(|(_, member)| waits(member)).map(|(id, _)| id.clone()).collect();

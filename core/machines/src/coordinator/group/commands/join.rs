@@ -87,7 +87,8 @@ impl Join {
             group.prepare_rebalance(out);
         }
         let place = Place::Joined(at.waiter);
-        let member = Member { profile: self.profile, place, assignment: Default::default(), active: at.index };
+        let member =
+            Member { profile: self.profile, place, assignment: Default::default(), active: at.index, silent_ms: 0 };
         group.members.insert(self.member, member);
     }
 
@@ -103,7 +104,8 @@ impl Join {
             group.leader = Some(id.clone());
         }
         let place = if group.phase == Phase::Stable { Place::Assigned } else { Place::Joined(at.waiter) };
-        let member = Member { profile: self.profile, place, assignment: old.assignment, active: at.index };
+        let member =
+            Member { profile: self.profile, place, assignment: old.assignment, active: at.index, silent_ms: 0 };
         group.members.insert(id.clone(), member);
         if group.phase == Phase::Stable && group.choose_protocol() == group.protocol {
             let mut joined = group.joined(&id);

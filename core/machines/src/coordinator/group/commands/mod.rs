@@ -12,6 +12,7 @@ mod expire_offsets;
 mod expire_sync;
 mod join;
 mod leave;
+mod record_silence;
 mod sync;
 mod transaction;
 
@@ -30,6 +31,7 @@ use kauri_base::{
     time::Wall,
 };
 pub use leave::{Leave, Leaving};
+pub use record_silence::RecordSilence;
 pub use sync::Sync;
 pub use transaction::CommitInTransaction;
 
@@ -57,6 +59,7 @@ pub enum Action {
     ExpireSync(ExpireSync),
     Leave(Leave),
     ExpireMember(ExpireMember),
+    RecordSilence(RecordSilence),
     CommitOffsets(CommitOffsets),
     DeleteOffsets(DeleteOffsets),
     ExpireOffsets(ExpireOffsets),
@@ -94,6 +97,7 @@ mod kind {
     pub(super) const END_TRANSACTION: u8 = 12;
     /// The user follows, and then the kind of the command.
     pub(super) const OF_USER: u8 = 13;
+    pub(super) const RECORD_SILENCE: u8 = 14;
 }
 
 impl Command for GroupCommand {
@@ -126,6 +130,10 @@ impl Command for GroupCommand {
             }
             Action::ExpireMember(action) => {
                 out.put_u8(kind::EXPIRE_MEMBER);
+                action.encode(out);
+            }
+            Action::RecordSilence(action) => {
+                out.put_u8(kind::RECORD_SILENCE);
                 action.encode(out);
             }
             Action::CommitOffsets(action) => {
@@ -165,6 +173,7 @@ impl Command for GroupCommand {
             kind::EXPIRE_SYNC => Action::ExpireSync(ExpireSync::decode(from)?),
             kind::LEAVE => Action::Leave(Leave::decode(from)?),
             kind::EXPIRE_MEMBER => Action::ExpireMember(ExpireMember::decode(from)?),
+            kind::RECORD_SILENCE => Action::RecordSilence(RecordSilence::decode(from)?),
             kind::COMMIT_OFFSETS => Action::CommitOffsets(CommitOffsets::decode(from)?),
             kind::DELETE_OFFSETS => Action::DeleteOffsets(DeleteOffsets::decode(from)?),
             kind::EXPIRE_OFFSETS => Action::ExpireOffsets(ExpireOffsets::decode(from)?),
@@ -216,6 +225,7 @@ impl GroupCommand {
                 None => Ok(Some(GroupReply::Each(vec![Err(Refusal::UnknownMember); action.members.len()]))),
             },
             Action::ExpireMember(action) => on_group(state, &group, |group| action.apply(group, out)),
+            Action::RecordSilence(action) => on_group(state, &group, |group| action.apply(group)),
             Action::DeleteOffsets(action) => match state.group_mut(&group) {
                 Some(group) => action.apply(group),
                 None => Err(Refusal::GroupNotFound),

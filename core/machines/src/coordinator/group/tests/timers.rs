@@ -204,6 +204,21 @@ fn a_new_coordinator_gives_everybody_a_whole_session() {
     assert_eq!(group.coordinator.group().heartbeat(1, &id("b"), None), Err(Refusal::RebalanceInProgress));
 }
 
+#[test]
+fn a_dead_member_expires_although_no_coordinator_lasts_for_a_session() {
+    let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
+    for round in 1..=20 {
+        group.timers = new_leader(group.now, &group.coordinator.state);
+        group.pass(7);
+        if round % 3 == 0 {
+            group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+        }
+        group.pass(3);
+        let stay = ["a", "b"].map(|member| group.coordinator.group().members().contains_key(&id(member)));
+        assert_eq!(stay, [true, round < 9], "after {round} times 10 s");
+    }
+}
+
 /// The coordinator goes while members wait for it: they ask the next one, which knows what was said.
 #[test]
 fn a_rebalance_goes_on_at_the_next_coordinator() {
