@@ -112,7 +112,7 @@ impl Plan {
                 preferred_leader_after: Span::seconds(PREFERRED_LEADER_AFTER.as_secs()),
                 ..self.configuration
             };
-            self.heal += DEFAULT_SESSION;
+            self.heal += DEAD_MEMBER;
         }
     }
 
