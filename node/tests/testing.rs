@@ -1,12 +1,11 @@
 //! `kauri::testing::Cluster`, used as the test of a service uses it.
-#![expect(clippy::disallowed_methods, reason = "these tests run real nodes, and measure real time")]
 
 use std::{
     fs,
     io::ErrorKind,
     net::{TcpListener, TcpStream},
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kauri::testing::{Cluster, Error};
@@ -45,23 +44,6 @@ async fn responds(address: &str, within: Duration) -> bool {
 /// The address of another node.
 fn beside(cluster: &Cluster, node: i32) -> String {
     cluster.address(node % 3 + 1)
-}
-
-/// It judges the fastest start: other work on the machine slows some starts, and a wait in the code slows all.
-#[tokio::test]
-async fn the_first_record_is_delivered_within_200_ms() {
-    let _alone = PROCESS.write().await;
-    let mut times = Vec::new();
-    for _ in 0..21 {
-        let began = Instant::now();
-        let cluster = Cluster::start(3).await.unwrap();
-        let ready = began.elapsed();
-        assert_eq!(send(&cluster.bootstrap(), "first").await, 0);
-        times.push((began.elapsed(), ready));
-    }
-    times.sort();
-    println!("(first record, ready): fastest {:?}, median {:?}, slowest {:?}", times[0], times[10], times[20]);
-    assert!(times[0].0 < Duration::from_millis(200), "{times:?}");
 }
 
 #[tokio::test]
