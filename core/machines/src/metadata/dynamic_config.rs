@@ -248,6 +248,7 @@ mod tests {
                 Choice(words) => [words[0], words[words.len() - 1]].map(str::to_owned),
                 Int(min, max) => [min.to_string(), max.to_string()],
                 Long(min, max) => [min.to_string(), max.to_string()],
+                Double(min, max) => [min.to_string(), max.to_string()],
                 _ => ["true".to_owned(), "false".to_owned()],
             };
             let [low, high] = ends.map(|value| {
