@@ -74,7 +74,7 @@ impl Heard {
     }
 
     fn expires(self, session: Duration) -> Monotonic {
-        self.at + session.min((2 * session).saturating_sub(self.silent_before))
+        self.at + session.min(session.saturating_mul(2).saturating_sub(self.silent_before))
     }
 
     fn silent_ms(self, now: Monotonic) -> u32 {
