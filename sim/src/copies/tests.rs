@@ -192,14 +192,15 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
 
 #[test]
 fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter() {
-    let group = GroupId(4);
+    // A copy counts only beside a Raft log. This group has one on every node, and no segment of its own.
+    let group = GroupId::METADATA;
     let file = FileName::Segment { group, base: Offset(0), kind: SegmentFile::Log };
     let write = |disk: &mut Disk, offset, bytes| {
         disk.perform(DiskAction::Write { file, offset, slices: vec![vec![7; bytes].into()] }, 0).unwrap();
         disk.perform(DiskAction::Sync { file }, u64::MAX).unwrap();
         disk.perform(DiskAction::SyncDirectory { directory: Directory::Group(group) }, u64::MAX).unwrap();
     };
-    let mut disks: [Disk; 3] = Default::default();
+    let mut disks = disks();
     disks.iter_mut().zip([9_000, 9_000, 5_000]).for_each(|(disk, bytes)| write(disk, 0, bytes));
     let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
     assert_eq!(copies.deal_place(&platters(&disks), 0, (file, 7_000), Harm::Unreadable), Ok(()));
