@@ -537,7 +537,10 @@ impl Seen {
     }
 
     fn without_leader(&self, partition: &PartitionSeen) -> Cause {
+        // An idle follower still names a leader that has come back with an empty disk.
+        let lost = partition.newest_report().map_or_else(Vec::new, |report| voter_nodes(report, |voter| voter.is_lost));
         if let Some(node) = partition.leader
+            && !lost.contains(&node)
             && let Some(NodeSeen::OutOfReach { address, error }) = self.nodes.get(&node)
         {
             return Cause::LeaderOutOfReach { node, address: address.clone(), error: error.clone() };
@@ -553,7 +556,6 @@ impl Seen {
                 Cause::NoLeader { nodes: sorted(partition.nodes.iter().copied()) }
             };
         };
-        let lost = voter_nodes(report, |voter| voter.is_lost);
         let nodes = sorted(voter_nodes(report, |_| true).into_iter().chain(partition.nodes.iter().copied()));
         let down: Vec<i32> = silent(&nodes).into_iter().filter(|node| !lost.contains(node)).collect();
         let runs = |voter: &VoterReport| !voter.is_lost && (voter.is_up || self.responds(voter.node_id));
