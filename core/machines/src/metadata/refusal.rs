@@ -307,11 +307,11 @@ impl Refusal {
             Self::OutdatedPlan => out.put_u8(40),
             Self::UnknownLevel(level) => out.put(&[41, level.0]),
             Self::LevelCannotFall(level) => out.put(&[42, level.0]),
-            Self::InvalidSuccessor(node) => put_node(out, 45, *node),
-            Self::ConfigsFull => out.put_u8(46),
-            Self::ShareFull => out.put_u8(47),
+            Self::InvalidSuccessor(node) => put_node(out, 44, *node),
+            Self::ConfigsFull => out.put_u8(45),
+            Self::ShareFull => out.put_u8(46),
             Self::TooFewActiveNodes { asked, node } => {
-                put_node(out, 48, *node);
+                put_node(out, 47, *node);
                 out.put_i32(*asked);
             }
             Self::NodeLacksLevel { node, level } => {
@@ -382,10 +382,10 @@ impl Refusal {
             41 => Self::UnknownLevel(FeatureLevel(from.u8()?)),
             42 => Self::LevelCannotFall(FeatureLevel(from.u8()?)),
             43 => Self::NodeLacksLevel { node: NodeId(from.i32()?), level: FeatureLevel(from.u8()?) },
-            45 => Self::InvalidSuccessor(NodeId(from.i32()?)),
-            46 => Self::ConfigsFull,
-            47 => Self::ShareFull,
-            48 => Self::TooFewActiveNodes { node: NodeId(from.i32()?), asked: from.i32()? },
+            44 => Self::InvalidSuccessor(NodeId(from.i32()?)),
+            45 => Self::ConfigsFull,
+            46 => Self::ShareFull,
+            47 => Self::TooFewActiveNodes { node: NodeId(from.i32()?), asked: from.i32()? },
             _ => return Err(CodecError::Value("a refusal")),
         })
     }
