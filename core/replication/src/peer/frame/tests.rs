@@ -255,7 +255,6 @@ fn forged_raft(lengths: &[u32], announced: u32, message: &Message, payload: &[u8
     body.put_u64(7);
     body.put_u64(11);
     body.put_u64(12);
-    body.put_u32(0);
     body.put_u32(message.len() as u32);
     body.put_u32(announced);
     lengths.iter().for_each(|&length| body.put_u32(length));
