@@ -448,7 +448,10 @@ mod tests {
         for seed in (0..100).filter(|seed| !Plan::is_elastic_seed(*seed)) {
             let plan = Plan::draw_with(seed, &swarm);
             let nodes = plan.nodes.len() as u32;
-            assert!(plan.workload.topics.iter().all(|topic| topic.replicas >= nodes.min(3)), "seed {seed}");
+            // A restore takes the place of all damage, and must work with any replication factor.
+            let is_restore = plan.faults.iter().any(|fault| matches!(fault.fault, Fault::Restore { .. }));
+            let has_copies = plan.workload.topics.iter().all(|topic| topic.replicas >= nodes.min(3));
+            assert!(has_copies || is_restore && plan.budget.disks == 0, "seed {seed}");
             assert!(!plan.budget.over && plan.budget.disks * 2 < nodes, "seed {seed}");
             assert_eq!(plan.to_string().parse(), Ok(plan));
         }
