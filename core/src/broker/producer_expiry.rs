@@ -19,6 +19,8 @@ use crate::{
 
 /// A node that restarts more often than the interval must still get to its first round.
 const FIRST_CHECK: Duration = Duration::from_secs(30);
+/// After a restore, a transaction may get no marker. Its consumers must not wait for the next round.
+const INHERITED_CHECK: Duration = Duration::from_secs(10);
 
 /// When partitions are looked at next, and which.
 #[derive(Debug)]
@@ -26,11 +28,13 @@ pub(super) struct ProducerExpiry {
     at: Monotonic,
     /// The last group that was looked at in this round.
     passed: Option<GroupId>,
+    /// When leaders next ask about the transactions that they have inherited, if rounds are rarer than that.
+    inherited_at: Monotonic,
 }
 
 impl ProducerExpiry {
     pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
-        Self { at: now + interval.min(FIRST_CHECK), passed: None }
+        Self { at: now + interval.min(FIRST_CHECK), passed: None, inherited_at: now + INHERITED_CHECK }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
@@ -41,6 +45,12 @@ impl ProducerExpiry {
 impl Broker {
     /// Proposes that partitions which this node leads forget producers, where any has been idle for long enough.
     pub(super) fn expire_producers(&mut self, now: Now) {
+        if now.monotonic >= self.producer_expiry.inherited_at
+            && self.config.producer_id_expiration_check > INHERITED_CHECK
+        {
+            self.producer_expiry.inherited_at = now.monotonic + INHERITED_CHECK;
+            self.resolve_inherited_transactions(now);
+        }
         if now.monotonic < self.producer_expiry.at {
             return;
         }

@@ -282,3 +282,27 @@ fn a_transactional_id_gets_a_new_producer_id_if_its_coordinator_is_older_than_a_
     assert_eq!(run(&mut world), None, "the partition knows later epochs");
     assert!(run(&mut world).is_some_and(|id| id != before));
 }
+
+#[test]
+fn a_transaction_whose_marker_was_lost_in_a_restore_ends_soon() {
+    let mut world = World::formed_with(3, |config| config.coordinator_partitions = 1);
+    let leader = world.create_topic(1);
+    let partition = world.connect(leader);
+    let request = FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() };
+    let coordinator = NodeId(world.call(partition, &request, 3).node_id);
+    let coordinator = world.connect(coordinator);
+    let started = world.call(coordinator, &transactions::init(30_000), 4);
+    let producer = (started.producer_id, started.producer_epoch);
+    let written = only_part(world.call(partition, &transactions::produce(producer, 0, "a"), 12));
+    assert_eq!(written.error_code, ErrorCode::None);
+    let copy = world.nodes[&leader].disk.clone();
+    assert_eq!(world.call(coordinator, &transactions::end(producer, true), 5).error_code, ErrorCode::None);
+    world.run_for(2 * SECOND);
+    world.nodes.get_mut(&leader).unwrap().disk = copy;
+    restart_all(&mut world);
+    world.run_for(12 * SECOND);
+    let consumer = world.connect(leader);
+    let data = only_data(world.call(consumer, &FetchRequest { isolation_level: 1, ..fetch_request(0, 0, 0) }, 12));
+    assert_eq!((data.last_stable_offset, data.high_watermark), (2, 2));
+    assert!(data.aborted_transactions.iter().flatten().next().is_none(), "it was committed");
+}

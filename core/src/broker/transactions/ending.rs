@@ -217,6 +217,19 @@ impl Broker {
         }
     }
 
+    /// The same for all transactions that were open when their leader here began to serve, and have not written since.
+    pub(in crate::broker) fn resolve_inherited_transactions(&mut self, now: Now) {
+        let mut inherited = Vec::new();
+        for (group, replica) in self.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
+            inherited.extend(replica.inherited_transactions.iter().map(|producer| (*group, *producer)));
+        }
+        for (group, producer) in inherited {
+            if let Some(open) = self.participant(group).and_then(|state| state.open_of(producer)) {
+                self.resolve(now, group, open, None);
+            }
+        }
+    }
+
     /// Has the coordinator abort the transaction that a producer has open in a partition, unless it is decided already.
     /// An [`Event::Aborted`] follows.
     pub(crate) fn abort_transaction(
