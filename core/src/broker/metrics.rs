@@ -92,7 +92,15 @@ impl Broker {
     pub(super) fn is_served(&self, id: GroupId) -> bool {
         match self.leader_of(id) {
             Some(leader) if leader.node == self.config.node => self.replicas.get(&id).is_some_and(Replica::is_serving),
-            Some(leader) => self.peers.is_up(leader.node),
+            Some(leader) => {
+                // Its node may have come back without its disk, or without the majority that had elected it.
+                let runs =
+                    self.image.node(leader.node).is_some_and(|node| self.peers.is_up_with(node.id, node.directory));
+                let filled = self.replicas.get(&id).filter(|replica| !replica.group.membership().voters.is_empty());
+                runs && filled.is_none_or(|replica| {
+                    replica.leader_node().is_some() || super::campaigns::is_electable(&self.peers, replica)
+                })
+            }
             None => false,
         }
     }

@@ -124,11 +124,15 @@ fn lost_voters_are_reported_without_a_controller() {
     let mut world = World::formed(3);
     world.create_topic(3);
     world.append("a");
-    world.wipe(NODES[1]);
-    world.wipe(NODES[2]);
+    let controller = world.run_until_led(GroupId::METADATA);
+    let survivor = NODES.into_iter().find(|node| *node != controller).unwrap();
+    for node in NODES.into_iter().filter(|node| *node != survivor) {
+        world.wipe(node);
+    }
     world.run_for(Duration::from_secs(20));
     assert!(NODES.iter().all(|node| world.readiness(*node).is_err()));
-    let connection = world.connect(NODES[0]);
+    assert_eq!(world.metric(survivor, "kauri_leaderless_partitions"), 2);
+    let connection = world.connect(survivor);
     let reports = world.call(connection, &DescribeReplicasRequest::default(), 0).replicas;
     let lost = reports.iter().map(|report| report.voters.iter().filter(|voter| voter.is_lost).count());
     assert_eq!(Vec::from_iter(lost), [2, 2], "{reports:?}");
