@@ -73,6 +73,7 @@ pub struct GroupPlan {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "an offline command makes one for each group")]
 pub enum Verdict {
     /// A majority is here: nodes that start with these directories go on.
     Sound,
