@@ -1,6 +1,6 @@
 //! Finds the memory, cores and file descriptors that this process may use, within the limits of its container.
 //!
-//! Does not divide them: [`kauri_core::resources`] does.
+//! [`kauri_core::resources`] derives the node's budgets from them.
 
 use std::{fs, num::NonZero, path::Path, thread};
 

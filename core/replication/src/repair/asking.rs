@@ -1,7 +1,8 @@
 //! Whom a replica asks for what it lost, and what the answers mean together.
 //!
 //! Owns rounds: every other member is asked once, then there is a pause that grows from round to round. Invariant: one
-//! question is open at a time, and only its answer or a large payload is taken; a new entry begins with a new round and the shortest pause.
+//! request is in flight at a time. A late response is accepted only if it carries a large payload.
+//! A new entry begins with a new round and the shortest pause.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -63,7 +63,7 @@ pub(super) struct Scrub {
     is_resumed: bool,
     /// The partition that is walked, and where it ended when its walk began. It may grow faster than it is read.
     end: Option<(GroupId, Offset)>,
-    /// The next read has waited once for clients and peers.
+    /// Whether the next scrub read was already postponed once in favour of clients and peers.
     has_yielded: bool,
     /// The bytes that were read when a checkpoint was last asked for.
     recorded_bytes: u64,

@@ -13,7 +13,7 @@ use super::{
     pass::{Output, Pass, PassSettings, Want},
 };
 
-/// The state of a pass, as its log sees it.
+/// The state of a compaction pass.
 #[derive(Debug)]
 pub(super) enum Progress {
     Ready(Box<Pass>),

@@ -29,7 +29,7 @@ pub struct Quota(u64);
 pub struct Entity {
     pub user: Name,
     pub client: Name,
-    /// Only for [`QuotaKey::Connections`], and without the other parts.
+    /// An IP address. Only [`QuotaKey::Connections`] uses it, and never together with a user or a client id.
     pub address: Name,
 }
 
