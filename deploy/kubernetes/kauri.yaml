@@ -5,7 +5,7 @@
 # Clients in the cluster connect to kauri-0.kauri:9092,kauri-1.kauri:9092,kauri-2.kauri:9092.
 # Begin an update only while all pods are ready: a StatefulSet does not consult the PodDisruptionBudget.
 # To grow: set KAURI_JOIN below once the cluster has formed, and raise `replicas`. To shrink: run `kauri node remove` for the
-# highest ids, and lower `replicas` when it has finished. See docs/elasticity.md.
+# highest ids, and lower `replicas` when it has finished. See docs/operations/elasticity.md.
 apiVersion: v1
 kind: Service
 metadata:

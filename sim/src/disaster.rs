@@ -1,4 +1,4 @@
-//! Disasters: most disks are gone for good, and an operator goes on with what is left, as `docs/recover.md` says.
+//! Disasters: most disks are gone for good, and an operator goes on with what is left, as `docs/operations/recover.md` says.
 //!
 //! All machines lose their power at once. `kauri_core::recover` reads the disks that are left and carries out its plan on
 //! them, as the node's command does. Then these nodes start, and the others with empty disks; directories with copies that

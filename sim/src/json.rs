@@ -1,4 +1,4 @@
-//! JSON, the little of it that is written here. What programs may rely on is said in docs/simulation-json.md.
+//! JSON, the little of it that is written here. What programs may rely on is said in docs/simulator/simulation-json.md.
 //!
 //! Invariant: fields of one [`SCHEMA`] keep their names and meanings; others may join them.
 

@@ -1,4 +1,4 @@
-"""Runs the same workloads on Kauri, Apache Kafka and NATS JetStream, and writes docs/benchmarks.md.
+"""Runs the same workloads on Kauri, Apache Kafka and NATS JetStream, and writes docs/reference/benchmarks.md.
 
 It takes about half an hour, and needs a quiet Linux machine with 8 GB of memory and 40 GB free in TMPDIR.
 

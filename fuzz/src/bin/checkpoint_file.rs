@@ -13,7 +13,7 @@ use kauri_core::{
 use kauri_fuzz::{peak_of, seal_around};
 use libfuzzer_sys::fuzz_target;
 
-/// Places in the header and in front of each frame: docs/checkpoint-format.md.
+/// Places in the header and in front of each frame: docs/reference/checkpoint-format.md.
 const HEADER: usize = 64;
 const CHECKSUM_AT: usize = 12;
 const FRAME_HEADER: usize = 9;

@@ -13,7 +13,7 @@ use libfuzzer_sys::fuzz_target;
 
 const BLOCK: usize = 4096;
 const HEADER: usize = 128;
-/// Places in a header: docs/wal-format.md.
+/// Places in a header: docs/reference/wal-format.md.
 const CHECKSUM_AT: usize = 12;
 const KEY_AT: usize = 16;
 const SEQUENCE_AT: usize = 24;

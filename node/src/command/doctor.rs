@@ -393,15 +393,15 @@ impl Cause {
                 "start the nodes that are down; if none is left, stop all nodes and run `kauri recover`"
             }
             Self::GivenUp { .. } => {
-                "save what you need of diverged/ in its data directory, then remove that: see docs/diverged-replicas.md"
+                "save what you need of diverged/ in its data directory, then remove that: see docs/operations/diverged-replicas.md"
             }
             Self::AllCopiesLost => {
-                "if an old data directory or a backup exists, give it to `kauri recover` (docs/recover.md); otherwise copy \
+                "if an old data directory or a backup exists, give it to `kauri recover` (docs/operations/recover.md); otherwise copy \
                  what you need from the other partitions, delete the topic, and create it again"
             }
             Self::MajorityLost | Self::EntryLost => {
                 "waiting does not help: keep every data directory, old ones too, stop all nodes, and run `kauri recover` \
-                 as docs/recover.md describes"
+                 as docs/operations/recover.md describes"
             }
             Self::Held { .. } => "their logs name the entry and the reason: start them with a build that can apply it",
             Self::Stalled { .. } => {
@@ -409,7 +409,7 @@ impl Cause {
                  their disks (kauri_wal_write_seconds) and the network between them"
             }
             Self::NoMajority { .. } => {
-                "start them again; if their disks are lost for good, read docs/recover.md before you start anything"
+                "start them again; if their disks are lost for good, read docs/operations/recover.md before you start anything"
             }
             Self::NoLeader { .. } => {
                 "check the end of their logs, and kauri_held_replicas and kauri_damaged_replicas in their metrics"

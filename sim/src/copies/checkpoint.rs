@@ -1,4 +1,4 @@
-//! Reads checkpoints off a platter, as `docs/checkpoint-format.md` describes them.
+//! Reads checkpoints off a platter, as `docs/reference/checkpoint-format.md` describes them.
 //!
 //! Invariant: a section is told only if the log says that its checkpoint was finished and every checksum of the file
 //! holds. What a section says is decoded by the core: it is data that the core compares on all replicas anyway.

@@ -1,4 +1,4 @@
-//! Reads compacted files off a platter, as `docs/segment-format.md` describes them, to know which replicas have the beginning
+//! Reads compacted files off a platter, as `docs/reference/segment-format.md` describes them, to know which replicas have the beginning
 //! of a partition.
 //!
 //! Written from the page and not with the core's own code, as [`super::wal`]. Invariant: a file counts only if every byte of it

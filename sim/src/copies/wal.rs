@@ -1,4 +1,4 @@
-//! Reads a write-ahead log off a platter, as `docs/wal-format.md` describes it, to know what lies where.
+//! Reads a write-ahead log off a platter, as `docs/reference/wal-format.md` describes it, to know what lies where.
 //!
 //! Written from the page and not with the core's own code: what judges the core must not share its mistakes. Invariant:
 //! an entry is called intact only if its payload is readable and has its checksum. Lenient everywhere else: what cannot

@@ -43,7 +43,7 @@ public class TransactionSpeed {
             long began = System.nanoTime();
             producer.beginTransaction();
             producer.send(new ProducerRecord<>(topic, number % 6, null, VALUE));
-            // Otherwise the client may send EndTxn ahead of the only batch: see docs/transactions.md.
+            // Otherwise the client may send EndTxn ahead of the only batch: see docs/guide/transactions.md.
             producer.flush();
             producer.commitTransaction();
             times[number] = (System.nanoTime() - began) / 1e6;

@@ -1,4 +1,4 @@
-//! The examples of docs/simulating.md: a cluster in a test, a fault of one's own, the story of a record.
+//! The examples of docs/simulator/simulating.md: a cluster in a test, a fault of one's own, the story of a record.
 
 use kauri_core::{ids::Offset, shard::Shard};
 use kauri_sim::{

@@ -13,9 +13,9 @@ pub struct Page {
 }
 
 pub const PAGES: [Page; 3] = [
-    Page { path: "docs/apis.md", make: apis::page },
-    Page { path: "docs/broker-configuration.md", make: broker_configs::page },
-    Page { path: "docs/topic-configuration.md", make: topic_configs::page },
+    Page { path: "docs/reference/apis.md", make: apis::page },
+    Page { path: "docs/reference/broker-configuration.md", make: broker_configs::page },
+    Page { path: "docs/reference/topic-configuration.md", make: topic_configs::page },
 ];
 
 /// Writes all pages.

@@ -168,10 +168,10 @@ fn tables_of_the_documentation_are_those_of_the_code() {
 fn planted_bugs_stand_in_the_table() {
     let files = repository();
     let text = |path: &str| &files.iter().find(|file| file.is_below(path)).expect("it is in the repository").text;
-    let table = text("docs/planted-bugs.md");
+    let table = text("docs/simulator/planted-bugs.md");
     let name = |line: &str| Some(line.trim().strip_suffix("\",")?.split_once(" = \"")?.1.to_owned());
     let names: Vec<String> = text("core/base/src/mutants.rs").lines().filter_map(name).collect();
     assert!(names.len() > 30, "their list was found");
     let missing: Vec<String> = names.into_iter().filter(|name| !table.contains(&format!("`{name}`"))).collect();
-    assert_none("docs/planted-bugs.md lacks planted bugs", &missing);
+    assert_none("docs/simulator/planted-bugs.md lacks planted bugs", &missing);
 }

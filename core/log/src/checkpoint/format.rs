@@ -1,4 +1,4 @@
-//! The bytes of a checkpoint file, version 1. The same in words: docs/checkpoint-format.md.
+//! The bytes of a checkpoint file, version 1. The same in words: docs/reference/checkpoint-format.md.
 //!
 //! A file is: header, one frame for each group, a closing frame. A frame is its length, its CRC and its body. The record
 //! in the WAL that makes a checkpoint count names the file's length and the CRC of all of its bytes. All numbers are

@@ -1,6 +1,6 @@
 //! What a checkpoint, or the record of a transferred state, says about one group.
 //!
-//! Owns the bytes of a section; the same in words: docs/checkpoint-format.md. Numbers are
+//! Owns the bytes of a section; the same in words: docs/reference/checkpoint-format.md. Numbers are
 //! little-endian.
 //!
 //! Invariant: a decoder allocates nothing that the bytes do not pay for, and never panics. Whether the parts fit

@@ -3,7 +3,7 @@
 //! Invariant: an entry is written after a sync of its chunk, and the next ones after a sync of these. So a valid entry
 //! proves its chunk; an invalid one with one of a later write behind it is damage, else a torn last write, and is cut.
 //!
-//! The layout (version 2) is in docs/segment-format.md. Entries take 32 bytes and never straddle a sector. The last
+//! The layout (version 2) is in docs/reference/segment-format.md. Entries take 32 bytes and never straddle a sector. The last
 //! entry of a closed segment, and no other, is for less than a full chunk, possibly none.
 
 use bytes::{BufMut, Bytes, BytesMut};

@@ -3,7 +3,7 @@
 //! Invariant: an image names only bytes whose sync had completed when it was taken, and holds everything else of the
 //! log itself, and what a later write may destroy. Files only grow, so whoever restores it finds at least what it names,
 //! however much was written since. Taking one costs no I/O and copies no batch. The encoded form (version 2) is in
-//! docs/segment-format.md.
+//! docs/reference/segment-format.md.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kauri_base::{

@@ -1,4 +1,4 @@
-//! The bytes of the WAL, version 1. The same in words: docs/wal-format.md; the same in bytes: the golden test below.
+//! The bytes of the WAL, version 1. The same in words: docs/reference/wal-format.md; the same in bytes: the golden test below.
 //!
 //! A write is: header, directory, the previous write's directory once more, payloads, zeros up to the next block. All
 //! numbers are little-endian. The header's CRC covers the header, which holds the CRCs of both directories, which hold

@@ -85,7 +85,9 @@ pub enum Refusal {
     InvalidConfigValue(String),
     #[error("'{0}' is not a list: set its value")]
     NotAList(String),
-    #[error("'{0}' cannot be changed at run time: docs/broker-configuration.md lists the configurations that can")]
+    #[error(
+        "'{0}' cannot be changed at run time: docs/reference/broker-configuration.md lists the configurations that can"
+    )]
     NotDynamic(String),
     #[error("'{0}' is a default of topics and must be equal on all nodes: set it for the cluster (--entity-default)")]
     ClusterWideConfig(String),

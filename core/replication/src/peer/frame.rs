@@ -1,6 +1,6 @@
 //! Frames between nodes: a header that every frame has, then sections.
 //!
-//! Owns the bytes on the wire (docs/peer-protocol.md): big-endian, versioned, with a CRC-32C over everything but
+//! Owns the bytes on the wire (docs/reference/peer-protocol.md): big-endian, versioned, with a CRC-32C over everything but
 //! itself. Invariant: what [`Frame::decode`] accepts came out of [`FrameBuilder`] unchanged; whatever else arrives is
 //! a [`FrameError`], never a panic, and costs no more memory than a fixed multiple of its own size. Payloads of
 //! [`limits::BATCH_SHARED_BYTES_MIN`] and more are never copied, neither here nor when they are decoded: they are

@@ -1,4 +1,4 @@
-//! What nodes send each other about transactions. The layout is in docs/peer-protocol.md.
+//! What nodes send each other about transactions. The layout is in docs/reference/peer-protocol.md.
 
 use kauri_protocol::ErrorCode;
 

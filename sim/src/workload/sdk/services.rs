@@ -299,7 +299,7 @@ impl Program {
         builder
             .create_topics(false)
             .producer_config(|config| {
-                // As docs/compatibility.md demands: a partition that has forgotten the producer would store a retry again.
+                // As docs/reference/compatibility.md demands: a partition that has forgotten the producer would store a retry again.
                 if let Some(after) = self.common.producers_expire {
                     config.delivery_timeout = Duration::from_nanos(after.0 / 2);
                 }

@@ -1,7 +1,7 @@
 //! The end of a compacted file: what of it is where, and whether it is whole.
 //!
 //! Invariant: these bytes are written when all before them are synced. They say how many there are and prove the index, which
-//! proves every chunk; so a file is whole or it is none. The layout (version 1) is in docs/segment-format.md.
+//! proves every chunk; so a file is whole or it is none. The layout (version 1) is in docs/reference/segment-format.md.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kauri_base::{
