@@ -8,7 +8,7 @@ const HEAD: &str = "# APIs
 
 What Apache Kafka 4.4 speaks, and what Kauri does. Of each API that Kauri has, it serves every version that Kafka serves to clients. Clients ask for the versions and take the highest that both sides have. A request with any other key closes the connection, as in Kafka.
 
-This page is made from [`core/protocol/src/api.rs`](../core/protocol/src/api.rs) and [`tests/src/tables/apis.rs`](../tests/src/tables/apis.rs) by `cargo run -p kauri-tests -- docs`.
+This page is made from [`core/protocol/src/api.rs`](../../core/protocol/src/api.rs) and [`tests/src/tables/apis.rs`](../../tests/src/tables/apis.rs) by `cargo run -p kauri-tests -- docs`.
 
 | key | API | Kafka | Kauri | |
 |---|---|---|---|---|
@@ -30,7 +30,7 @@ const fn api(key: i16, name: &'static str, versions: (i16, i16), note: &'static 
 #[rustfmt::skip]
 const KAFKA: &[KafkaApi] = &[
     api(0, "Produce", (3, 13), "One batch of format 2 per partition. librdkafka switches compression off if 0 is not advertised; a request below 3 is refused. Version 12 adds its partitions to the transaction. Version 13 has topic ids."),
-    api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on, [from followers](follower-fetch.md) from 11 on."),
+    api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on, [from followers](../guide/follower-fetch.md) from 11 on."),
     api(2, "ListOffsets", (1, 11), "Earliest, latest, by timestamp, largest timestamp. Linearizable. Offsets in remote storage are -1, as in Kafka without it."),
     api(3, "Metadata", (0, 13), "Creates missing topics if both sides allow it. A topic is called unknown only after a majority of the metadata group confirmed it; LEADER_NOT_AVAILABLE if that takes over 2 s."),
     api(8, "OffsetCommit", (2, 10), "On a majority before the answer. Versions 2 to 4 may name their own retention. Version 10 has topic ids."),
@@ -47,7 +47,7 @@ const KAFKA: &[KafkaApi] = &[
     api(19, "CreateTopics", (2, 7), ""),
     api(20, "DeleteTopics", (1, 6), "By name or id."),
     api(21, "DeleteRecords", (0, 2), "On a majority before the answer, which takes up to 2 s even if the client names less time."),
-    api(22, "InitProducerId", (0, 5), "A [transactional id](transactions.md) has at most 1,024 bytes."),
+    api(22, "InitProducerId", (0, 5), "A [transactional id](../guide/transactions.md) has at most 1,024 bytes."),
     api(23, "OffsetForLeaderEpoch", (2, 4), "By which consumers see, when a leader changes, that what they read is still there. Linearizable."),
     api(24, "AddPartitionsToTxn", (0, 5), "Later versions are for Kafka's brokers."),
     api(25, "AddOffsetsToTxn", (0, 4), ""),
@@ -70,11 +70,11 @@ const KAFKA: &[KafkaApi] = &[
     api(42, "DeleteGroups", (0, 3), ""),
     api(43, "ElectLeaders", (0, 2), "Waits until the preferred replicas lead. An unclean election does not exist."),
     api(44, "IncrementalAlterConfigs", (0, 1), "Topics and [brokers](broker-configuration.md). In force for the next batch once the partition's leader has heard of it."),
-    api(45, "AlterPartitionReassignments", (0, 1), "At most 10,000 partitions in a request. The [balancer](elasticity.md#kafkas-tools) leaves a reassigned partition alone."),
+    api(45, "AlterPartitionReassignments", (0, 1), "At most 10,000 partitions in a request. The [balancer](../operations/elasticity.md#kafkas-tools) leaves a reassigned partition alone."),
     api(46, "ListPartitionReassignments", (0, 0), "The balancer's moves too."),
     api(47, "OffsetDelete", (0, 0), ""),
     api(48, "DescribeClientQuotas", (0, 1), ""),
-    api(49, "AlterClientQuotas", (0, 1), "All [quotas](security.md#quotas) of Kafka."),
+    api(49, "AlterClientQuotas", (0, 1), "All [quotas](../operations/security.md#quotas) of Kafka."),
     api(50, "DescribeUserScramCredentials", (0, 0), ""),
     api(51, "AlterUserScramCredentials", (0, 0), "Over TLS only. One request may change both mechanisms of a user."),
     api(52, "Vote", (0, 2), "Kafka's nodes talk to each other by it."),
@@ -82,7 +82,7 @@ const KAFKA: &[KafkaApi] = &[
     api(54, "EndQuorumEpoch", (0, 1), "Kafka's nodes talk to each other by it."),
     api(55, "DescribeQuorum", (0, 2), "The metadata group, as its leader sees it, through any node. Offsets are indexes of its Raft log."),
     api(56, "AlterPartition", (2, 3), "Kafka's nodes talk to each other by it."),
-    api(57, "UpdateFeatures", (0, 2), "Raises `kauri.version` after an [upgrade](upgrading.md). No level can be lowered."),
+    api(57, "UpdateFeatures", (0, 2), "Raises `kauri.version` after an [upgrade](../operations/upgrading.md). No level can be lowered."),
     api(58, "Envelope", (0, 0), "Kafka's nodes talk to each other by it."),
     api(59, "FetchSnapshot", (0, 1), "Kafka's nodes talk to each other by it."),
     api(60, "DescribeCluster", (0, 2), "A registered node that is down is a fenced broker."),

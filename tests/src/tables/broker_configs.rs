@@ -25,7 +25,7 @@ Where a key is named, it sets the value at the start. Many values can also be ch
 
 These values are part of the cluster's metadata and survive restarts. A value for a node overrides one for the cluster, which overrides the node's file. A default of topics applies at once to every topic that does not set its own value. Unlike Apache Kafka, Kauri refuses such a default for a single node: which records a partition keeps would depend on its leader.
 
-This page is made from [`core/src/broker/broker_config.rs`](../core/src/broker/broker_config.rs) by `cargo run -p kauri-tests -- docs`.
+This page is made from [`core/src/broker/broker_config.rs`](../../core/src/broker/broker_config.rs) by `cargo run -p kauri-tests -- docs`.
 
 | Kafka's name | value unless set | key | at run time | |
 |---|---|---|---|---|

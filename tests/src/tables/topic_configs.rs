@@ -12,7 +12,7 @@ Kauri accepts the names and values that Kafka 4.4 accepts without remote storage
 
 **in force** means that Kauri does what Kafka's documentation says. **kept** means that it is stored and shown, so that tools which set it work, and changes nothing but what its sentence says.
 
-This page is made from [`core/machines/src/metadata/topic_config.rs`](../core/machines/src/metadata/topic_config.rs) by `cargo run -p kauri-tests -- docs`.
+This page is made from [`core/machines/src/metadata/topic_config.rs`](../../core/machines/src/metadata/topic_config.rs) by `cargo run -p kauri-tests -- docs`.
 
 | name | default | values | | |
 |---|---|---|---|---|
