@@ -15,11 +15,11 @@ use kauri_core::{
 use slog::Logger;
 
 use crate::{
-    core::{Core, Depth, GroupView, Led, Members, NodeView, PartitionView},
     plan::Plan,
+    report::trace::{Events, Kind, Trace},
     run::{self, Outcome},
-    trace::{Events, Kind, Trace},
     workload,
+    world::core::{Core, Depth, GroupView, Led, Members, NodeView, PartitionView},
 };
 
 /// Runs a plan.

@@ -11,9 +11,8 @@ use std::{
 use kauri_core::ids::Offset;
 
 use crate::{
+    report::{trace::Event, trace_groups::GroupEvent},
     time::{Instant, Span},
-    trace::Event,
-    trace_groups::GroupEvent,
 };
 
 /// A partition of the workload, counted over all topics of the plan.

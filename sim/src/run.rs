@@ -6,18 +6,16 @@ use kauri_core::marks::{self, Marks};
 use slog::Logger;
 
 use crate::{
-    bites::Bites,
     check,
     client::Client,
-    core::Core,
-    elastic,
     failure::Failure,
+    fault::effect::FaultEffects,
     history::Outcome as SendOutcome,
     panic,
     plan::{Plan, TimedFault},
+    report::trace::Trace,
     time::{Instant, Span},
-    trace::Trace,
-    world::World,
+    world::{World, core::Core, elastic},
 };
 
 /// How often is asked, after the chaos, whether all clients are done.
@@ -36,7 +34,7 @@ pub struct Outcome {
     pub acknowledged: u64,
     pub failed: u64,
     pub unknown: u64,
-    pub bites: Bites,
+    pub fault_effects: FaultEffects,
     /// Faults of the plan of whose kind none changed anything.
     pub idle: Vec<TimedFault>,
     /// Progress was made after the chaos.
@@ -63,8 +61,8 @@ pub fn run<C: Core>(plan: &Plan, clients: Vec<Box<dyn Client>>, logger: Logger, 
         acknowledged: 0,
         failed: 0,
         unknown: 0,
-        bites: world.bites().clone(),
-        idle: plan.faults.iter().filter(|timed| world.bites().is_idle(&timed.fault)).cloned().collect(),
+        fault_effects: world.fault_effects().clone(),
+        idle: plan.faults.iter().filter(|timed| world.fault_effects().is_idle(&timed.fault)).cloned().collect(),
         healed,
         events,
         turns,

@@ -1,6 +1,6 @@
 //! The world's own time, which no node ever sees.
 //!
-//! Invariant: [`Instant`] only grows during a run. Nodes are told the clocks of [`crate::clock`], which may be wrong.
+//! Invariant: [`Instant`] only grows during a run. Nodes are told the clocks of [`crate::world::clock`], which may be wrong.
 
 use std::{
     fmt,

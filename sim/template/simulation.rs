@@ -1,6 +1,6 @@
 //! A workload and an invariant of your own, against a simulated Kauri cluster under faults.
 //!
-//! A run is deterministic as long as the workload is: it reads no clock and draws no random numbers but from `Dice`.
+//! A run is deterministic as long as the workload is: it reads no clock and draws no random numbers but from `Rng`.
 
 use kauri_client::{
     cluster::ClusterConfig,
@@ -12,8 +12,8 @@ use kauri_sim::{
     client::{Client, ClientEffects, ClientInput, host},
     history::{History, Outcome, Partition, SendNumber, Value},
     plan::Plan,
+    report::trace::Trace,
     time::{Instant, Span},
-    trace::Trace,
     workload::{
         self,
         sdk::{Sockets, instant, now},

@@ -10,7 +10,7 @@ use kauri_core::{
     log::segment::{CompactedCheck, Compaction},
 };
 
-use crate::{disk::Disk, failure::Failure};
+use crate::{failure::Failure, world::disk::Disk};
 
 /// Checks the files on these disks, which belong to the nodes of these numbers.
 pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>) -> Result<(), Failure> {

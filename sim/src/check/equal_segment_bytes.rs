@@ -12,7 +12,7 @@ use kauri_core::{
 };
 
 use super::kept_segments::{IsGone, kept_segments};
-use crate::{disk::Disk, failure::Failure};
+use crate::{failure::Failure, world::disk::Disk};
 
 /// What precedes the length of a batch, and that length itself: offset and length of Kafka's record batch.
 const HEADER_BYTES: usize = 12;

@@ -8,7 +8,7 @@ use kauri_core::{
     io::{FileName, SegmentFile},
 };
 
-use crate::disk::Disk;
+use crate::world::disk::Disk;
 
 /// Whether everything of a group before an offset, or before its end if there is none, is let go on a node.
 pub(crate) type IsGone<'a> = &'a dyn Fn(usize, GroupId, Option<Offset>) -> bool;

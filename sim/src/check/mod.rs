@@ -4,10 +4,12 @@
 //! is over. A check answers with the first thing that is wrong, in the fewest words that show it. Invariant: an
 //! operation whose outcome is unknown may have happened or not, and no check holds either against the cluster.
 
+pub(crate) mod disk_audit;
 mod ends;
 mod kept_segments;
 mod log;
 mod places;
+mod sent_frames;
 
 pub mod inside;
 

@@ -14,7 +14,7 @@ use kauri_core::{
     metadata::{MetadataImage, Node, NodeIntent, Partition, voters::choose_voters},
 };
 
-use crate::{disk::Disk, failure::Failure};
+use crate::{failure::Failure, world::disk::Disk};
 
 /// A node that is switched on.
 pub struct Machine<'a> {

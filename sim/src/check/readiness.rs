@@ -10,7 +10,10 @@ use kauri_core::{
     metadata::MetadataImage,
 };
 
-use crate::{core::Core, failure::Failure, node::node_id, world::World};
+use crate::{
+    failure::Failure,
+    world::{World, core::Core, node::node_id},
+};
 
 impl<C: Core> World<C> {
     fn newest_image(&self) -> Option<&MetadataImage> {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::ids::{GroupId, ReplicaId};
 
-use crate::{core::Members, failure::Failure};
+use crate::{failure::Failure, world::core::Members};
 
 /// `nodes`: what each node that runs says of the replicas it has. `lost`: replicas that lay on a wiped disk. `wanted`: how
 /// many replicas a group is to have.

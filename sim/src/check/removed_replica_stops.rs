@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use kauri_core::limits::FOLLOWER_HIBERNATION;
 
-use crate::{elastic::DISK_REPORT, failure::Failure, history::Partition, time::Span};
+use crate::{failure::Failure, history::Partition, time::Span, world::elastic::DISK_REPORT};
 
 /// Between two looks.
 const PERIOD: Span = DISK_REPORT;

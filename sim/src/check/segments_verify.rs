@@ -7,7 +7,7 @@ use kauri_core::{
 };
 
 use super::kept_segments::{IsGone, kept_segments};
-use crate::{disk::Disk, failure::Failure};
+use crate::{failure::Failure, world::disk::Disk};
 
 /// Checks the segments on these disks, which belong to the nodes of these numbers.
 pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone<'_>) -> Result<(), Failure> {

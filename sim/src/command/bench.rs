@@ -14,8 +14,8 @@ use kauri_sim::{
     cluster,
     json::Object,
     plan::{Plan, ProducerPlan},
+    report::trace::Trace,
     time::Span,
-    trace::Trace,
 };
 use slog::{Logger, o};
 

@@ -6,8 +6,8 @@ use std::{fs, path::Path};
 
 use kauri_core::shard::Shard;
 use kauri_sim::{
+    report::trace::Trace,
     time::{Instant, Span},
-    trace::Trace,
     workload,
     world::World,
 };

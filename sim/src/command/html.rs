@@ -3,7 +3,7 @@
 use kauri_core::ids::GroupId;
 use kauri_sim::{
     cluster,
-    page::{self, Window},
+    report::page::{self, Window},
     time::Instant,
 };
 

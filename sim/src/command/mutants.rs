@@ -17,11 +17,10 @@ use std::{
 use kauri_sim::{
     cluster,
     failure::Failure,
+    fault::mutant,
     json::{self, Object},
-    mutant,
     plan::Plan,
-    summary::failure_json,
-    trace::Trace,
+    report::{summary::failure_json, trace::Trace},
 };
 use slog::{Logger, o};
 

@@ -10,7 +10,7 @@ use kauri_sim::{
     json::{Object, string},
     plan::Plan,
     real::{self, RealError, Report, Target},
-    summary::failure_json,
+    report::summary::failure_json,
     time::Span,
 };
 

@@ -1,8 +1,12 @@
 //! `kauri-sim replay` and `kauri-sim scenario`: one run, judged again.
 
 use kauri_sim::{
-    cluster, mutant, summary,
-    trace::{self, Kind, Trace},
+    cluster,
+    fault::mutant,
+    report::{
+        summary,
+        trace::{self, Kind, Trace},
+    },
 };
 use slog::{Logger, o};
 

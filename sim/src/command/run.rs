@@ -16,12 +16,14 @@ use std::{
 use kauri_sim::{
     cluster,
     failure::Failure,
-    junit::{self, Case},
-    mutant,
+    fault::mutant,
     plan::Plan,
+    report::{
+        junit::{self, Case},
+        summary::{self, Summary},
+        trace::Trace,
+    },
     run::Outcome,
-    summary::{self, Summary},
-    trace::Trace,
 };
 use slog::{Logger, o};
 

@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use kauri_sim::{
     cluster,
-    plan::Plan,
-    shrink::{Failing, Shrinker},
-    trace::Trace,
+    plan::{
+        Plan,
+        shrink::{Failing, Shrinker},
+    },
+    report::trace::Trace,
 };
 use slog::{Logger, o};
 

@@ -3,8 +3,8 @@
 use kauri_core::ids::GroupId;
 use kauri_sim::{
     cluster,
+    report::trace::{Kind, Trace},
     time::{Instant, Span},
-    trace::{Kind, Trace},
 };
 use slog::{Logger, o};
 

@@ -4,8 +4,9 @@ use kauri_core::ids::Offset;
 use kauri_sim::{
     cluster,
     history::{Partition, Value},
+    report::why,
     time::Instant,
-    why, workload,
+    workload,
 };
 
 use super::{

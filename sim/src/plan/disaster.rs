@@ -4,38 +4,38 @@
 //! the disks that are left do not hold. Its topics have replicas enough that every partition has one on them.
 
 use super::{Fault, Plan, TimedFault};
-use crate::{dice::Dice, time::Span};
+use crate::{rng::Rng, time::Span};
 
 /// Late enough for records to be everywhere, and early enough that other faults meet those that are refilled.
 const EARLIEST: Span = Span::seconds(55);
 const LATEST: Span = Span::seconds(90);
 
 /// None if the cluster is too small to lose a majority and keep something.
-pub(super) fn draw(dice: &mut Dice, nodes: usize) -> Option<TimedFault> {
-    let at = dice.span(EARLIEST, LATEST);
+pub(super) fn draw(rng: &mut Rng, nodes: usize) -> Option<TimedFault> {
+    let at = rng.span(EARLIEST, LATEST);
     let mut left: Vec<usize> = (0..nodes).collect();
-    dice.shuffle(&mut left);
+    rng.shuffle(&mut left);
     let most = nodes / 2;
     // Of several that are left, the best copy is to be found.
-    let count = if dice.below(3) == 0 { 1 } else { most };
+    let count = if rng.below(3) == 0 { 1 } else { most };
     left.truncate(count.min(most));
     left.sort_unstable();
     (!left.is_empty()).then_some(TimedFault { at, fault: Fault::Disaster { left } })
 }
 
-pub(super) fn draw_restore(dice: &mut Dice, nodes: usize) -> TimedFault {
+pub(super) fn draw_restore(rng: &mut Rng, nodes: usize) -> TimedFault {
     let mut copied: Vec<usize> = (0..nodes).collect();
-    dice.shuffle(&mut copied);
+    rng.shuffle(&mut copied);
     // If the oldest copies start first, they outvote the newest.
     let mut started = copied.clone();
-    if dice.below(2) == 0 {
-        dice.shuffle(&mut started);
+    if rng.below(2) == 0 {
+        rng.shuffle(&mut started);
     }
-    copied.truncate(nodes.saturating_sub(*dice.pick(&[0, 0, 0, 1, 1, 2])).max(1));
-    let apart = Span::milliseconds(*dice.pick(&[100, 2_000, 10_000, 30_000]) / nodes as u64);
-    let late = Span::milliseconds(*dice.pick(&[0, 1_000, 10_000, 20_000]) / nodes as u64);
+    copied.truncate(nodes.saturating_sub(*rng.pick(&[0, 0, 0, 1, 1, 2])).max(1));
+    let apart = Span::milliseconds(*rng.pick(&[100, 2_000, 10_000, 30_000]) / nodes as u64);
+    let late = Span::milliseconds(*rng.pick(&[0, 1_000, 10_000, 20_000]) / nodes as u64);
     TimedFault {
-        at: dice.span(Span::seconds(25), Span::seconds(45)),
+        at: rng.span(Span::seconds(25), Span::seconds(45)),
         fault: Fault::Restore { copied, apart, started, late },
     }
 }
@@ -49,7 +49,7 @@ impl Plan {
             faults.retain(|fault| !matches!(fault.fault, Fault::Restore { .. }));
         }
         if faults.iter().any(is_disaster) && faults.iter().any(is_damage) {
-            let prevails = Dice::new(self.seed, "plan disaster", 0, 0).below(4) == 0;
+            let prevails = Rng::new(self.seed, "plan disaster", 0, 0).below(4) == 0;
             faults.retain(|fault| if prevails { !is_damage(fault) } else { !is_disaster(fault) });
         }
         let has_damage = faults.iter().any(is_damage);

@@ -15,10 +15,12 @@ use kauri_core::{
 };
 
 use crate::{
-    dice::{Chance, Dice},
-    disk::{PowerMode, queue::DiskSpeed},
-    network::{Delay, PathQuality, SocketLimits},
+    rng::{Chance, Rng},
     time::Span,
+    world::{
+        disk::{PowerMode, queue::DiskSpeed},
+        network::{Delay, PathQuality, SocketLimits},
+    },
 };
 
 /// The chaos lasts this long; together with the least time to heal a run has its 120 simulated seconds.
@@ -81,7 +83,7 @@ impl Plan {
         draw_ages(seed, &mut plan.workload.trimmers);
         plan.workload.slow_down(draw_slowness(seed));
         plan.rare = draw_rare(seed);
-        plan.configuration.racks = *Dice::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
+        plan.configuration.racks = *Rng::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
         // Users and ACLs may be lost with the metadata.
         if !has_disaster && !plan.budget.over {
             plan.workload.auditor = draw_auditor(seed);
@@ -103,7 +105,7 @@ impl Plan {
         let members = self.workload.members.iter().map(|member| member.client);
         let mut clients = members.chain(self.workload.transactors.iter().map(|transactor| transactor.client));
         if clients.any(|client| client == ClientKind::Sdk)
-            && Dice::new(self.seed, "plan default timeouts", 0, 0).below(3) == 0
+            && Rng::new(self.seed, "plan default timeouts", 0, 0).below(3) == 0
         {
             self.configuration = Configuration {
                 default_timeouts: true,
@@ -141,7 +143,7 @@ impl Plan {
     }
 
     fn draw_with_workload(seed: u64, nodes: Option<usize>, workload: impl Fn(u64, usize) -> Workload) -> (Self, bool) {
-        let mut shape = Dice::new(seed, "plan shape", 0, 0);
+        let mut shape = Rng::new(seed, "plan shape", 0, 0);
         let drawn = match shape.below(100) {
             0..=2 => 1,
             3..=62 => 3,
@@ -174,47 +176,47 @@ impl Plan {
 }
 
 fn draw_node(seed: u64, node: usize, voter: bool) -> NodePlan {
-    let mut dice = Dice::new(seed, "plan node", node, 0);
+    let mut rng = Rng::new(seed, "plan node", node, 0);
     let year: i64 = 365 * 86_400_000;
     NodePlan {
         voter,
         joins: None,
         returns: None,
         disk: DiskSpeed {
-            operation: Span::microseconds(*dice.pick(&[20, 50, 100, 500])),
-            sync: Span::microseconds(*dice.pick(&[200, 500, 2_000, 10_000])),
-            bytes_per_microsecond: *dice.pick(&[100, 500, 2_000]),
-            depth: *dice.pick(&[1, 4, 16]),
-            sector_bytes: *dice.pick(&[512, 4_096]),
+            operation: Span::microseconds(*rng.pick(&[20, 50, 100, 500])),
+            sync: Span::microseconds(*rng.pick(&[200, 500, 2_000, 10_000])),
+            bytes_per_microsecond: *rng.pick(&[100, 500, 2_000]),
+            depth: *rng.pick(&[1, 4, 16]),
+            sector_bytes: *rng.pick(&[512, 4_096]),
         },
-        power: *dice.pick(&PowerMode::ALL),
-        wall_offset_milliseconds: *dice.pick(&[0, 0, 0, 40, -700, 90_000, -3_600_000, 7 * year, -40 * year]),
-        wall_drift_ppm: *dice.pick(&[0, 0, 50, -200]),
-        monotonic_rate_ppm: *dice.pick(&[0, 0, 100, -100, 20_000, -20_000]),
+        power: *rng.pick(&PowerMode::ALL),
+        wall_offset_milliseconds: *rng.pick(&[0, 0, 0, 40, -700, 90_000, -3_600_000, 7 * year, -40 * year]),
+        wall_drift_ppm: *rng.pick(&[0, 0, 50, -200]),
+        monotonic_rate_ppm: *rng.pick(&[0, 0, 100, -100, 20_000, -20_000]),
         turns: TurnCost {
-            turn: Span::microseconds(*dice.pick(&[2, 10, 50])),
-            input: Span::microseconds(*dice.pick(&[1, 3, 20])),
-            inputs_max: *dice.pick(&[1, 32, 1_000, 10_000, 10_000]),
+            turn: Span::microseconds(*rng.pick(&[2, 10, 50])),
+            input: Span::microseconds(*rng.pick(&[1, 3, 20])),
+            inputs_max: *rng.pick(&[1, 32, 1_000, 10_000, 10_000]),
         },
     }
 }
 
 fn draw_configuration(seed: u64) -> Configuration {
-    let mut dice = Dice::new(seed, "plan configuration", 0, 0);
+    let mut rng = Rng::new(seed, "plan configuration", 0, 0);
     // Small files and budgets, so that runs reach their ends and use files again.
-    let wal_file_bytes = *dice.pick(&[64 << 10, 256 << 10, 256 << 10, 1 << 20, 8 << 20]);
+    let wal_file_bytes = *rng.pick(&[64 << 10, 256 << 10, 256 << 10, 1 << 20, 8 << 20]);
     Configuration {
         request_bytes: None,
         wal_file_bytes,
-        segment_bytes: *dice.pick(&[256 << 10, 1 << 20, 16 << 20]),
-        wal_budget_bytes: *dice.pick(&[8, 8, 12, 64]) * wal_file_bytes,
+        segment_bytes: *rng.pick(&[256 << 10, 1 << 20, 16 << 20]),
+        wal_budget_bytes: *rng.pick(&[8, 8, 12, 64]) * wal_file_bytes,
         // Many checkpoints cost time, and a few runs with them show what they do.
         checkpoint_interval: Span::milliseconds(
-            *dice.pick(&[300, 2_000, 2_000, 10_000, 10_000, 10_000, 60_000, 60_000]),
+            *rng.pick(&[300, 2_000, 2_000, 10_000, 10_000, 10_000, 60_000, 60_000]),
         ),
         // As much as nodes carry by default would be everything that a run writes.
-        checkpoint_tail_bytes: *dice.pick(&[16 << 10, 64 << 10, 256 << 10, 2 << 20]),
-        preferred_leader_after: Span::seconds(*dice.pick(&[2, 2, 15])),
+        checkpoint_tail_bytes: *rng.pick(&[16 << 10, 64 << 10, 256 << 10, 2 << 20]),
+        preferred_leader_after: Span::seconds(*rng.pick(&[2, 2, 15])),
         producers_expire: None,
         offsets_expire: None,
         security: false,
@@ -223,63 +225,63 @@ fn draw_configuration(seed: u64) -> Configuration {
     }
 }
 
-fn draw_delay(dice: &mut Dice) -> Delay {
-    match dice.below(4) {
-        0 => Delay::Constant(Span::microseconds(*dice.pick(&[50, 300, 5_000]))),
+fn draw_delay(rng: &mut Rng) -> Delay {
+    match rng.below(4) {
+        0 => Delay::Constant(Span::microseconds(*rng.pick(&[50, 300, 5_000]))),
         1 => Delay::Exponential {
             least: Span::microseconds(50),
-            mean: Span::microseconds(*dice.pick(&[200, 1_000, 10_000])),
+            mean: Span::microseconds(*rng.pick(&[200, 1_000, 10_000])),
         },
-        2 => Delay::HeavyTail { least: Span::microseconds(100), most: Span::milliseconds(*dice.pick(&[20, 200, 800])) },
+        2 => Delay::HeavyTail { least: Span::microseconds(100), most: Span::milliseconds(*rng.pick(&[20, 200, 800])) },
         _ => Delay::Bimodal {
             fast: Span::microseconds(200),
-            slow: Span::milliseconds(*dice.pick(&[5, 50, 300])),
-            chance: Chance::percent(*dice.pick(&[1, 5])),
+            slow: Span::milliseconds(*rng.pick(&[5, 50, 300])),
+            chance: Chance::percent(*rng.pick(&[1, 5])),
         },
     }
 }
 
 fn draw_network(seed: u64) -> NetworkPlan {
-    let mut dice = Dice::new(seed, "plan network", 0, 0);
+    let mut rng = Rng::new(seed, "plan network", 0, 0);
     NetworkPlan {
         quality: PathQuality {
-            delay: draw_delay(&mut dice),
-            loss: Chance(*dice.pick(&[0, 0, 100, 2_000])),
-            fragment: Chance(*dice.pick(&[0, 1_000, 20_000, 200_000])),
-            bytes_per_microsecond: *dice.pick(&[12, 125, 1_250]),
+            delay: draw_delay(&mut rng),
+            loss: Chance(*rng.pick(&[0, 0, 100, 2_000])),
+            fragment: Chance(*rng.pick(&[0, 1_000, 20_000, 200_000])),
+            bytes_per_microsecond: *rng.pick(&[12, 125, 1_250]),
         },
         delays: Vec::new(),
         sockets: SocketLimits {
-            buffer_bytes: *dice.pick(&[16 << 10, 64 << 10, 256 << 10, 4 << 20]),
-            give_up: (Span::seconds(2), Span::seconds(*dice.pick(&[5, 15]))),
-            dial_timeout: Span::seconds(*dice.pick(&[1, 3, 10])),
+            buffer_bytes: *rng.pick(&[16 << 10, 64 << 10, 256 << 10, 4 << 20]),
+            give_up: (Span::seconds(2), Span::seconds(*rng.pick(&[5, 15]))),
+            dial_timeout: Span::seconds(*rng.pick(&[1, 3, 10])),
         },
     }
 }
 
 fn draw_slow_paths(seed: u64, sites: &Sites) -> Vec<(usize, usize, Delay)> {
-    let mut dice = Dice::new(seed, "plan slow paths", 0, 0);
-    if sites.nodes < 2 || dice.below(3) > 0 {
+    let mut rng = Rng::new(seed, "plan slow paths", 0, 0);
+    if sites.nodes < 2 || rng.below(3) > 0 {
         return Vec::new();
     }
-    let from = dice.index(sites.nodes);
-    let to = (from + 1 + dice.index(sites.nodes - 1)) % sites.nodes;
-    vec![(from, to, draw_delay(&mut dice))]
+    let from = rng.index(sites.nodes);
+    let to = (from + 1 + rng.index(sites.nodes - 1)) % sites.nodes;
+    vec![(from, to, draw_delay(&mut rng))]
 }
 
 fn draw_workload(seed: u64, nodes: usize) -> Workload {
-    let mut dice = Dice::new(seed, "plan workload", 0, 0);
+    let mut rng = Rng::new(seed, "plan workload", 0, 0);
     let mut topics = Vec::new();
     let mut partitions = 0;
     let replicas_max = nodes.min(5) as u64;
     // Apart from the others, which stay as they were.
-    let mut growth = Dice::new(seed, "plan growth", 0, 0);
+    let mut growth = Rng::new(seed, "plan growth", 0, 0);
     while partitions + 1 < GROUPS_MIN {
-        let count = dice.range(1, 6);
+        let count = rng.range(1, 6);
         let first = if growth.below(4) == 0 { growth.range(1, count) } else { count };
         partitions += count;
         // Most topics have copies enough to survive a node.
-        let replicas = if dice.below(4) == 0 { dice.range(1, replicas_max) } else { replicas_max.min(3) };
+        let replicas = if rng.below(4) == 0 { rng.range(1, replicas_max) } else { replicas_max.min(3) };
         topics.push(TopicPlan {
             name: format!("topic-{}", topics.len()),
             partitions: u32::try_from(count).expect("few"),
@@ -287,12 +289,12 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
             replicas: u32::try_from(replicas).expect("few"),
         });
     }
-    let producers = (0..dice.range(2, 4)).map(|number| {
-        let client = draw_client(&mut dice);
-        let value_bytes = *dice.pick(&[16, 100, 1_000, 10_000]);
+    let producers = (0..rng.range(2, 4)).map(|number| {
+        let client = draw_client(&mut rng);
+        let value_bytes = *rng.pick(&[16, 100, 1_000, 10_000]);
         // Large values are there for their size: a run that copies them most of the time finds less in an hour.
         let pauses = if value_bytes < 10_000 { [60, 120, 250] } else { [250, 250, 500] };
-        let pause = Span::milliseconds(*dice.pick(&pauses));
+        let pause = Span::milliseconds(*rng.pick(&pauses));
         // The first producer alone writes enough for every run to be worth judging, and in few requests.
         if number == 0 {
             let value_bytes = value_bytes.min(4_000);
@@ -301,23 +303,23 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
         ProducerPlan { client, pause, records: 1, value_bytes }
     });
     let producers = producers.collect();
-    let consumers = (0..dice.range(1, 2))
+    let consumers = (0..rng.range(1, 2))
         .map(|_| ConsumerPlan {
-            client: draw_client(&mut dice),
-            fetch_bytes_max: *dice.pick(&[1 << 10, 64 << 10, 1 << 20]),
+            client: draw_client(&mut rng),
+            fetch_bytes_max: *rng.pick(&[1 << 10, 64 << 10, 1 << 20]),
             beside: None,
         })
         .collect();
     let probes =
-        (0..dice.range(1, 2)).map(|_| ProbePlan { pause: Span::milliseconds(*dice.pick(&[100, 500])) }).collect();
-    let mut dice = Dice::new(seed, "plan keepers", 0, 0);
+        (0..rng.range(1, 2)).map(|_| ProbePlan { pause: Span::milliseconds(*rng.pick(&[100, 500])) }).collect();
+    let mut rng = Rng::new(seed, "plan keepers", 0, 0);
     let pauses = [Span::milliseconds(200), Span::seconds(2), Span::seconds(5)];
-    let keepers = (0..dice.below(2)).map(|_| KeeperPlan { pause: *dice.pick(&pauses) }).collect();
-    let mut dice = Dice::new(seed, "plan trimmers", 0, 0);
-    let trimmers = (0..dice.below(2)).map(|_| TrimmerPlan {
-        pause: Span::milliseconds(*dice.pick(&[50, 200])),
-        value_bytes: *dice.pick(&[1_000, 10_000]),
-        keeps_little: dice.coin(),
+    let keepers = (0..rng.below(2)).map(|_| KeeperPlan { pause: *rng.pick(&pauses) }).collect();
+    let mut rng = Rng::new(seed, "plan trimmers", 0, 0);
+    let trimmers = (0..rng.below(2)).map(|_| TrimmerPlan {
+        pause: Span::milliseconds(*rng.pick(&[50, 200])),
+        value_bytes: *rng.pick(&[1_000, 10_000]),
+        keeps_little: rng.coin(),
         dated: Dated::Never,
     });
     let trimmers = trimmers.collect();
@@ -341,64 +343,64 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
 
 /// In half of the seeds partitions forget producers while clients run. It takes longer than any batch is on its way.
 fn draw_expiry(seed: u64) -> Option<Span> {
-    Dice::new(seed, "plan expiry", 0, 0).coin().then_some(Span::seconds(40))
+    Rng::new(seed, "plan expiry", 0, 0).coin().then_some(Span::seconds(40))
 }
 
 /// Whether records are of an age, and which.
 fn draw_ages(seed: u64, trimmers: &mut [TrimmerPlan]) {
-    let mut dice = Dice::new(seed, "plan ages", 0, 0);
+    let mut rng = Rng::new(seed, "plan ages", 0, 0);
     for trimmer in trimmers {
-        trimmer.dated = *dice.pick(&[Dated::Never, Dated::Now, Dated::Now, Dated::Formerly]);
+        trimmer.dated = *rng.pick(&[Dated::Never, Dated::Now, Dated::Now, Dated::Formerly]);
     }
 }
 
 /// Half of all seeds have a group.
 fn draw_members(seed: u64) -> Vec<MemberPlan> {
-    let mut dice = Dice::new(seed, "plan members", 0, 0);
+    let mut rng = Rng::new(seed, "plan members", 0, 0);
     let pauses = [Span::milliseconds(100), Span::milliseconds(500), Span::seconds(1)];
-    let count = if dice.coin() { dice.range(2, 3) } else { 0 };
-    let pauses: Vec<Span> = (0..count).map(|_| *dice.pick(&pauses)).collect();
-    let client = if dice.coin() { ClientKind::Sdk } else { ClientKind::Plain };
+    let count = if rng.coin() { rng.range(2, 3) } else { 0 };
+    let pauses: Vec<Span> = (0..count).map(|_| *rng.pick(&pauses)).collect();
+    let client = if rng.coin() { ClientKind::Sdk } else { ClientKind::Plain };
     pauses.into_iter().map(|pause| MemberPlan { client, pause }).collect()
 }
 
 /// Half of all seeds have a compacted topic.
 fn draw_updaters(seed: u64) -> Vec<UpdaterPlan> {
-    let mut dice = Dice::new(seed, "plan updaters", 0, 0);
-    let updaters = (0..dice.below(2)).map(|_| UpdaterPlan {
-        pause: *dice.pick(&[Span::milliseconds(10), Span::milliseconds(50)]),
-        keys: *dice.pick(&[2, 10, 60]),
-        value_bytes: *dice.pick(&[8, 500, 8_000]),
-        remembers_deleted: dice.coin(),
+    let mut rng = Rng::new(seed, "plan updaters", 0, 0);
+    let updaters = (0..rng.below(2)).map(|_| UpdaterPlan {
+        pause: *rng.pick(&[Span::milliseconds(10), Span::milliseconds(50)]),
+        keys: *rng.pick(&[2, 10, 60]),
+        value_bytes: *rng.pick(&[8, 500, 8_000]),
+        remembers_deleted: rng.coin(),
     });
     updaters.collect()
 }
 
 /// And half of them somebody who keeps his place in a group of his own.
 fn draw_committers(seed: u64) -> Vec<CommitterPlan> {
-    let mut dice = Dice::new(seed, "plan committers", 0, 0);
+    let mut rng = Rng::new(seed, "plan committers", 0, 0);
     let pauses = [Span::milliseconds(50), Span::milliseconds(200)];
-    (0..dice.below(2)).map(|_| CommitterPlan { pause: *dice.pick(&pauses) }).collect()
+    (0..rng.below(2)).map(|_| CommitterPlan { pause: *rng.pick(&pauses) }).collect()
 }
 
 /// Two thirds of all seeds have one or two producers that draw the conclusions of real client libraries.
 fn draw_pipelined(seed: u64) -> Vec<PipelinedPlan> {
-    let mut dice = Dice::new(seed, "plan pipelined producers", 0, 0);
-    let producers = (0..dice.below(3)).map(|_| PipelinedPlan {
-        library: if dice.coin() { ClientLibrary::Librdkafka } else { ClientLibrary::Java },
-        pause: Span::milliseconds(*dice.pick(&[200, 500, 1_000])),
-        changes: Span::seconds(*dice.pick(&[1, 3, 10])),
-        value_bytes: *dice.pick(&[8, 100, 1_000]),
+    let mut rng = Rng::new(seed, "plan pipelined producers", 0, 0);
+    let producers = (0..rng.below(3)).map(|_| PipelinedPlan {
+        library: if rng.coin() { ClientLibrary::Librdkafka } else { ClientLibrary::Java },
+        pause: Span::milliseconds(*rng.pick(&[200, 500, 1_000])),
+        changes: Span::seconds(*rng.pick(&[1, 3, 10])),
+        value_bytes: *rng.pick(&[8, 100, 1_000]),
     });
     producers.collect()
 }
 
 /// Half of all seeds have transactions.
 fn draw_transactors(seed: u64) -> Vec<TransactorPlan> {
-    let mut dice = Dice::new(seed, "plan transactors", 0, 0);
-    let transactor = match dice.below(8) {
-        0..=2 => TransactorPlan { client: ClientKind::Plain, pause: Span::milliseconds(*dice.pick(&[30, 100, 300])) },
-        3 => TransactorPlan { client: ClientKind::Sdk, pause: Span::milliseconds(*dice.pick(&[200, 1_000])) },
+    let mut rng = Rng::new(seed, "plan transactors", 0, 0);
+    let transactor = match rng.below(8) {
+        0..=2 => TransactorPlan { client: ClientKind::Plain, pause: Span::milliseconds(*rng.pick(&[30, 100, 300])) },
+        3 => TransactorPlan { client: ClientKind::Sdk, pause: Span::milliseconds(*rng.pick(&[200, 1_000])) },
         _ => return Vec::new(),
     };
     vec![transactor]
@@ -407,7 +409,7 @@ fn draw_transactors(seed: u64) -> Vec<TransactorPlan> {
 /// By how much clients do less than they could. What goes wrong hangs on faults, and on what is under way when they come;
 /// runs with little traffic take less time, and so more faults are seen in an hour. Some have a lot of it all the same.
 fn draw_slowness(seed: u64) -> u64 {
-    *Dice::new(seed, "plan slowness", 0, 0).pick(&[1, 8, 8, 8, 16, 16])
+    *Rng::new(seed, "plan slowness", 0, 0).pick(&[1, 8, 8, 8, 16, 16])
 }
 
 impl Workload {
@@ -435,26 +437,26 @@ impl Workload {
 }
 
 fn draw_rare(seed: u64) -> RareSites {
-    let mut dice = Dice::new(seed, "plan rare sites", 0, 0);
-    let chosen = Rare::ALL.iter().filter(|_| dice.below(5) == 0);
+    let mut rng = Rng::new(seed, "plan rare sites", 0, 0);
+    let chosen = Rare::ALL.iter().filter(|_| rng.below(5) == 0);
     chosen.fold(RareSites::default(), |sites, site| sites.with(*site))
 }
 
 /// They come last, behind all sites that faults name.
 fn draw_hostiles(seed: u64) -> Vec<HostilePlan> {
-    let mut dice = Dice::new(seed, "plan hostile clients", 0, 0);
+    let mut rng = Rng::new(seed, "plan hostile clients", 0, 0);
     let pauses = [Span::milliseconds(50), Span::milliseconds(500), Span::seconds(5)];
-    (0..dice.below(2)).map(|_| HostilePlan { pause: *dice.pick(&pauses) }).collect()
+    (0..rng.below(2)).map(|_| HostilePlan { pause: *rng.pick(&pauses) }).collect()
 }
 
 /// A quarter of all seeds have security on, and an auditor. It comes behind the hostile clients.
 fn draw_auditor(seed: u64) -> Option<AuditorPlan> {
-    let mut dice = Dice::new(seed, "plan security", 0, 0);
-    (dice.below(7) < 2).then(|| AuditorPlan { pause: Span::milliseconds(*dice.pick(&[300, 1_000])) })
+    let mut rng = Rng::new(seed, "plan security", 0, 0);
+    (rng.below(7) < 2).then(|| AuditorPlan { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) })
 }
 
-fn draw_client(dice: &mut Dice) -> ClientKind {
-    if dice.below(3) == 0 { ClientKind::Plain } else { ClientKind::Sdk }
+fn draw_client(rng: &mut Rng) -> ClientKind {
+    if rng.below(3) == 0 { ClientKind::Plain } else { ClientKind::Sdk }
 }
 
 /// The kinds of fault that a seed may have, each with a stream of its own.
@@ -506,18 +508,18 @@ const KINDS: [(Kind, &str); 19] = [
 fn draw_faults(seed: u64, sites: &Sites) -> Vec<TimedFault> {
     let mut faults = Vec::new();
     for (kind, name) in KINDS {
-        let mut dice = Dice::new(seed, name, 0, 0);
+        let mut rng = Rng::new(seed, name, 0, 0);
         // A third of the kinds exist in a seed: with all of them at once, a cluster does little but recover.
-        if dice.below(3) > 0 {
+        if rng.below(3) > 0 {
             continue;
         }
-        let mean = Span::seconds(*dice.pick(&[4, 10, 25]));
-        let mut at = if dice.below(4) == 0 { Span::ZERO } else { QUIET_START } + dice.exponential(mean);
+        let mean = Span::seconds(*rng.pick(&[4, 10, 25]));
+        let mut at = if rng.below(4) == 0 { Span::ZERO } else { QUIET_START } + rng.exponential(mean);
         while at < CHAOS - Span::seconds(5) {
-            if let Some(fault) = draw_fault(kind, &mut dice, sites, CHAOS - LAST_END - at) {
+            if let Some(fault) = draw_fault(kind, &mut rng, sites, CHAOS - LAST_END - at) {
                 faults.push(TimedFault { at, fault });
             }
-            at += Span::milliseconds(1) + dice.exponential(mean);
+            at += Span::milliseconds(1) + rng.exponential(mean);
         }
     }
     faults.sort_by_key(|fault| fault.at);
@@ -525,22 +527,22 @@ fn draw_faults(seed: u64, sites: &Sites) -> Vec<TimedFault> {
 }
 
 /// One fault that is over after `left`; None if the cluster is too small for its kind.
-fn draw_fault(kind: Kind, dice: &mut Dice, sites: &Sites, left: Span) -> Option<Fault> {
-    let node = dice.index(sites.nodes);
-    let crash_kind = if dice.coin() { CrashKind::Process } else { CrashKind::Power };
-    let short = dice.exponential(Span::milliseconds(800)).min(left);
-    let long = dice.heavy_tail(Span::milliseconds(500), Span::seconds(20)).min(left);
+fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fault> {
+    let node = rng.index(sites.nodes);
+    let crash_kind = if rng.coin() { CrashKind::Process } else { CrashKind::Power };
+    let short = rng.exponential(Span::milliseconds(800)).min(left);
+    let long = rng.heavy_tail(Span::milliseconds(500), Span::seconds(20)).min(left);
     let fault = match kind {
         Kind::CrashOne => Fault::Crash { nodes: vec![node], kind: crash_kind, down: long },
         Kind::CrashAll => {
             let mut nodes: Vec<usize> = (0..sites.nodes).collect();
-            if sites.nodes > 2 && dice.below(3) == 0 {
+            if sites.nodes > 2 && rng.below(3) == 0 {
                 // A power domain that holds a majority.
                 nodes.remove(node);
             }
             Fault::Crash {
                 nodes,
-                kind: if dice.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
+                kind: if rng.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
                 down: short,
             }
         }
@@ -554,45 +556,45 @@ fn draw_fault(kind: Kind, dice: &mut Dice, sites: &Sites, left: Span) -> Option<
                 Moment::OtherDone,
                 Moment::AnyBegun,
             ];
-            let moment = *dice.pick(&moments);
+            let moment = *rng.pick(&moments);
             let is_vote = matches!(moment, Moment::VoteWritten | Moment::VoteSynced);
             Fault::Aimed {
                 node,
                 moment,
                 // Votes are rare: the next one it is, and it may take a while.
-                count: if is_vote { 1 } else { u32::try_from(dice.range(1, 20)).expect("few") },
-                kind: if dice.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
+                count: if is_vote { 1 } else { u32::try_from(rng.range(1, 20)).expect("few") },
+                kind: if rng.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
                 down: short,
                 within: Span::seconds(if is_vote { 30 } else { 5 }).min(left - short),
             }
         }
         Kind::Shutdown => Fault::Shutdown { node, down: short },
         Kind::Pause => Fault::Pause { node, lasting: long },
-        Kind::SlowNode => Fault::SlowNode { node, factor: *dice.pick(&[10, 100, 1_000]), lasting: long },
-        Kind::SlowDisk => Fault::SlowDisk { node, factor: *dice.pick(&[10, 100, 1_000]), lasting: long },
+        Kind::SlowNode => Fault::SlowNode { node, factor: *rng.pick(&[10, 100, 1_000]), lasting: long },
+        Kind::SlowDisk => Fault::SlowDisk { node, factor: *rng.pick(&[10, 100, 1_000]), lasting: long },
         Kind::DiskStall => {
             // Now and then as long as the longest that disks were seen to take.
-            let most = Span::seconds(if dice.below(8) == 0 { 60 } else { 10 });
-            Fault::DiskStall { node, lasting: dice.heavy_tail(Span::milliseconds(100), most).min(left) }
+            let most = Span::seconds(if rng.below(8) == 0 { 60 } else { 10 });
+            Fault::DiskStall { node, lasting: rng.heavy_tail(Span::milliseconds(100), most).min(left) }
         }
         Kind::SyncError => {
             let within = Span::seconds(5).min(left);
-            Fault::Disk { node, fault: DiskFault::SyncError { within, draw: dice.next_u64() } }
+            Fault::Disk { node, fault: DiskFault::SyncError { within, draw: rng.next_u64() } }
         }
-        Kind::BrokenDisk => Fault::Disk { node, fault: DiskFault::Broken { read_only: dice.coin(), lasting: long } },
+        Kind::BrokenDisk => Fault::Disk { node, fault: DiskFault::Broken { read_only: rng.coin(), lasting: long } },
         Kind::CutPair => {
-            let (a, b) = pair(dice, sites.nodes)?;
+            let (a, b) = pair(rng, sites.nodes)?;
             Fault::Cut { ways: both(&[(a, b)]), lasting: long }
         }
         Kind::Isolate => {
             // Half of the time from the other nodes only, and clients still reach it.
-            let others = if dice.coin() { sites.nodes } else { sites.all };
+            let others = if rng.coin() { sites.nodes } else { sites.all };
             let pairs: Vec<(usize, usize)> =
                 (0..others).filter(|other| *other != node).map(|other| (node, other)).collect();
             if pairs.is_empty() {
                 return None;
             }
-            let ways = match dice.below(3) {
+            let ways = match rng.below(3) {
                 0 => pairs,
                 1 => pairs.into_iter().map(|(a, b)| (b, a)).collect(),
                 _ => both(&pairs),
@@ -601,7 +603,7 @@ fn draw_fault(kind: Kind, dice: &mut Dice, sites: &Sites, left: Span) -> Option<
         }
         Kind::Split => {
             // Clients fall to one side or the other as nodes do.
-            let sides: Vec<bool> = (0..sites.all).map(|_| dice.coin()).collect();
+            let sides: Vec<bool> = (0..sites.all).map(|_| rng.coin()).collect();
             let pairs: Vec<(usize, usize)> = (0..sites.all)
                 .flat_map(|a| (a + 1..sites.all).map(move |b| (a, b)))
                 .filter(|(a, b)| sides[*a] != sides[*b] && *a < sites.nodes)
@@ -612,7 +614,7 @@ fn draw_fault(kind: Kind, dice: &mut Dice, sites: &Sites, left: Span) -> Option<
             Fault::Cut { ways: both(&pairs), lasting: long }
         }
         Kind::CutOneWay => {
-            let (a, b) = pair(dice, sites.nodes)?;
+            let (a, b) = pair(rng, sites.nodes)?;
             Fault::Cut { ways: vec![(a, b)], lasting: long }
         }
         Kind::Bridge => {
@@ -621,7 +623,7 @@ fn draw_fault(kind: Kind, dice: &mut Dice, sites: &Sites, left: Span) -> Option<
                 return None;
             }
             let others: Vec<usize> = (0..sites.nodes).filter(|other| *other != node).collect();
-            let (left_half, right_half) = others.split_at(1 + dice.index(others.len() - 1));
+            let (left_half, right_half) = others.split_at(1 + rng.index(others.len() - 1));
             let pairs: Vec<(usize, usize)> =
                 left_half.iter().flat_map(|a| right_half.iter().map(move |b| (*a, *b))).collect();
             Fault::Cut { ways: both(&pairs), lasting: long }
@@ -631,21 +633,21 @@ fn draw_fault(kind: Kind, dice: &mut Dice, sites: &Sites, left: Span) -> Option<
                 .flat_map(|a| (0..sites.all).map(move |b| (a, b)))
                 .filter(|(a, b)| a != b && (*a < sites.nodes || *b < sites.nodes))
                 .collect();
-            dice.shuffle(&mut ways);
+            rng.shuffle(&mut ways);
             let most = ways.len().min(8);
             if most == 0 {
                 return None;
             }
-            ways.truncate(1 + dice.index(most));
+            ways.truncate(1 + rng.index(most));
             Fault::Clog { ways, lasting: short }
         }
         Kind::Loss => {
-            let (a, b) = pair(dice, sites.nodes)?;
-            let percent = *dice.pick(&[1, 10, 40]);
+            let (a, b) = pair(rng, sites.nodes)?;
+            let percent = *rng.pick(&[1, 10, 40]);
             Fault::Loss { ways: both(&[(a, b)]), loss: Chance::percent(percent), lasting: long }
         }
         Kind::Reset => {
-            let other = dice.index(sites.all);
+            let other = rng.index(sites.all);
             if other == node {
                 return None;
             }
@@ -654,18 +656,18 @@ fn draw_fault(kind: Kind, dice: &mut Dice, sites: &Sites, left: Span) -> Option<
         Kind::ClockJump => {
             let year: i64 = 365 * 86_400_000;
             let jumps = [1_000, -1_000, 60_000, -60_000, 3_600_000, -3_600_000, year, -year, 30 * year, -30 * year];
-            Fault::ClockJump { node, milliseconds: *dice.pick(&jumps) }
+            Fault::ClockJump { node, milliseconds: *rng.pick(&jumps) }
         }
     };
     Some(fault)
 }
 
-fn pair(dice: &mut Dice, nodes: usize) -> Option<(usize, usize)> {
+fn pair(rng: &mut Rng, nodes: usize) -> Option<(usize, usize)> {
     if nodes < 2 {
         return None;
     }
-    let a = dice.index(nodes);
-    Some((a, (a + 1 + dice.index(nodes - 1)) % nodes))
+    let a = rng.index(nodes);
+    Some((a, (a + 1 + rng.index(nodes - 1)) % nodes))
 }
 
 fn both(pairs: &[(usize, usize)]) -> Vec<(usize, usize)> {

@@ -16,7 +16,7 @@ use super::{
     fields::{Fields, LineError},
     text::{joined, list},
 };
-use crate::{dice::Dice, time::Span};
+use crate::{rng::Rng, time::Span};
 
 /// The settings of an elastic cluster. A plan without them runs with `balance = off` and has no operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,13 +172,13 @@ const LAST_OPERATION: Span = Span::seconds(3);
 impl Shape {
     /// A quarter of all seeds have one.
     pub(super) fn draw(seed: u64) -> Option<Self> {
-        let mut dice = Dice::new(seed, "plan elastic shape", 0, 0);
-        if dice.below(4) > 0 {
+        let mut rng = Rng::new(seed, "plan elastic shape", 0, 0);
+        if rng.below(4) > 0 {
             return None;
         }
         let sizes = [(1, 5), (1, 5), (1, 3), (2, 4), (3, 3), (3, 4), (3, 4), (3, 5), (3, 5), (4, 5), (5, 5), (4, 7)];
-        let (founders, nodes) = *dice.pick(&sizes);
-        Some(Self { founders, nodes, has_damage: founders >= 3 && dice.coin() })
+        let (founders, nodes) = *rng.pick(&sizes);
+        Some(Self { founders, nodes, has_damage: founders >= 3 && rng.coin() })
     }
 
     /// The kinds of damage that are left to such a seed. It is never over budget, and has no disaster.
@@ -225,26 +225,26 @@ impl Plan {
 
     /// Makes a plan elastic that was drawn for all nodes of the shape.
     pub(super) fn make_elastic(&mut self, shape: Shape) {
-        let mut dice = Dice::new(self.seed, "plan elastic", 0, 0);
+        let mut rng = Rng::new(self.seed, "plan elastic", 0, 0);
         self.elastic = Some(Elastic {
-            balance: if dice.below(4) == 0 { BalanceMode::Off } else { BalanceMode::Auto },
-            replace_down_after: Span::seconds(*dice.pick(&[6, 6, 15, 30])),
-            disk_bytes: *dice.pick(&[128 << 20, 1 << 30]),
-            traffic_window: Span::seconds(*Dice::new(self.seed, "plan traffic", 0, 0).pick(&[0, 5, 10])),
+            balance: if rng.below(4) == 0 { BalanceMode::Off } else { BalanceMode::Auto },
+            replace_down_after: Span::seconds(*rng.pick(&[6, 6, 15, 30])),
+            disk_bytes: *rng.pick(&[128 << 20, 1 << 30]),
+            traffic_window: Span::seconds(*Rng::new(self.seed, "plan traffic", 0, 0).pick(&[0, 5, 10])),
         });
-        self.configuration.racks = *dice.pick(&[0, 0, 2, 3]);
-        let voters = if shape.founders == 5 && dice.coin() { 5 } else { shape.founders.min(3) };
+        self.configuration.racks = *rng.pick(&[0, 0, 2, 3]);
+        let voters = if shape.founders == 5 && rng.coin() { 5 } else { shape.founders.min(3) };
         for (number, node) in self.nodes.iter_mut().enumerate() {
             node.voter = number < voters;
-            let latest = Span::seconds(*dice.pick(&[10, 30, if shape.founders == 1 { 30 } else { 80 }]));
-            node.joins = (number >= shape.founders).then(|| dice.span(Span::ZERO, latest));
+            let latest = Span::seconds(*rng.pick(&[10, 30, if shape.founders == 1 { 30 } else { 80 }]));
+            node.joins = (number >= shape.founders).then(|| rng.span(Span::ZERO, latest));
         }
         for topic in &mut self.workload.topics {
             let founders = u32::try_from(shape.founders).expect("few");
             topic.replicas = if shape.has_damage { 3 } else { topic.replicas.min(founders) };
         }
         self.budget.disks = self.budget.disks.min(1);
-        self.tame_clocks(&mut dice);
+        self.tame_clocks(&mut rng);
         self.draw_removals(shape);
         self.draw_intents();
         self.draw_reassignments(shape);
@@ -256,8 +256,8 @@ impl Plan {
     }
 
     /// Any node may be the majority at some time, so one wrong clock takes the groups out of the workload.
-    fn tame_clocks(&mut self, dice: &mut Dice) {
-        let most = *dice.pick(&[1_000, 1_000, 3_600_000, i64::MAX]);
+    fn tame_clocks(&mut self, rng: &mut Rng) {
+        let most = *rng.pick(&[1_000, 1_000, 3_600_000, i64::MAX]);
         for node in self.nodes.iter_mut().filter(|node| node.wall_offset_milliseconds.abs() > most) {
             node.wall_offset_milliseconds = 0;
         }
@@ -273,7 +273,7 @@ impl Plan {
     }
 
     /// The nodes that have started and are not to be removed for good by then, in a random order.
-    fn likely_members(&self, at: Span, dice: &mut Dice) -> Vec<usize> {
+    fn likely_members(&self, at: Span, rng: &mut Rng) -> Vec<usize> {
         let is_gone = |node: usize| {
             let removes = |operation: &Operation| operation.leaving().contains(&node) && operation.lasting().is_none();
             self.nodes[node].returns.is_none() && self.operations().any(|(when, it)| when <= at && removes(it))
@@ -281,42 +281,42 @@ impl Plan {
         let has_started = |node: usize| self.nodes[node].joins.is_none_or(|joins| joins < at);
         let mut nodes: Vec<usize> =
             (0..self.nodes.len()).filter(|node| has_started(*node) && !is_gone(*node)).collect();
-        dice.shuffle(&mut nodes);
+        rng.shuffle(&mut nodes);
         nodes
     }
 
     fn draw_removals(&mut self, shape: Shape) {
-        let mut dice = Dice::new(self.seed, "plan removals", 0, 0);
+        let mut rng = Rng::new(self.seed, "plan removals", 0, 0);
         // From one node to many, and back to one.
-        let shrinks_to_one = shape.founders == 1 && dice.below(4) > 0;
+        let shrinks_to_one = shape.founders == 1 && rng.below(4) > 0;
         let (mut at, mean) = match shrinks_to_one {
             true => (Span::seconds(45), Span::seconds(6)),
-            false => (QUIET_START, Span::seconds(*dice.pick(&[10, 25, 60]))),
+            false => (QUIET_START, Span::seconds(*rng.pick(&[10, 25, 60]))),
         };
         loop {
-            at += Span::milliseconds(1) + dice.exponential(mean);
+            at += Span::milliseconds(1) + rng.exponential(mean);
             if at > CHAOS - LAST_OPERATION {
                 return;
             }
-            let mut nodes = self.likely_members(at, &mut dice);
-            let count = *dice.pick(&[1, 1, 2, 4]);
+            let mut nodes = self.likely_members(at, &mut rng);
+            let count = *rng.pick(&[1, 1, 2, 4]);
             nodes.truncate(count.min(nodes.len().saturating_sub(if shape.has_damage { 3 } else { 1 })));
             if nodes.is_empty() {
                 continue;
             }
-            let undo = (!shrinks_to_one && dice.below(3) == 0).then(|| dice.exponential(Span::seconds(2)));
+            let undo = (!shrinks_to_one && rng.below(3) == 0).then(|| rng.exponential(Span::seconds(2)));
             for node in &nodes {
                 // An undo may come too late.
-                if undo.is_some() || !shrinks_to_one && dice.coin() {
-                    self.nodes[*node].returns = Some(dice.span(Span::ZERO, Span::seconds(8)));
+                if undo.is_some() || !shrinks_to_one && rng.coin() {
+                    self.nodes[*node].returns = Some(rng.span(Span::ZERO, Span::seconds(8)));
                 }
             }
-            if dice.below(4) == 0 {
-                let (before, down) = (dice.span(Span::ZERO, QUIET_START), dice.span(QUIET_START, Span::seconds(25)));
+            if rng.below(4) == 0 {
+                let (before, down) = (rng.span(Span::ZERO, QUIET_START), rng.span(QUIET_START, Span::seconds(25)));
                 self.add(at - before, Fault::Crash { nodes: vec![nodes[0]], kind: CrashKind::Power, down });
             }
-            let lowers_replicas = !shape.has_damage && (shrinks_to_one || dice.below(4) > 0);
-            let mut successors = Dice::new(self.seed, "plan successors", nodes[0], 0);
+            let lowers_replicas = !shape.has_damage && (shrinks_to_one || rng.below(4) > 0);
+            let mut successors = Rng::new(self.seed, "plan successors", nodes[0], 0);
             let successor = successors.index(self.nodes.len());
             let is_replaced = nodes.len() == 1 && undo.is_none() && !shrinks_to_one && successor != nodes[0];
             let operation = match is_replaced && successors.coin() {
@@ -328,19 +328,19 @@ impl Plan {
     }
 
     fn draw_intents(&mut self) {
-        let mut dice = Dice::new(self.seed, "plan intents", 0, 0);
-        for _ in 0..*dice.pick(&[0, 0, 1, 3]) {
-            let at = dice.span(QUIET_START, CHAOS - LAST_OPERATION);
-            let mut nodes = self.likely_members(at, &mut dice);
-            nodes.truncate(*dice.pick(&[1, 1, 2]));
-            let lasting = dice.heavy_tail(Span::seconds(2), Span::seconds(30));
-            if dice.coin() {
+        let mut rng = Rng::new(self.seed, "plan intents", 0, 0);
+        for _ in 0..*rng.pick(&[0, 0, 1, 3]) {
+            let at = rng.span(QUIET_START, CHAOS - LAST_OPERATION);
+            let mut nodes = self.likely_members(at, &mut rng);
+            nodes.truncate(*rng.pick(&[1, 1, 2]));
+            let lasting = rng.heavy_tail(Span::seconds(2), Span::seconds(30));
+            if rng.coin() {
                 self.add(at, Fault::Operator(Operation::Cordon { nodes, lasting }));
                 continue;
             }
-            if dice.coin() {
-                let down = dice.exponential(Span::seconds(3));
-                self.add(at + dice.span(Span::ZERO, lasting), Fault::Shutdown { node: nodes[0], down });
+            if rng.coin() {
+                let down = rng.exponential(Span::seconds(3));
+                self.add(at + rng.span(Span::ZERO, lasting), Fault::Shutdown { node: nodes[0], down });
             }
             self.add(at, Fault::Operator(Operation::Maintenance { nodes, lasting }));
         }
@@ -348,26 +348,24 @@ impl Plan {
 
     /// Bursts of entries about one partition: later ones meet the move of earlier ones at any of its steps.
     fn draw_reassignments(&mut self, shape: Shape) {
-        let mut dice = Dice::new(self.seed, "plan reassignments", 0, 0);
-        if dice.below(4) == 0 {
+        let mut rng = Rng::new(self.seed, "plan reassignments", 0, 0);
+        if rng.below(4) == 0 {
             return;
         }
-        let mean = Span::seconds(*dice.pick(&[2, 4, 10]));
+        let mean = Span::seconds(*rng.pick(&[2, 4, 10]));
         let topics =
             ["", "", "topic-", "topic-", GROUPS_TOPIC, TRANSACTIONS_TOPIC, "trimmer-", "updater-", "transactor-"];
-        let mut at = QUIET_START + dice.exponential(mean);
+        let mut at = QUIET_START + rng.exponential(mean);
         while at < CHAOS - LAST_OPERATION {
-            let of = PartitionChoice { topic: (*dice.pick(&topics)).to_owned(), number: dice.index(32) };
+            let of = PartitionChoice { topic: (*rng.pick(&topics)).to_owned(), number: rng.index(32) };
             let (mut when, mut targets) = (at, Vec::<Vec<usize>>::new());
-            for _ in 0..*dice.pick(&[1, 2, 2, 3, 5]) {
-                let operation = match dice.below(3) {
+            for _ in 0..*rng.pick(&[1, 2, 2, 3, 5]) {
+                let operation = match rng.below(3) {
                     0 if !targets.is_empty() => Operation::Cancel { of: of.clone() },
-                    1 if targets.len() > 1 => {
-                        Operation::Reassign { of: of.clone(), nodes: dice.pick(&targets).clone() }
-                    }
+                    1 if targets.len() > 1 => Operation::Reassign { of: of.clone(), nodes: rng.pick(&targets).clone() },
                     _ => {
-                        let mut nodes = self.likely_members(when, &mut dice);
-                        nodes.truncate(if shape.has_damage { 3 } else { *dice.pick(&[1, 1, 2, 3, 3, 3, 4, 5]) });
+                        let mut nodes = self.likely_members(when, &mut rng);
+                        nodes.truncate(if shape.has_damage { 3 } else { *rng.pick(&[1, 1, 2, 3, 3, 3, 4, 5]) });
                         targets.push(nodes.clone());
                         Operation::Reassign { of: of.clone(), nodes }
                     }
@@ -375,31 +373,31 @@ impl Plan {
                 if !shape.has_damage || matches!(operation.nodes().len(), 0 | 3) {
                     self.add(when, Fault::Operator(operation));
                 }
-                let pause = Span::milliseconds(*dice.pick(&[200, 600, 2_000]));
-                when += dice.exponential(pause);
+                let pause = Span::milliseconds(*rng.pick(&[200, 600, 2_000]));
+                when += rng.exponential(pause);
             }
-            if dice.below(8) == 0 {
+            if rng.below(8) == 0 {
                 self.add(when, Fault::Operator(Operation::Unpin));
             }
-            at += Span::milliseconds(1) + dice.exponential(mean);
+            at += Span::milliseconds(1) + rng.exponential(mean);
         }
     }
 
     /// Faults that come while the moves of an entry are under way. Most moves take about a second.
     fn draw_interruptions(&mut self) {
-        let mut dice = Dice::new(self.seed, "plan interruptions", 0, 0);
-        let percent = *dice.pick(&[0, 10, 30]);
+        let mut rng = Rng::new(self.seed, "plan interruptions", 0, 0);
+        let percent = *rng.pick(&[0, 10, 30]);
         let moves =
             self.operations().filter(|(_, it)| matches!(it, Operation::Reassign { .. } | Operation::Remove { .. }));
         for at in moves.map(|(at, _)| at).collect::<Vec<_>>() {
-            if dice.below(100) >= percent {
+            if rng.below(100) >= percent {
                 continue;
             }
-            let (at, lasting) = (at + dice.span(Span::ZERO, Span::seconds(2)), dice.exponential(Span::seconds(1)));
-            let mut nodes = self.likely_members(at, &mut dice);
+            let (at, lasting) = (at + rng.span(Span::ZERO, Span::seconds(2)), rng.exponential(Span::seconds(1)));
+            let mut nodes = self.likely_members(at, &mut rng);
             let node = nodes[0];
-            nodes.truncate(*dice.pick(&[1, 1, usize::MAX]));
-            let fault = match dice.below(4) {
+            nodes.truncate(*rng.pick(&[1, 1, usize::MAX]));
+            let fault = match rng.below(4) {
                 0 => Fault::Crash { nodes, kind: CrashKind::Process, down: lasting },
                 1 => Fault::Crash { nodes, kind: CrashKind::Power, down: lasting },
                 2 => Fault::Disk { node, fault: DiskFault::Broken { read_only: false, lasting } },
@@ -412,41 +410,41 @@ impl Plan {
     /// Half of the clusters begin with the old build. Most nodes are upgraded, some go back, and the operator tries to
     /// finalize at any time.
     fn draw_upgrade(&mut self) {
-        let mut dice = Dice::new(self.seed, "plan upgrade", 0, 0);
-        if dice.coin() {
+        let mut rng = Rng::new(self.seed, "plan upgrade", 0, 0);
+        if rng.coin() {
             return;
         }
         let mut nodes: Vec<usize> = (0..self.nodes.len()).collect();
         self.add(Span::ZERO, Fault::Operator(Operation::Install { nodes: nodes.clone(), is_old: true }));
-        dice.shuffle(&mut nodes);
+        rng.shuffle(&mut nodes);
         let mut installs: Vec<(usize, bool)> = nodes.iter().map(|node| (*node, false)).collect();
-        for _ in 0..*dice.pick(&[0, 1, 1, 3]) {
-            let (node, position) = (*dice.pick(&nodes), dice.index(installs.len() + 1).max(nodes.len() - 1));
+        for _ in 0..*rng.pick(&[0, 1, 1, 3]) {
+            let (node, position) = (*rng.pick(&nodes), rng.index(installs.len() + 1).max(nodes.len() - 1));
             installs.splice(position..position, [(node, true), (node, false)]);
         }
         // Mostly too late.
-        installs.extend(dice.coin().then(|| (*dice.pick(&nodes), true)));
-        let (mut at, mean) = (dice.span(QUIET_START, Span::seconds(30)), Span::seconds(*dice.pick(&[1, 4])));
+        installs.extend(rng.coin().then(|| (*rng.pick(&nodes), true)));
+        let (mut at, mean) = (rng.span(QUIET_START, Span::seconds(30)), Span::seconds(*rng.pick(&[1, 4])));
         for (node, is_old) in installs {
-            let (nodes, down) = (vec![node], dice.heavy_tail(Span::milliseconds(500), Span::seconds(15)));
+            let (nodes, down) = (vec![node], rng.heavy_tail(Span::milliseconds(500), Span::seconds(15)));
             self.add(at, Fault::Operator(Operation::Install { nodes: nodes.clone(), is_old }));
             let restart = [Fault::Shutdown { node, down }, Fault::Crash { nodes, kind: CrashKind::Power, down }];
-            self.add(at, dice.pick(&restart).clone());
+            self.add(at, rng.pick(&restart).clone());
             // While the node is down, and around its registration.
-            for _ in 0..dice.below(3) {
-                self.add(at + dice.span(Span::ZERO, down + Span::seconds(1)), Fault::Operator(Operation::Finalize));
+            for _ in 0..rng.below(3) {
+                self.add(at + rng.span(Span::ZERO, down + Span::seconds(1)), Fault::Operator(Operation::Finalize));
             }
-            at += down + dice.exponential(mean);
+            at += down + rng.exponential(mean);
         }
-        self.add(at + dice.span(Span::ZERO, Span::seconds(10)), Fault::Operator(Operation::Finalize));
+        self.add(at + rng.span(Span::ZERO, Span::seconds(10)), Fault::Operator(Operation::Finalize));
     }
 
     fn draw_low_disks(&mut self) {
-        let mut dice = Dice::new(self.seed, "plan low disks", 0, 0);
-        for _ in 0..*dice.pick(&[0, 0, 1, 3]) {
-            let at = dice.span(Span::ZERO, Span::seconds(50));
-            let (node, free) = (dice.index(self.nodes.len()), 1 << dice.range(14, 23));
-            let lasting = dice.span(Span::seconds(20), CHAOS - LAST_END - at);
+        let mut rng = Rng::new(self.seed, "plan low disks", 0, 0);
+        for _ in 0..*rng.pick(&[0, 0, 1, 3]) {
+            let at = rng.span(Span::ZERO, Span::seconds(50));
+            let (node, free) = (rng.index(self.nodes.len()), 1 << rng.range(14, 23));
+            let lasting = rng.span(Span::seconds(20), CHAOS - LAST_END - at);
             self.add(at, Fault::LowDisk { node, free, lasting });
         }
     }
@@ -454,9 +452,9 @@ impl Plan {
     /// A node is cut off from all others and its replicas move away, while a consumer in its rack still reaches it. That
     /// needs racks, and a node whose process goes on meanwhile.
     pub(super) fn draw_unheard_removal(&mut self, shape: Shape) {
-        let mut dice = Dice::new(self.seed, "plan unheard removal", 0, 0);
+        let mut rng = Rng::new(self.seed, "plan unheard removal", 0, 0);
         let lasting = Span::seconds(45);
-        let at = dice.span(Span::seconds(10), CHAOS - LAST_END - lasting);
+        let at = rng.span(Span::seconds(10), CHAOS - LAST_END - lasting);
         let is_stopped = |node: usize| {
             let mut meanwhile = self.faults.iter().filter(|it| it.at < at + lasting && at < it.at + it.fault.lasting());
             meanwhile.any(|it| {
@@ -464,7 +462,7 @@ impl Plan {
                     && it.fault.sites().contains(&node)
             })
         };
-        let mut others = self.likely_members(at, &mut dice);
+        let mut others = self.likely_members(at, &mut rng);
         let Some(place) = others.iter().position(|node| *node < shape.founders && !is_stopped(*node)) else { return };
         let node = others.remove(place);
         if self.configuration.racks == 0 || shape.founders < 3 || others.len() < if shape.has_damage { 3 } else { 2 } {
@@ -476,21 +474,20 @@ impl Plan {
             (0..self.nodes.len()).filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]);
         self.add(at, Fault::Cut { ways: ways.collect(), lasting });
         for number in (0..self.partitions() as usize).step_by(2) {
-            dice.shuffle(&mut others);
+            rng.shuffle(&mut others);
             let of = PartitionChoice { topic: "topic-".to_owned(), number };
             let operation = Operation::Reassign { of, nodes: others.iter().copied().take(3).collect() };
-            self.add(at + dice.span(Span::ZERO, Span::seconds(3)), Fault::Operator(operation));
+            self.add(at + rng.span(Span::ZERO, Span::seconds(3)), Fault::Operator(operation));
         }
         self.faults.sort_by_key(|fault| fault.at);
     }
 
     /// A node is down for long enough to be replaced.
     fn draw_long_crash(&mut self) {
-        let mut dice = Dice::new(self.seed, "plan long crash", 0, 0);
-        if dice.below(3) == 0 {
-            let (at, down) =
-                (dice.span(QUIET_START, Span::seconds(60)), dice.span(Span::seconds(10), Span::seconds(35)));
-            self.add(at, Fault::Crash { nodes: vec![dice.index(self.nodes.len())], kind: CrashKind::Power, down });
+        let mut rng = Rng::new(self.seed, "plan long crash", 0, 0);
+        if rng.below(3) == 0 {
+            let (at, down) = (rng.span(QUIET_START, Span::seconds(60)), rng.span(Span::seconds(10), Span::seconds(35)));
+            self.add(at, Fault::Crash { nodes: vec![rng.index(self.nodes.len())], kind: CrashKind::Power, down });
         }
     }
 }

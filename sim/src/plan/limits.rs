@@ -17,10 +17,12 @@ use super::{
     TrimmerPlan, TurnCost, UpdaterPlan, Workload,
 };
 use crate::{
-    dice::Chance,
-    disk::queue::DiskSpeed,
-    network::{Delay, PathQuality, SocketLimits},
+    rng::Chance,
     time::Span,
+    world::{
+        disk::queue::DiskSpeed,
+        network::{Delay, PathQuality, SocketLimits},
+    },
 };
 
 /// The chaos, the time to heal, and the end of every fault.

@@ -11,7 +11,7 @@ use super::{
     CrashKind, DiskFault, Fault, Place, Plan, TimedFault, disaster,
     draw::{CHAOS, FIRST_PAUSE, FIRST_RECORDS, LAST_END, QUIET_START},
 };
-use crate::{dice::Dice, time::Span};
+use crate::{rng::Rng, time::Span};
 
 /// One kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -208,7 +208,7 @@ impl Plan {
         }
         let voters = u32::try_from(self.nodes.iter().filter(|node| node.voter).count()).expect("few nodes");
         let fewest = self.workload.topics.iter().map(|topic| topic.replicas).fold(voters, u32::min);
-        let mut dice = Dice::new(self.seed, "plan disk budget", 0, 0);
+        let mut rng = Rng::new(self.seed, "plan disk budget", 0, 0);
         // A cluster of which most nodes do not know themselves any more can say nothing about its partitions: it is broken
         // only on demand.
         let loses_nodes = self
@@ -216,41 +216,41 @@ impl Plan {
             .iter()
             .any(|fault| matches!(&fault.fault, Fault::Disk { fault, .. } if fault.may_cost_a_node()));
         let one_in = if loses_nodes && swarm.one_over_budget_in > 1 { 0 } else { swarm.one_over_budget_in };
-        let over = one_in > 0 && dice.below(one_in) == 0;
+        let over = one_in > 0 && rng.below(one_in) == 0;
         self.budget = DiskBudget { disks: (fewest - 1) / 2, over };
     }
 
     fn draw_media_faults(&self, kind: MediaKind) -> Vec<TimedFault> {
-        let mut dice = Dice::new(self.seed, "plan media", 0, kind as usize);
+        let mut rng = Rng::new(self.seed, "plan media", 0, kind as usize);
         let mut faults = Vec::new();
-        if dice.below(3) > 0 {
+        if rng.below(3) > 0 {
             return faults;
         }
         if kind == MediaKind::LateRot {
-            return self.draw_late_rot(&mut dice);
+            return self.draw_late_rot(&mut rng);
         }
         if kind == MediaKind::Restore {
-            return vec![disaster::draw_restore(&mut dice, self.nodes.len())];
+            return vec![disaster::draw_restore(&mut rng, self.nodes.len())];
         }
         if kind == MediaKind::Disaster {
-            return disaster::draw(&mut dice, self.nodes.len()).into_iter().collect();
+            return disaster::draw(&mut rng, self.nodes.len()).into_iter().collect();
         }
-        let mean = Span::seconds(*dice.pick(&[8, 20, 40]));
-        let mut at = QUIET_START + dice.exponential(mean);
+        let mean = Span::seconds(*rng.pick(&[8, 20, 40]));
+        let mut at = QUIET_START + rng.exponential(mean);
         while at < CHAOS - Span::seconds(10) {
             if kind == MediaKind::Poison {
-                faults.push(TimedFault { at, fault: draw_poison(&mut dice, self.nodes.len(), at) });
-                at += Span::seconds(5) + dice.exponential(mean);
+                faults.push(TimedFault { at, fault: draw_poison(&mut rng, self.nodes.len(), at) });
+                at += Span::seconds(5) + rng.exponential(mean);
                 continue;
             }
             if kind == MediaKind::ForkRot {
-                faults.extend(draw_fork(&mut dice, self.nodes.len(), at));
-                at += Span::seconds(5) + dice.exponential(mean);
+                faults.extend(draw_fork(&mut rng, self.nodes.len(), at));
+                at += Span::seconds(5) + rng.exponential(mean);
                 continue;
             }
-            let node = dice.index(self.nodes.len());
-            let fault = draw_fault(kind, &mut dice, CHAOS - LAST_END - at);
-            if kind == MediaKind::FullDisk && dice.coin() {
+            let node = rng.index(self.nodes.len());
+            let fault = draw_fault(kind, &mut rng, CHAOS - LAST_END - at);
+            if kind == MediaKind::FullDisk && rng.coin() {
                 // Disks of one size that hold the same are full at the same time.
                 let others = (0..self.nodes.len()).filter(|other| *other != node);
                 faults.extend(others.map(|node| TimedFault { at, fault: Fault::Disk { node, fault: fault.clone() } }));
@@ -258,21 +258,21 @@ impl Plan {
             faults.push(TimedFault { at, fault: Fault::Disk { node, fault } });
             if matches!(kind, MediaKind::EntryRot | MediaKind::HeadRot) {
                 // What is in memory hides what became of the disk.
-                let down = dice.exponential(Span::milliseconds(800)).min(CHAOS - LAST_END - at);
+                let down = rng.exponential(Span::milliseconds(800)).min(CHAOS - LAST_END - at);
                 let crash = Fault::Crash { nodes: vec![node], kind: CrashKind::Process, down };
                 faults.push(TimedFault { at, fault: crash });
             }
-            at += Span::milliseconds(1) + dice.exponential(mean);
+            at += Span::milliseconds(1) + rng.exponential(mean);
         }
         faults
     }
 
     /// On each node once.
-    fn draw_late_rot(&self, dice: &mut Dice) -> Vec<TimedFault> {
+    fn draw_late_rot(&self, rng: &mut Rng) -> Vec<TimedFault> {
         let draw = |node| {
-            let bits = u32::try_from(dice.range(1, 3)).expect("few");
-            let fault = DiskFault::BitRot { place: Place::LastChunk, bits, draw: dice.next_u64() };
-            TimedFault { at: CHAOS - dice.span(LAST_END, Span::seconds(3)), fault: Fault::Disk { node, fault } }
+            let bits = u32::try_from(rng.range(1, 3)).expect("few");
+            let fault = DiskFault::BitRot { place: Place::LastChunk, bits, draw: rng.next_u64() };
+            TimedFault { at: CHAOS - rng.span(LAST_END, Span::seconds(3)), fault: Fault::Disk { node, fault } }
         };
         (0..self.nodes.len()).map(draw).collect()
     }
@@ -280,21 +280,21 @@ impl Plan {
 
 /// What a node appends while it is cut off from the others is replaced by what they appended meanwhile. Either it, or all
 /// others, start again just before the cut ends, and then miss payloads of which somebody has another version.
-fn draw_fork(dice: &mut Dice, nodes: usize, at: Span) -> Vec<TimedFault> {
-    let node = dice.index(nodes);
+fn draw_fork(rng: &mut Rng, nodes: usize, at: Span) -> Vec<TimedFault> {
+    let node = rng.index(nodes);
     let others: Vec<usize> = (0..nodes).filter(|other| *other != node).collect();
     if others.is_empty() {
         return Vec::new();
     }
     let ways = others.iter().flat_map(|other| [(node, *other), (*other, node)]).collect();
     // Long enough for another leader, and short enough that most of what was appended is not in a checkpoint yet.
-    let lasting = dice.span(Span::seconds(2), Span::seconds(6));
-    let crashed = if dice.coin() { vec![node] } else { others };
-    let damaged = *dice.pick(&crashed);
-    let bits = u32::try_from(dice.range(4, 12)).expect("few");
-    let rot = DiskFault::BitRot { place: Place::Forks, bits, draw: dice.next_u64() };
+    let lasting = rng.span(Span::seconds(2), Span::seconds(6));
+    let crashed = if rng.coin() { vec![node] } else { others };
+    let damaged = *rng.pick(&crashed);
+    let bits = u32::try_from(rng.range(4, 12)).expect("few");
+    let rot = DiskFault::BitRot { place: Place::Forks, bits, draw: rng.next_u64() };
     let crash_at = at + lasting - Span::milliseconds(50);
-    let down = dice.span(Span::milliseconds(50), Span::milliseconds(300));
+    let down = rng.span(Span::milliseconds(50), Span::milliseconds(300));
     vec![
         TimedFault { at, fault: Fault::Cut { ways, lasting } },
         TimedFault { at: crash_at, fault: Fault::Disk { node: damaged, fault: rot } },
@@ -303,47 +303,47 @@ fn draw_fork(dice: &mut Dice, nodes: usize, at: Span) -> Vec<TimedFault> {
 }
 
 /// Some, one or all nodes cannot apply records whose turn is about now.
-fn draw_poison(dice: &mut Dice, nodes: usize, at: Span) -> Fault {
-    let lasting = dice.heavy_tail(Span::seconds(2), Span::seconds(40)).min(CHAOS - LAST_END - at);
-    let first = dice.index(nodes);
-    let count = *dice.pick(&[1, 1, 2, nodes]);
+fn draw_poison(rng: &mut Rng, nodes: usize, at: Span) -> Fault {
+    let lasting = rng.heavy_tail(Span::seconds(2), Span::seconds(40)).min(CHAOS - LAST_END - at);
+    let first = rng.index(nodes);
+    let count = *rng.pick(&[1, 1, 2, nodes]);
     let nodes = (0..count.min(nodes)).map(|next| (first + next) % nodes).collect();
     // The first producer is there by now, or a little behind.
     let about_now = at.0 / FIRST_PAUSE.0 * FIRST_RECORDS * 9 / 10;
-    let number = u32::try_from(about_now + dice.below(300)).expect("a run lasts minutes");
+    let number = u32::try_from(about_now + rng.below(300)).expect("a run lasts minutes");
     Fault::Poison { nodes, number, lasting }
 }
 
-fn draw_fault(kind: MediaKind, dice: &mut Dice, left: Span) -> DiskFault {
-    let place = *dice.pick(&[Place::Any, Place::Wal, Place::Wal, Place::Log, Place::Log, Place::Checksums]);
+fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
+    let place = *rng.pick(&[Place::Any, Place::Wal, Place::Wal, Place::Log, Place::Log, Place::Checksums]);
     let within = Span::seconds(10).min(left);
-    let down = dice.exponential(Span::milliseconds(800)).min(left);
-    let lasting = dice.heavy_tail(Span::seconds(1), Span::seconds(30)).min(left);
-    let draw = dice.next_u64();
+    let down = rng.exponential(Span::milliseconds(800)).min(left);
+    let lasting = rng.heavy_tail(Span::seconds(1), Span::seconds(30)).min(left);
+    let draw = rng.next_u64();
     match kind {
         MediaKind::LateSyncError => DiskFault::LateSyncError { within, draw },
-        MediaKind::FullDisk => DiskFault::Full { room: *dice.pick(&[0, 5_000, 200_000, 2_000_000]), lasting },
+        MediaKind::FullDisk => DiskFault::Full { room: *rng.pick(&[0, 5_000, 200_000, 2_000_000]), lasting },
         MediaKind::SectorError => {
-            DiskFault::SectorError { place, sectors: u32::try_from(dice.range(1, 4)).expect("few"), draw }
+            DiskFault::SectorError { place, sectors: u32::try_from(rng.range(1, 4)).expect("few"), draw }
         }
-        MediaKind::BitRot => DiskFault::BitRot { place, bits: u32::try_from(dice.range(1, 6)).expect("few"), draw },
+        MediaKind::BitRot => DiskFault::BitRot { place, bits: u32::try_from(rng.range(1, 6)).expect("few"), draw },
         MediaKind::EntryRot => {
-            let hits = u32::try_from(dice.range(1, 12)).expect("few");
-            if dice.coin() {
+            let hits = u32::try_from(rng.range(1, 12)).expect("few");
+            if rng.coin() {
                 DiskFault::BitRot { place: Place::Entries, bits: hits, draw }
             } else {
                 DiskFault::SectorError { place: Place::Entries, sectors: hits, draw }
             }
         }
         MediaKind::SegmentRot => DiskFault::BitRot {
-            place: *dice.pick(&[Place::Log, Place::Log, Place::Checksums]),
-            bits: u32::try_from(dice.range(1, 6)).expect("few"),
+            place: *rng.pick(&[Place::Log, Place::Log, Place::Checksums]),
+            bits: u32::try_from(rng.range(1, 6)).expect("few"),
             draw,
         },
         MediaKind::CompactedRot => {
-            DiskFault::BitRot { place: Place::Compacted, bits: u32::try_from(dice.range(1, 3)).expect("few"), draw }
+            DiskFault::BitRot { place: Place::Compacted, bits: u32::try_from(rng.range(1, 3)).expect("few"), draw }
         }
-        MediaKind::TwinRot => DiskFault::TwinRot { bits: u32::try_from(dice.range(1, 3)).expect("few"), draw },
+        MediaKind::TwinRot => DiskFault::TwinRot { bits: u32::try_from(rng.range(1, 3)).expect("few"), draw },
         MediaKind::HeadRot => DiskFault::HeadRot { draw },
         MediaKind::Poison | MediaKind::LateRot | MediaKind::ForkRot | MediaKind::Disaster | MediaKind::Restore => {
             unreachable!("they are drawn as a whole")
@@ -354,7 +354,7 @@ fn draw_fault(kind: MediaKind, dice: &mut Dice, left: Span) -> DiskFault {
         MediaKind::StaleRead => DiskFault::StaleRead { place, within, draw },
         MediaKind::Wipe => DiskFault::Wipe { down },
         MediaKind::Rollback => {
-            let age = dice.exponential(Span::seconds(5)).min(left - down);
+            let age = rng.exponential(Span::seconds(5)).min(left - down);
             DiskFault::Rollback { age, down }
         }
     }

@@ -14,6 +14,7 @@ mod elastic;
 mod fields;
 mod limits;
 mod media;
+pub mod shrink;
 mod smaller;
 mod text;
 mod transactions;
@@ -21,10 +22,12 @@ mod transactions;
 use kauri_core::marks::RareSites;
 
 use crate::{
-    dice::Chance,
-    disk::{PowerMode, queue::DiskSpeed},
-    network::{Delay, PathQuality, SocketLimits},
+    rng::Chance,
     time::Span,
+    world::{
+        disk::{PowerMode, queue::DiskSpeed},
+        network::{Delay, PathQuality, SocketLimits},
+    },
 };
 
 pub use disk_fault::{DiskFault, Place};
@@ -453,7 +456,7 @@ impl Fault {
             Self::Disk { fault, .. } => fault.lasting(),
             Self::Disaster { .. } | Self::Reset { .. } | Self::ClockJump { .. } => Span::ZERO,
             Self::Restore { copied, apart, started, late } => {
-                *apart * copied.len() as u64 + crate::restore::DOWN + *late * started.len() as u64
+                *apart * copied.len() as u64 + crate::fault::restore::DOWN + *late * started.len() as u64
             }
         }
     }

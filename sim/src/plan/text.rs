@@ -19,10 +19,12 @@ use super::{
     limits::{BATCH_BYTES_MAX, OutOfRange, REQUEST_BYTES},
 };
 use crate::{
-    dice::Chance,
-    disk::{PowerMode, queue::DiskSpeed},
-    network::{PathQuality, SocketLimits},
+    rng::Chance,
     time::Span,
+    world::{
+        disk::{PowerMode, queue::DiskSpeed},
+        network::{PathQuality, SocketLimits},
+    },
 };
 
 /// Why a text is no plan.
@@ -463,7 +465,7 @@ struct Parts {
     elastic: Option<Elastic>,
     quality: Option<PathQuality>,
     sockets: Option<SocketLimits>,
-    delays: Vec<(usize, usize, crate::network::Delay)>,
+    delays: Vec<(usize, usize, crate::world::network::Delay)>,
     nodes: Vec<NodePlan>,
     topics: Vec<TopicPlan>,
     producers: Vec<ProducerPlan>,

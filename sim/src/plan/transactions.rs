@@ -6,7 +6,7 @@ use super::{
     ClientKind, DiskFault, Fault, Plan, TimedFault, Workload,
     draw::{CHAOS, LAST_END},
 };
-use crate::{dice::Dice, time::Span};
+use crate::{rng::Rng, time::Span};
 
 /// Most transactors commit their next offset sooner.
 const OFFSETS_EXPIRE: Span = Span::seconds(8);
@@ -27,21 +27,21 @@ impl Plan {
     /// In a third of the seeds in which only a plain transactor commits offsets.
     pub(super) fn draw_offset_expiry(&mut self) {
         let is_possible = !self.workload.transactors.is_empty() && !self.workload.relies_on_offsets();
-        if is_possible && Dice::new(self.seed, "plan offset expiry", 0, 0).below(3) == 0 {
+        if is_possible && Rng::new(self.seed, "plan offset expiry", 0, 0).below(3) == 0 {
             self.configuration.offsets_expire = Some(OFFSETS_EXPIRE);
         }
     }
 
     /// One disk or all are full for longer than most transactions may last.
     pub(super) fn draw_long_full_disks(&mut self) {
-        let mut dice = Dice::new(self.seed, "plan long full disks", 0, 0);
+        let mut rng = Rng::new(self.seed, "plan long full disks", 0, 0);
         let is_possible =
             !self.workload.transactors.is_empty() && self.configuration.wal_file_bytes <= WAL_FILE_BYTES_MAX;
-        if !is_possible || dice.below(5) > 0 {
+        if !is_possible || rng.below(5) > 0 {
             return;
         }
-        let at = dice.span(Span::seconds(10), CHAOS - LAST_END - FULL_FOR);
-        let only = dice.coin().then(|| dice.index(self.nodes.len()));
+        let at = rng.span(Span::seconds(10), CHAOS - LAST_END - FULL_FOR);
+        let only = rng.coin().then(|| rng.index(self.nodes.len()));
         for node in (0..self.nodes.len()).filter(|node| only.is_none_or(|only| only == *node)) {
             let fault = Fault::Disk { node, fault: DiskFault::Full { room: 0, lasting: FULL_FOR } };
             self.faults.push(TimedFault { at, fault });

@@ -35,9 +35,9 @@ use self::{
 };
 pub use self::{cluster::FaultyCluster, ports::free as free_ports};
 use crate::{
-    bites::Bites,
     check,
     failure::Failure,
+    fault::effect::FaultEffects,
     history::{History, Outcome},
     plan::{Fault, Plan},
     time::Span,
@@ -75,7 +75,7 @@ pub struct Report {
     pub faults: BTreeMap<String, (u32, u32)>,
     /// The kinds of client that this cluster cannot be held to, as plans name them.
     pub left_out: Vec<&'static str>,
-    pub bites: Bites,
+    pub fault_effects: FaultEffects,
 }
 
 /// Says how far a run is, in so many seconds.
@@ -148,7 +148,7 @@ pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealE
         healed,
         faults: nemesis.faults(),
         left_out,
-        bites: network.bites(),
+        fault_effects: network.fault_effects(),
     };
     for send in clients.history().sends() {
         match send.outcome {

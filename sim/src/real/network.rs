@@ -18,11 +18,11 @@ use tokio::{
 
 use super::clock::Clock;
 use crate::{
-    bites::{Bite, Bites},
-    dice::Chance,
-    network::Path,
+    fault::effect::{FaultEffect, FaultEffects},
     plan::Plan,
+    rng::Chance,
     time::Instant,
+    world::network::Path,
 };
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -34,7 +34,7 @@ pub(super) struct Network {
     nodes: usize,
     sites: usize,
     ways: Vec<Way>,
-    bites: Mutex<Bites>,
+    fault_effects: Mutex<FaultEffects>,
     usual_loss: Chance,
 }
 
@@ -72,13 +72,13 @@ impl Network {
             nodes: plan.nodes.len(),
             sites,
             ways: pairs.map(way).collect(),
-            bites: Mutex::default(),
+            fault_effects: Mutex::default(),
             usual_loss: plan.network.quality.loss,
         }
     }
 
-    pub(super) fn bites(&self) -> Bites {
-        lock(&self.bites).clone()
+    pub(super) fn fault_effects(&self) -> FaultEffects {
+        lock(&self.fault_effects).clone()
     }
 
     /// The site of a client.
@@ -160,7 +160,7 @@ impl Network {
             _ = resets.changed() => End::Reset,
         };
         if end == End::Reset {
-            lock(&self.bites).add(Bite::Reset);
+            lock(&self.fault_effects).add(FaultEffect::Reset);
             drop(far.set_zero_linger());
         }
         end
@@ -181,7 +181,7 @@ impl Network {
                     return Ok(());
                 }
                 chunk.truncate(count);
-                let arrival = lock(&way.path).arrival(self.clock.now(), count, &mut lock(&self.bites));
+                let arrival = lock(&way.path).arrival(self.clock.now(), count, &mut lock(&self.fault_effects));
                 if queue.send((arrival, chunk)).await.is_err() {
                     return Ok(());
                 }
@@ -193,7 +193,7 @@ impl Network {
                 sleep(self.clock.until(arrival)).await;
                 if !*open.borrow_and_update() {
                     let is_cut = lock(&way.path).is_cut();
-                    lock(&self.bites).add(if is_cut { Bite::Partition } else { Bite::Clog });
+                    lock(&self.fault_effects).add(if is_cut { FaultEffect::Partition } else { FaultEffect::Clog });
                     // The sender lives as long as the network does.
                     drop(open.wait_for(|open| *open).await);
                 }

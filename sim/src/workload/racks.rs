@@ -5,8 +5,8 @@
 use kauri_protocol::{Str, messages::FetchRequest};
 
 use crate::{
-    dice::Dice,
     plan::{Configuration, Plan},
+    rng::Rng,
 };
 
 /// The first version of Fetch that names a rack.
@@ -15,14 +15,14 @@ pub(super) const RACK_VERSION: i16 = 11;
 pub(super) struct Racks {
     configuration: Configuration,
     nodes: usize,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Racks {
     /// `number`: of the client.
     pub(super) fn new(plan: &Plan, kind: &str, number: usize) -> Self {
-        let dice = Dice::new(plan.seed, &format!("racks of {kind}"), number, 0);
-        Self { configuration: plan.configuration.clone(), nodes: plan.nodes.len(), dice }
+        let rng = Rng::new(plan.seed, &format!("racks of {kind}"), number, 0);
+        Self { configuration: plan.configuration.clone(), nodes: plan.nodes.len(), rng }
     }
 
     pub(super) fn of_node(&self, node: usize) -> Option<String> {
@@ -31,18 +31,18 @@ impl Racks {
 
     /// The rack of some node; now and then none.
     pub(super) fn draw(&mut self) -> Option<String> {
-        let node = self.dice.index(self.nodes);
-        self.of_node(node).filter(|_| self.dice.below(4) > 0)
+        let node = self.rng.index(self.nodes);
+        self.of_node(node).filter(|_| self.rng.below(4) > 0)
     }
 
     /// Whether a reader moves to another rack now. Moves take it from one replica to another that may be behind.
     pub(super) fn moves(&mut self) -> bool {
-        self.configuration.racks > 0 && self.dice.below(30) == 0
+        self.configuration.racks > 0 && self.rng.below(30) == 0
     }
 
     /// The node for a fetch: its leader, or any other node, as if the reader had just been redirected there.
     pub(super) fn divert(&mut self, request: &mut FetchRequest, version: i16, leader: usize) -> usize {
-        let node = self.dice.index(self.nodes);
+        let node = self.rng.index(self.nodes);
         let Some(rack) = self.of_node(node).filter(|_| version >= RACK_VERSION) else { return leader };
         request.rack_id = Str::from(rack);
         node

@@ -6,12 +6,14 @@
 use super::World;
 use crate::{
     client::{self, ClientInput},
-    core::Core,
     history::Partition,
-    network::{Arrival, Port, Site},
+    report::trace::Kind,
     time::Span,
-    trace::Kind,
     workload,
+    world::{
+        core::Core,
+        network::{Arrival, Port, Site},
+    },
 };
 
 /// A client is polled again after this at the earliest, unless something happens to it.
@@ -43,7 +45,7 @@ impl<C: Core> World<C> {
         for (client, successor) in workload::clients_after_disaster(&self.plan).into_iter().enumerate() {
             let Some(successor) = successor else { continue };
             for socket in self.clients[client].replace(successor) {
-                self.network.close(socket, &mut self.schedule, &mut self.bites);
+                self.network.close(socket, &mut self.schedule, &mut self.fault_effects);
             }
             self.schedule.set(self.client_alarms[client], self.schedule.now());
         }
@@ -74,13 +76,13 @@ impl<C: Core> World<C> {
         }
         for (name, slices) in effects.sends.drain(..) {
             if let Some(socket) = site.socket(name) {
-                self.network.send(socket, slices, &mut self.schedule, &mut self.bites);
+                self.network.send(socket, slices, &mut self.schedule, &mut self.fault_effects);
             }
         }
         let mut closed = Vec::new();
         for name in effects.closes.drain(..) {
             if let Some(socket) = site.remove(name) {
-                self.network.close(socket, &mut self.schedule, &mut self.bites);
+                self.network.close(socket, &mut self.schedule, &mut self.fault_effects);
                 closed.push(name);
             }
         }

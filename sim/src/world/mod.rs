@@ -3,9 +3,20 @@
 //! Invariant: nothing happens but by an event of the heap, and every event goes into the digest. Does not own what is
 //! checked ([`crate::check`]) nor what goes wrong when ([`crate::plan`]).
 
+mod client_site;
 mod clients;
+pub mod clock;
+pub mod core;
+pub mod digest;
+pub mod disk;
+pub(crate) mod elastic;
+pub mod network;
+pub(crate) mod node;
 mod operations;
 mod process;
+pub mod schedule;
+pub(crate) mod security;
+pub(crate) mod upgrades;
 
 use std::collections::BTreeSet;
 
@@ -17,28 +28,28 @@ use kauri_core::{
 use slog::Logger;
 
 use crate::{
-    bites::Bites,
     check::inside::Inside,
     client::{Client, ClientEffects, ClientInput},
-    client_site::ClientSite,
-    copies::Copies,
-    core::{Core, Depth},
-    digest::Digest,
-    disaster::Aftermath,
-    disk::{Disk, queue::Slot},
-    elastic::{DISK_REPORT, Elasticity},
     failure::Failure,
+    fault::{budget::Copies, disaster::Aftermath, effect::FaultEffects, restore::Restore},
     history::History,
-    network::{Arrival, Network, Port, Socket, Wake},
-    node::{Node, Owner},
     plan::{Fault, Plan, TimedFault},
-    restore::Restore,
-    schedule::{Alarm, Schedule},
-    security,
+    report::{
+        observer::Watch,
+        trace::{self, Kind, Trace},
+    },
     time::{Instant, Span},
-    trace::{self, Kind, Trace},
-    upgrades::Builds,
-    watch::Watch,
+    world::{
+        client_site::ClientSite,
+        core::{Core, Depth},
+        digest::Digest,
+        disk::{Disk, queue::Slot},
+        elastic::{DISK_REPORT, Elasticity},
+        network::{Arrival, Network, Port, Socket, Wake},
+        node::{Node, Owner},
+        schedule::{Alarm, Schedule},
+        upgrades::Builds,
+    },
 };
 
 /// Disks are compared with what is committed this often.
@@ -122,7 +133,7 @@ pub struct World<C> {
     pub(crate) nodes: Vec<Node<C>>,
     clients: Vec<ClientSite>,
     pub(crate) history: History,
-    pub(crate) bites: Bites,
+    pub(crate) fault_effects: FaultEffects,
     pub(crate) digest: Digest,
     pub(crate) inside: Inside,
     pub(crate) copies: Copies,
@@ -155,7 +166,7 @@ impl<C: Core> World<C> {
         for (entry, fault) in plan.faults.iter().enumerate() {
             schedule.at(Instant::default() + fault.at, Event::FaultBegins { entry });
         }
-        let mut boots = crate::dice::Dice::new(plan.seed, "first start", 0, 0);
+        let mut boots = crate::rng::Rng::new(plan.seed, "first start", 0, 0);
         for node in 0..plan.nodes.len() {
             let at = plan.nodes[node].joins.unwrap_or_else(|| boots.span(Span::ZERO, Span::milliseconds(500)));
             schedule.after(at, Event::Boot { node });
@@ -196,7 +207,7 @@ impl<C: Core> World<C> {
             nodes,
             clients,
             history,
-            bites: Bites::default(),
+            fault_effects: FaultEffects::default(),
             digest: Digest::default(),
             trace,
             watch: Watch::default(),
@@ -228,8 +239,8 @@ impl<C: Core> World<C> {
         view.is_some_and(|view| view.log_start.max(view.compacted_until) >= before.unwrap_or(view.next_offset))
     }
 
-    pub fn bites(&self) -> &Bites {
-        &self.bites
+    pub fn fault_effects(&self) -> &FaultEffects {
+        &self.fault_effects
     }
 
     pub fn digest(&self) -> u64 {
@@ -269,7 +280,7 @@ impl<C: Core> World<C> {
         trace::set_now(self.schedule.now());
         match event {
             Event::Network(wake) => {
-                self.network.wake(wake, &mut self.schedule, &mut self.bites);
+                self.network.wake(wake, &mut self.schedule, &mut self.fault_effects);
                 self.deliver();
             }
             Event::Turn { node } => self.turn(node)?,

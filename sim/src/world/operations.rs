@@ -1,17 +1,19 @@
 //! Operations of disks begin and are done, and crashes that were aimed at such a moment come.
 //!
 //! Invariant: a node that crashes at the end of an operation never hears of it. Does not own how long an operation takes
-//! nor what it does: [`crate::disk`] does.
+//! nor what it does: [`crate::world::disk`] does.
 
 use kauri_core::io::{DiskError, Input};
 
 use super::{Event, World};
 use crate::{
-    bites::Bite,
-    core::{Core, Depth},
-    disk::queue::{Boundary, Completion, Slot},
-    node::Aim,
+    fault::effect::FaultEffect,
     plan::Moment,
+    world::{
+        core::{Core, Depth},
+        disk::queue::{Boundary, Completion, Slot},
+        node::Aim,
+    },
 };
 
 impl<C: Core> World<C> {
@@ -22,7 +24,7 @@ impl<C: Core> World<C> {
         let now = schedule.now();
         let mut begun = Vec::new();
         let is_aimed = node.aim.is_some_and(|aim| aim.moment == Moment::AnyBegun);
-        node.queue.start(now, &mut self.bites, |done, slot| {
+        node.queue.start(now, &mut self.fault_effects, |done, slot| {
             schedule.at(done, Event::Disk { node: index, start, slot });
             if is_aimed {
                 begun.push(slot);
@@ -39,7 +41,7 @@ impl<C: Core> World<C> {
     pub(super) fn disk_done(&mut self, index: usize, slot: Slot) {
         let now = self.schedule.now();
         let Completion { operation, result, boundary, must_end } =
-            self.nodes[index].queue.complete(now, slot, &mut self.bites);
+            self.nodes[index].queue.complete(now, slot, &mut self.fault_effects);
         if boundary == Some(Boundary::WalSynced) {
             self.watch_log(index);
         }
@@ -95,7 +97,7 @@ impl<C: Core> World<C> {
             return false;
         }
         let aim = *aim;
-        self.bites.add(Bite::AimedCrash);
+        self.fault_effects.add(FaultEffect::AimedCrash);
         self.crash(index, aim.kind, aim.down);
         self.deliver();
         true

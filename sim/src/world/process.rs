@@ -11,16 +11,18 @@ use kauri_core::{
 
 use super::{Event, World};
 use crate::{
-    bites::Bite,
     client,
-    core::{Core, Depth},
     failure::Failure,
-    network::{Port, Site},
+    fault::effect::FaultEffect,
     panic,
     plan::CrashKind,
-    security,
+    report::trace::{self, Kind},
     time::{Instant, Span},
-    trace::{self, Kind},
+    world::{
+        core::{Core, Depth},
+        network::{Port, Site},
+        security,
+    },
 };
 
 /// From the moment an input arrives to the turn that takes it, if the process is idle.
@@ -63,11 +65,11 @@ impl<C: Core> World<C> {
         self.digest.numbers([2, node as u64, kind as u64]);
         match kind {
             CrashKind::Process => {
-                self.bites.add(Bite::ProcessCrash);
-                self.network.kill_process(Site(node), &mut self.schedule, &mut self.bites);
+                self.fault_effects.add(FaultEffect::ProcessCrash);
+                self.network.kill_process(Site(node), &mut self.schedule, &mut self.fault_effects);
             }
             CrashKind::Power => {
-                self.bites.add(Bite::PowerLoss);
+                self.fault_effects.add(FaultEffect::PowerLoss);
                 self.network.power_off(Site(node));
             }
         }
@@ -76,14 +78,14 @@ impl<C: Core> World<C> {
 
     /// The process of a node is gone; it starts again after `down`.
     fn end_process(&mut self, node: usize, kind: CrashKind, down: Span) {
-        self.nodes[node].end(kind, &mut self.bites);
+        self.nodes[node].end(kind, &mut self.fault_effects);
         self.schedule.clear(self.turn_alarms[node]);
         self.schedule.after(down, Event::Boot { node });
     }
 
     /// The process of a node has asked to end; it starts again after `down`.
     pub(crate) fn kill_exited(&mut self, node: usize, down: Span) {
-        self.network.kill_process(Site(node), &mut self.schedule, &mut self.bites);
+        self.network.kill_process(Site(node), &mut self.schedule, &mut self.fault_effects);
         self.end_process(node, CrashKind::Process, down);
     }
 
@@ -123,15 +125,15 @@ impl<C: Core> World<C> {
         let waiting = node.process.as_ref().expect("only a running process has turns").inbox.len();
         if now < node.paused_until {
             // A pause began after this turn was scheduled.
-            self.bites.add_if(waiting > 0, Bite::Pause);
+            self.fault_effects.add_if(waiting > 0, FaultEffect::Pause);
             let until = node.paused_until;
             self.schedule_turn(index, until);
             return Ok(());
         }
         let taken = node.turn_inputs(waiting);
         let cost = node.turn_cost(taken);
-        self.bites.add_if(waiting > 100, Bite::Backlog);
-        self.bites.add_if(node.slow_factor > 1, Bite::SlowNode);
+        self.fault_effects.add_if(waiting > 100, FaultEffect::Backlog);
+        self.fault_effects.add_if(node.slow_factor > 1, FaultEffect::SlowNode);
         let process = node.process.as_mut().expect("runs");
         process.busy_until = now + cost;
         self.turns += 1;
@@ -201,10 +203,10 @@ impl<C: Core> World<C> {
         let repaired = std::mem::take(&mut node.view.entries_repaired);
         let diverged = node.view.diverged.len();
         process.core.view(depth, &mut node.view);
-        (repaired..node.view.entries_repaired).for_each(|_| self.bites.add(Bite::EntryRepaired));
-        (held..node.view.held).for_each(|_| self.bites.add(Bite::Held));
-        (diverged..node.view.diverged.len()).for_each(|_| self.bites.add(Bite::Diverged));
-        (before..node.view.states_received).for_each(|_| self.bites.add(Bite::StateTransfer));
+        (repaired..node.view.entries_repaired).for_each(|_| self.fault_effects.add(FaultEffect::EntryRepaired));
+        (held..node.view.held).for_each(|_| self.fault_effects.add(FaultEffect::Held));
+        (diverged..node.view.diverged.len()).for_each(|_| self.fault_effects.add(FaultEffect::Diverged));
+        (before..node.view.states_received).for_each(|_| self.fault_effects.add(FaultEffect::StateTransfer));
         if self.plan.elastic.is_some() {
             self.elasticity.moves.look(index, &node.view).map_err(|failure| failure.at(self.schedule.now()))?;
         }
@@ -267,12 +269,12 @@ impl<C: Core> World<C> {
         let process = self.nodes[index].process.as_mut().expect("runs");
         for send in effects.peer_sends.drain(..) {
             if let Some(socket) = process.links.get(&send.link) {
-                self.network.send(*socket, send.slices, &mut self.schedule, &mut self.bites);
+                self.network.send(*socket, send.slices, &mut self.schedule, &mut self.fault_effects);
             }
         }
         for send in effects.client_sends.drain(..) {
             if let Some(socket) = process.connections.get(&send.connection) {
-                self.network.send(*socket, send.slices, &mut self.schedule, &mut self.bites);
+                self.network.send(*socket, send.slices, &mut self.schedule, &mut self.fault_effects);
             }
         }
         for (connection, bytes) in effects.client_credits.drain(..) {
@@ -288,19 +290,19 @@ impl<C: Core> World<C> {
         let mut ended = Vec::new();
         for connection in effects.client_closes.drain(..) {
             if let Some(socket) = process.connections.get(&connection) {
-                self.network.finish(*socket, &mut self.schedule, &mut self.bites);
+                self.network.finish(*socket, &mut self.schedule, &mut self.fault_effects);
                 ended.extend(process.forget(*socket));
             }
         }
         for connection in effects.client_aborts.drain(..) {
             if let Some(socket) = process.connections.get(&connection).copied() {
-                self.network.close(socket, &mut self.schedule, &mut self.bites);
+                self.network.close(socket, &mut self.schedule, &mut self.fault_effects);
                 ended.extend(process.forget(socket));
             }
         }
         for link in effects.peer_closes.drain(..) {
             if let Some(socket) = process.links.get(&link).copied() {
-                self.network.close(socket, &mut self.schedule, &mut self.bites);
+                self.network.close(socket, &mut self.schedule, &mut self.fault_effects);
                 ended.extend(process.forget(socket));
             }
         }
@@ -336,14 +338,14 @@ impl<C: Core> World<C> {
         match exit {
             Exit::Stopped if self.nodes[index].stopping.is_some() => {
                 let down = self.nodes[index].stopping.take().unwrap_or(RESTART);
-                self.bites.add(Bite::Shutdown);
+                self.fault_effects.add(FaultEffect::Shutdown);
                 // A process that stopped cleanly has nothing in flight; if it has, its sync is its own concern.
                 self.kill_exited(index, down);
                 Ok(())
             }
             exit if self.may_end(index, exit) => {
-                self.network.kill_process(Site(index), &mut self.schedule, &mut self.bites);
-                self.nodes[index].end(CrashKind::Process, &mut self.bites);
+                self.network.kill_process(Site(index), &mut self.schedule, &mut self.fault_effects);
+                self.nodes[index].end(CrashKind::Process, &mut self.fault_effects);
                 let down = self.disk_failed(index, exit);
                 self.schedule.after(down, Event::Boot { node: index });
                 Ok(())

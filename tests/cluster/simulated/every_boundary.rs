@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 
 use kauri_core::shard::Shard;
 use kauri_sim::{
-    bites::{Bite, Bites},
     check,
+    fault::effect::{FaultEffect, FaultEffects},
     plan::Plan,
+    report::trace::Trace,
     time::{Instant, Span},
-    trace::Trace,
     workload,
     world::World,
 };
@@ -50,7 +50,7 @@ fn plan(seed: u64, sector: u64, mode: char, faults: &str) -> Plan {
 }
 
 /// Runs a plan and judges it; what its faults did.
-fn run(plan: &Plan) -> Bites {
+fn run(plan: &Plan) -> FaultEffects {
     let fail = |failure: &dyn std::fmt::Display| -> ! { panic!("{failure}; the plan:\n{plan}") };
     let logger = Logger::root(slog::Discard, o!());
     let mut world = World::<Shard>::new(plan.clone(), workload::clients(plan), logger, Trace::default());
@@ -65,7 +65,7 @@ fn run(plan: &Plan) -> Bites {
     check::history(world.history(), healed).unwrap_or_else(|failure| fail(&failure));
     check::progress_after_heal::check(&world.clients_wait_for()).unwrap_or_else(|failure| fail(&failure));
     assert!(world.history().acknowledged().count() > 0, "something was written:\n{plan}");
-    world.bites().clone()
+    world.fault_effects().clone()
 }
 
 /// Aims at the first operation, at the second, and so on until there are no more; returns how many there were.
@@ -74,16 +74,16 @@ fn aim_at_each(
     (from, within): (&str, &str),
     (mode, kind): (char, &str),
     before: &str,
-    bites: &mut Bites,
+    fault_effects: &mut FaultEffects,
 ) -> u32 {
     for count in 1.. {
         let sector = if count % 2 == 0 { 512 } else { 4_096 };
         let faults = format!(
             "{before}at {from} aimed node=0 moment={moment} count={count} kind={kind} down=10ms within={within}\n"
         );
-        let bitten = run(&plan(u64::from(count), sector, mode, &faults));
-        bites.merge(&bitten);
-        if bitten.of(Bite::AimedCrash) == 0 {
+        let counted = run(&plan(u64::from(count), sector, mode, &faults));
+        fault_effects.merge(&counted);
+        if counted.of(FaultEffect::AimedCrash) == 0 {
             return count - 1;
         }
     }
@@ -92,37 +92,46 @@ fn aim_at_each(
 
 #[test]
 fn a_crash_behind_every_operation_of_a_first_life_loses_nothing() {
-    let mut bites = Bites::default();
+    let mut fault_effects = FaultEffects::default();
     let mut boundaries = BTreeMap::new();
     for way in WAYS {
-        boundaries.insert(way, aim_at_each("any-done", ("0s", "2200ms"), way, "", &mut bites));
+        boundaries.insert(way, aim_at_each("any-done", ("0s", "2200ms"), way, "", &mut fault_effects));
     }
     assert!(boundaries.values().all(|count| *count > 40), "{boundaries:?}");
-    let idle: Vec<&str> = [Bite::UnsyncedLost, Bite::DirectoryEntryLost, Bite::DataWithoutSize, Bite::SizeWithoutData]
-        .into_iter()
-        .filter(|bite| bites.of(*bite) == 0)
-        .map(Bite::name)
-        .collect();
+    let idle: Vec<&str> = [
+        FaultEffect::UnsyncedLost,
+        FaultEffect::DirectoryEntryLost,
+        FaultEffect::DataWithoutSize,
+        FaultEffect::SizeWithoutData,
+    ]
+    .into_iter()
+    .filter(|effect| fault_effects.of(*effect) == 0)
+    .map(FaultEffect::name)
+    .collect();
     assert!(idle.is_empty(), "{idle:?}");
 }
 
 #[test]
 fn a_crash_in_the_middle_of_every_operation_of_a_first_life_loses_nothing() {
-    let mut bites = Bites::default();
+    let mut fault_effects = FaultEffects::default();
     for way in WAYS {
-        aim_at_each("any-begun", ("0s", "2200ms"), way, "", &mut bites);
+        aim_at_each("any-begun", ("0s", "2200ms"), way, "", &mut fault_effects);
     }
-    assert!(bites.of(Bite::OperationCut) > 0 && bites.of(Bite::SectorGarbage) > 0 && bites.of(Bite::TornWrite) > 0);
+    assert!(
+        fault_effects.of(FaultEffect::OperationCut) > 0
+            && fault_effects.of(FaultEffect::SectorGarbage) > 0
+            && fault_effects.of(FaultEffect::TornWrite) > 0
+    );
 }
 
 #[test]
 fn a_crash_at_every_operation_of_a_recovery_loses_nothing() {
-    let mut bites = Bites::default();
+    let mut fault_effects = FaultEffects::default();
     for way in WAYS {
         // While records are written the machine goes down; then once more while it comes up again.
         let before = format!("at 1600ms crash nodes=0 kind={} down=5ms\n", way.1);
         for moment in ["any-done", "any-begun"] {
-            let boundaries = aim_at_each(moment, ("1601ms", "600ms"), way, &before, &mut bites);
+            let boundaries = aim_at_each(moment, ("1601ms", "600ms"), way, &before, &mut fault_effects);
             assert!(boundaries > 10, "{way:?}: {boundaries}");
         }
     }

@@ -7,9 +7,11 @@ use kauri_sim::{
     cluster,
     history::{Commit, Fetched, History, Outcome, Ownership, Partition, Probe, Read, Search, Send, Value},
     plan::{ClientKind, Plan},
+    report::{
+        trace::{Event, Kind, Trace},
+        trace_groups::GroupEvent,
+    },
     time::{Instant, Span},
-    trace::{Event, Kind, Trace},
-    trace_groups::GroupEvent,
     workload,
     world::World,
 };

@@ -4,9 +4,9 @@ use kauri_core::{ids::Offset, shard::Shard};
 use kauri_sim::{
     check, cluster,
     plan::{CrashKind, Fault, Plan},
+    report::{trace::Trace, why},
     time::{Instant, Span},
-    trace::Trace,
-    why, workload,
+    workload,
     world::World,
 };
 use slog::{Logger, o};

@@ -6,10 +6,10 @@
 use std::{fs, path::Path};
 
 use kauri_sim::{
-    bites::{Bite, Bites},
     cluster,
+    fault::effect::{FaultEffect, FaultEffects},
     plan::Plan,
-    trace::Trace,
+    report::trace::Trace,
 };
 use slog::{Logger, o};
 
@@ -20,7 +20,7 @@ fn what_was_wrong_once_is_not_wrong_again() {
         fs::read_dir(directory).expect("it is there").map(|file| file.expect("it can be listed").path()).collect();
     files.sort();
     assert!(!files.is_empty());
-    let mut bites = Bites::default();
+    let mut fault_effects = FaultEffects::default();
     for file in files {
         let name = file.file_stem().expect("a file has a name").to_string_lossy().into_owned();
         let text = fs::read_to_string(&file).expect("it can be read");
@@ -32,19 +32,20 @@ fn what_was_wrong_once_is_not_wrong_again() {
             outcome.failure,
             file.display()
         );
-        bites.merge(&outcome.bites);
+        fault_effects.merge(&outcome.fault_effects);
     }
     let common = [
-        Bite::BufferFull,
-        Bite::FullDisk,
-        Bite::DirectoryEntryLost,
-        Bite::TornWrite,
-        Bite::StateTransfer,
-        Bite::EntryRepaired,
-        Bite::Held,
-        Bite::Disaster,
-        Bite::Diverged,
+        FaultEffect::BufferFull,
+        FaultEffect::FullDisk,
+        FaultEffect::DirectoryEntryLost,
+        FaultEffect::TornWrite,
+        FaultEffect::StateTransfer,
+        FaultEffect::EntryRepaired,
+        FaultEffect::Held,
+        FaultEffect::Disaster,
+        FaultEffect::Diverged,
     ];
-    let idle: Vec<&str> = common.iter().filter(|bite| bites.of(**bite) == 0).map(|bite| bite.name()).collect();
+    let idle: Vec<&str> =
+        common.iter().filter(|effect| fault_effects.of(**effect) == 0).map(|effect| effect.name()).collect();
     assert!(idle.is_empty(), "these never changed an outcome: {idle:?}");
 }

@@ -20,11 +20,11 @@ use kauri_protocol::{
 };
 use kauri_sim::{
     client::{Client, ClientEffects, ClientInput, ClientSocket, host},
-    dice::Dice,
     history::{History, Partition},
     plan::Plan,
+    report::trace::Trace,
+    rng::Rng,
     time::{Instant, Span},
-    trace::Trace,
     workload,
     world::World,
 };
@@ -152,10 +152,10 @@ impl Client for Crowd {
     }
 }
 
-fn run(draw: impl Fn(&mut Dice) -> Vec<Sender>) {
+fn run(draw: impl Fn(&mut Rng) -> Vec<Sender>) {
     for seed in SEEDS {
         let plan: Plan = format!("seed {seed}{PLAN}").parse().unwrap();
-        let (senders, next) = (draw(&mut Dice::new(seed, "senders", 0, 0)), Instant::default() + Span::seconds(4));
+        let (senders, next) = (draw(&mut Rng::new(seed, "senders", 0, 0)), Instant::default() + Span::seconds(4));
         let mut clients = workload::clients(&plan);
         clients[1] = Box::new(Crowd { seed, senders, next, has_dialled: false, throttled_responses: 0 });
         clients[2] = Box::new(Crowd { seed, senders: Vec::new(), next, has_dialled: false, throttled_responses: 0 });
@@ -169,11 +169,11 @@ fn run(draw: impl Fn(&mut Dice) -> Vec<Sender>) {
 
 #[test]
 fn large_requests_that_arrive_side_by_side_all_complete() {
-    run(|dice| {
+    run(|rng| {
         let large = (0..8).map(|_| Sender {
-            bytes_per_step: dice.range(10_000, 30_000) as usize,
+            bytes_per_step: rng.range(10_000, 30_000) as usize,
             limit: Some(Span::seconds(5)),
-            ..sender("large", dice.range(600_000, 1_000_000), 1)
+            ..sender("large", rng.range(600_000, 1_000_000), 1)
         });
         large.chain(bystanders(0..4, 30_000, Span::milliseconds(200))).collect()
     });
@@ -181,20 +181,20 @@ fn large_requests_that_arrive_side_by_side_all_complete() {
 
 #[test]
 fn senders_that_only_announce_or_trickle_delay_nobody() {
-    run(|dice| {
+    run(|rng| {
         // What they send in the whole run fits into the budget; what they announce does not.
         let slow =
-            (0..16).map(|_| Sender { bytes_per_step: dice.range(1, 60) as usize, ..sender("slow", 1_000_000, 1) });
+            (0..16).map(|_| Sender { bytes_per_step: rng.range(1, 60) as usize, ..sender("slow", 1_000_000, 1) });
         slow.chain(bystanders(1..4, 900_000, Span::milliseconds(200))).collect()
     });
 }
 
 #[test]
 fn stalled_senders_lose_the_memory_that_others_need() {
-    run(|dice| {
+    run(|rng| {
         let stalled = (0..3).map(|_| {
             let mut sender = sender("stalled", 900_000, 1);
-            sender.unsent.truncate(dice.range(700_000, 890_000) as usize);
+            sender.unsent.truncate(rng.range(700_000, 890_000) as usize);
             sender
         });
         let small = bystanders(1..8, 30_000, Span::milliseconds(200));
@@ -207,10 +207,10 @@ fn throttled_senders_delay_only_themselves() {
     let entity = vec![QuotaEntity { entity_type: "client-id".into(), entity_name: Some(THROTTLED.into()) }];
     let ops = vec![QuotaOperation { key: "producer_byte_rate".into(), value: 10_000.0, remove: false }];
     let quota = AlterClientQuotasRequest { entries: vec![QuotaAlteration { entity, ops }], validate_only: false };
-    run(|dice| {
+    run(|rng| {
         let operator = Sender { unsent: frame("operator", &quota, 0, 0).into(), ..sender("operator", 0, 0) };
         let throttled =
-            (0..40).map(|_| Sender { after: Span::seconds(1), ..sender(THROTTLED, dice.range(60_000, 120_000), 4) });
+            (0..40).map(|_| Sender { after: Span::seconds(1), ..sender(THROTTLED, rng.range(60_000, 120_000), 4) });
         throttled.chain([operator]).chain(bystanders(2..10, 200_000, Span::milliseconds(500))).collect()
     });
 }

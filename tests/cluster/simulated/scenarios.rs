@@ -4,12 +4,12 @@ use std::{collections::BTreeMap, path::Path};
 
 use kauri_core::ids::{GroupId, Term};
 use kauri_sim::{
-    bites::Bite,
     cluster,
+    fault::effect::FaultEffect,
     plan::Plan,
+    report::trace::{Event, Events, Kind},
     run::Outcome,
     time::{Instant, Span},
-    trace::{Event, Events, Kind},
 };
 
 fn scenario(name: &str) -> (Outcome, Events) {
@@ -36,7 +36,7 @@ fn terms(events: &Events, until: Span) -> BTreeMap<GroupId, Term> {
 #[test]
 fn half_of_a_cluster_that_hears_no_leader_deposes_none() {
     let (outcome, events) = scenario("bridge.plan");
-    assert!(outcome.bites.of(Bite::Partition) > 0);
+    assert!(outcome.fault_effects.of(FaultEffect::Partition) > 0);
     let before = terms(&events, Span::seconds(20));
     assert_eq!(before.len(), 4, "three partitions and the metadata");
     assert_eq!(terms(&events, Span::seconds(40)), before);
@@ -45,14 +45,18 @@ fn half_of_a_cluster_that_hears_no_leader_deposes_none() {
 #[test]
 fn what_a_disk_did_not_keep_comes_from_another_node() {
     let (outcome, _) = scenario("a-disk-that-lies.plan");
-    assert!(outcome.bites.of(Bite::PhantomWrite) > 0 && outcome.bites.of(Bite::PowerLoss) > 0);
-    assert!(outcome.bites.of(Bite::EntryRepaired) + outcome.bites.of(Bite::StateTransfer) > 0);
+    assert!(
+        outcome.fault_effects.of(FaultEffect::PhantomWrite) > 0 && outcome.fault_effects.of(FaultEffect::PowerLoss) > 0
+    );
+    assert!(
+        outcome.fault_effects.of(FaultEffect::EntryRepaired) + outcome.fault_effects.of(FaultEffect::StateTransfer) > 0
+    );
 }
 
 #[test]
 fn nodes_that_lose_their_power_while_they_vote_elect_one_leader() {
     let (outcome, _) = scenario("power-loss-in-an-election.plan");
-    assert_eq!(outcome.bites.of(Bite::AimedCrash), 3);
+    assert_eq!(outcome.fault_effects.of(FaultEffect::AimedCrash), 3);
 }
 
 #[test]

@@ -16,15 +16,17 @@ use kauri_core::{
     time::{Monotonic, Now},
 };
 use kauri_sim::{
-    bites::{Bite, Bites},
     client::{Client, ClientEffects, ClientInput, ClientSocket, host},
-    core::{Core, Depth, Members, NodeView},
     failure::Failure,
+    fault::effect::{FaultEffect, FaultEffects},
     history::{History, Partition, Value},
     plan::Plan,
+    report::trace::Trace,
     time::{Instant, Span},
-    trace::Trace,
-    world::World,
+    world::{
+        World,
+        core::{Core, Depth, Members, NodeView},
+    },
 };
 use slog::{Logger, o};
 
@@ -304,12 +306,15 @@ impl Client for Counter {
     }
 }
 
-fn run<const SYNCS: bool>(seed: u64) -> Result<(u64, Bites, History, World<Toy<SYNCS>>), Failure> {
+fn run<const SYNCS: bool>(seed: u64) -> Result<(u64, FaultEffects, History, World<Toy<SYNCS>>), Failure> {
     run_with::<SYNCS>(seed, "none")
 }
 
 /// `media`: the kinds of damage and of lies that its disks may have.
-fn run_with<const SYNCS: bool>(seed: u64, media: &str) -> Result<(u64, Bites, History, World<Toy<SYNCS>>), Failure> {
+fn run_with<const SYNCS: bool>(
+    seed: u64,
+    media: &str,
+) -> Result<(u64, FaultEffects, History, World<Toy<SYNCS>>), Failure> {
     let plan = Plan::draw_with(seed, &media.parse().expect("a name of a swarm"));
     let nodes = plan.nodes.len();
     let counters = (0..plan.clients()).map(|client| {
@@ -328,7 +333,7 @@ fn run_with<const SYNCS: bool>(seed: u64, media: &str) -> Result<(u64, Bites, Hi
     let mut world =
         World::<Toy<SYNCS>>::new(plan.clone(), counters.collect(), Logger::root(slog::Discard, o!()), Trace::default());
     world.run_until(Instant::default() + plan.chaos + Span::seconds(20))?;
-    Ok((world.digest(), world.bites().clone(), world.history().clone(), world))
+    Ok((world.digest(), world.fault_effects().clone(), world.history().clone(), world))
 }
 
 /// For each node the largest number it answered, against the number that its disk holds at the end.
@@ -349,10 +354,10 @@ fn losses<const SYNCS: bool>(seed: u64) -> usize {
 #[test]
 fn a_seed_repeats_exactly_and_others_differ() {
     for seed in 0..6 {
-        let (first, bites, history, _) = run::<true>(seed).unwrap();
+        let (first, fault_effects, history, _) = run::<true>(seed).unwrap();
         let (second, again, history_again, _) = run::<true>(seed).unwrap();
         assert_eq!(first, second, "seed {seed}");
-        assert_eq!(bites, again);
+        assert_eq!(fault_effects, again);
         assert_eq!(history, history_again);
         let (other, ..) = run::<true>(seed + 1000).unwrap();
         assert_ne!(first, other);
@@ -374,64 +379,64 @@ fn an_answer_before_the_sync_is_caught_within_a_few_seeds() {
 
 #[test]
 fn every_kind_of_fault_bites_in_some_seed() {
-    let mut bites = Bites::default();
+    let mut fault_effects = FaultEffects::default();
     let mut acknowledged = 0;
     for seed in 0..40 {
-        let (_, bitten, history, _) = run::<true>(seed).unwrap();
-        bites.merge(&bitten);
+        let (_, counted, history, _) = run::<true>(seed).unwrap();
+        fault_effects.merge(&counted);
         acknowledged += history.acknowledged().count();
     }
     assert!(acknowledged > 40 * 500, "{acknowledged}");
     // Disks that are damaged, that lie or that go back in time are there on demand only.
     for seed in 0..60 {
-        let (_, bitten, ..) = run_with::<true>(seed, DAMAGE).unwrap();
-        bites.merge(&bitten);
+        let (_, counted, ..) = run_with::<true>(seed, DAMAGE).unwrap();
+        fault_effects.merge(&counted);
     }
     // What the toy has not got. `tests/regressions.rs` sees to those that bite the real core often enough.
     let unreachable = [
         // It sends too little to fill a buffer or a window.
-        Bite::BufferFull,
-        Bite::CreditExhausted,
+        FaultEffect::BufferFull,
+        FaultEffect::CreditExhausted,
         // It writes one sector at a time into a file that has its size already.
-        Bite::Reordered,
-        Bite::TornWrite,
-        Bite::SizeWithoutData,
-        Bite::DataWithoutSize,
+        FaultEffect::Reordered,
+        FaultEffect::TornWrite,
+        FaultEffect::SizeWithoutData,
+        FaultEffect::DataWithoutSize,
         // It has one file, which it creates once, and which never grows.
-        Bite::FullDisk,
-        Bite::DirectoryEntryLost,
-        Bite::NamesReordered,
+        FaultEffect::FullDisk,
+        FaultEffect::DirectoryEntryLost,
+        FaultEffect::NamesReordered,
         // It has no Raft log and no segments, no copies for repairs, no state to transfer, no commands.
-        Bite::TwinRot,
-        Bite::HeadRot,
-        Bite::StateTransfer,
-        Bite::EntryRepaired,
-        Bite::Held,
-        Bite::Disaster,
-        Bite::Restore,
-        Bite::Diverged,
-        Bite::IncarnationBegan,
+        FaultEffect::TwinRot,
+        FaultEffect::HeadRot,
+        FaultEffect::StateTransfer,
+        FaultEffect::EntryRepaired,
+        FaultEffect::Held,
+        FaultEffect::Disaster,
+        FaultEffect::Restore,
+        FaultEffect::Diverged,
+        FaultEffect::IncarnationBegan,
         // Its nodes and replicas stay where they are.
-        Bite::LowDisk,
-        Bite::Reassigned,
-        Bite::Cancelled,
-        Bite::Unpinned,
-        Bite::Balanced,
-        Bite::TrafficBalanced,
-        Bite::FactorRestored,
-        Bite::Cordoned,
-        Bite::Maintenance,
-        Bite::Leaving,
-        Bite::Replaced,
-        Bite::BuildChanged,
-        Bite::LevelFinalized,
-        Bite::NodeJoined,
-        Bite::NodeRemoved,
+        FaultEffect::LowDisk,
+        FaultEffect::Reassigned,
+        FaultEffect::Cancelled,
+        FaultEffect::Unpinned,
+        FaultEffect::Balanced,
+        FaultEffect::TrafficBalanced,
+        FaultEffect::FactorRestored,
+        FaultEffect::Cordoned,
+        FaultEffect::Maintenance,
+        FaultEffect::Leaving,
+        FaultEffect::Replaced,
+        FaultEffect::BuildChanged,
+        FaultEffect::LevelFinalized,
+        FaultEffect::NodeJoined,
+        FaultEffect::NodeRemoved,
     ];
-    let idle: Vec<&str> = Bite::ALL
+    let idle: Vec<&str> = FaultEffect::ALL
         .iter()
-        .filter(|bite| !unreachable.contains(bite) && bites.of(**bite) == 0)
-        .map(|bite| bite.name())
+        .filter(|effect| !unreachable.contains(effect) && fault_effects.of(**effect) == 0)
+        .map(|effect| effect.name())
         .collect();
     assert!(idle.is_empty(), "these never changed an outcome: {idle:?}");
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, LogIndex, ReplicaId};
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// What a replica says to hold: its log up to and including this entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl AcknowledgedIsIntact {
 #[cfg(test)]
 mod tests {
     use super::{super::story::*, *};
-    use crate::core::GroupView;
+    use crate::world::core::GroupView;
 
     fn acknowledged(index: u64) -> [Acknowledged; 1] {
         [Acknowledged { group: GroupId(7), replica: ReplicaId(1), index: LogIndex(index) }]

@@ -2,7 +2,7 @@
 
 use kauri_core::{limits, resources::Resources};
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// Every account of a node at its limit at once.
 const BUFFERED_BYTES_MAX: usize = Resources::REFERENCE.entry_cache_bytes

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, ReplicaId, Term};
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 #[derive(Debug, Default)]
 pub struct ElectionSafety {
@@ -30,7 +30,7 @@ impl ElectionSafety {
 #[cfg(test)]
 mod tests {
     use super::{super::story::*, *};
-    use crate::core::GroupView;
+    use crate::world::core::GroupView;
 
     #[test]
     fn two_leaders_of_one_term_are_caught() {

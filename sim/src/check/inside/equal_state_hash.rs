@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, LogIndex};
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// States of one group that are remembered: replicas further apart meet again later.
 const REMEMBERED: usize = 256;
@@ -40,7 +40,7 @@ impl EqualStateHash {
 #[cfg(test)]
 mod tests {
     use super::{super::story::*, *};
-    use crate::core::GroupView;
+    use crate::world::core::GroupView;
 
     #[test]
     fn other_states_at_one_index_are_caught() {

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use kauri_core::broker::AwaitedMarker;
 
 use crate::{
-    core::NodeView,
     failure::Failure,
     time::{Instant, Span},
+    world::core::NodeView,
 };
 
 /// A coordinator repeats a marker every half second.

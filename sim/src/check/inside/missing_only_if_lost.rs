@@ -1,7 +1,7 @@
 //! A node that starts finds the files of every segment that its records name, unless its disk lost them: what is deleted goes
 //! only when it is durable that nobody looks for it.
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// `is_damaged`: the disk of the node may have lost something since it was empty.
 pub fn look(node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {

@@ -23,7 +23,7 @@ use self::{
     promoted_has_caught_up::PromotedHasCaughtUp, rests_when_idle::RestsWhenIdle,
     serving_has_applied::ServingHasApplied,
 };
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// All checks of this kind.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl Inside {
 mod story {
     use kauri_core::ids::{GroupId, LogIndex, Offset, ReplicaId, Term};
 
-    use crate::core::{GroupView, NodeView, PartitionView};
+    use crate::world::core::{GroupView, NodeView, PartitionView};
 
     pub(super) fn group() -> GroupView {
         GroupView {

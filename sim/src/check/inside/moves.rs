@@ -23,7 +23,7 @@ use kauri_core::{
     replication::group::Membership,
 };
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// See the module head.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use kauri_core::ids::GroupId;
 
 use crate::{
-    core::{GroupView, NodeView},
     failure::Failure,
+    world::core::{GroupView, NodeView},
 };
 
 #[derive(Debug)]
@@ -64,7 +64,7 @@ mod tests {
     use kauri_core::ids::{LogIndex, Offset, ReplicaId, Term};
 
     use super::{super::story::*, *};
-    use crate::core::PartitionView;
+    use crate::world::core::PartitionView;
 
     #[test]
     fn each_step_back_caught_by() {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::ids::{GroupId, LogIndex, ReplicaId, Term};
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// What the newest leader of a group had when no change of members was under way.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl PromotedHasCaughtUp {
 #[cfg(test)]
 mod tests {
     use super::{super::story::*, *};
-    use crate::core::{GroupView, Led};
+    use crate::world::core::{GroupView, Led};
 
     /// A leader with these voters.
     fn leader(voters: &[u64], applied: u64, is_changing: bool) -> NodeView {

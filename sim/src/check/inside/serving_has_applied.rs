@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, LogIndex, Term};
 
-use crate::{core::NodeView, failure::Failure};
+use crate::{failure::Failure, world::core::NodeView};
 
 /// What anybody knows to be committed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,7 +50,7 @@ impl ServingHasApplied {
 #[cfg(test)]
 mod tests {
     use super::{super::story::*, *};
-    use crate::core::GroupView;
+    use crate::world::core::GroupView;
 
     /// A leader of term 3 with so much applied, after others had committed ten entries in term 2.
     fn leader(applied: u64, serves: bool) -> Result<(), Failure> {

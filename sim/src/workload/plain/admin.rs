@@ -16,9 +16,9 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    dice::Dice,
     history::{History, Partition},
     plan::{Plan, TopicPlan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -49,11 +49,11 @@ pub(in crate::workload) struct Admin {
 
 impl Admin {
     pub(in crate::workload) fn new(plan: &Plan) -> Self {
-        let mut dice = Dice::new(plan.seed, "admin", 0, 0);
-        let version = version(&mut dice, CreateTopicsRequest::API);
+        let mut rng = Rng::new(plan.seed, "admin", 0, 0);
+        let version = version(&mut rng, CreateTopicsRequest::API);
         let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new("admin".to_owned(), plan.nodes.len(), partitions, dice),
+            kafka: Kafka::new("admin".to_owned(), plan.nodes.len(), partitions, rng),
             missing: plan.workload.topics.clone(),
             growing: Vec::new(),
             version,

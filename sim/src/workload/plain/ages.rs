@@ -8,9 +8,9 @@ use kauri_protocol::{Str, messages::create_topics::CreatableTopicConfig};
 
 use super::admin::keep_forever;
 use crate::{
-    clock::true_wall,
     plan::{Dated, Plan},
     time::Instant,
+    world::clock::true_wall,
 };
 
 const YEAR: i64 = 365 * 86_400_000;
@@ -119,7 +119,7 @@ mod tests {
     fn records_bear_the_time_of_the_run_or_of_the_world() {
         let then = Instant::default() + Span::seconds(3);
         let now = ages([0; 3], &[], Dated::Now).timestamp(then);
-        assert_eq!(now, crate::clock::EPOCH_MILLISECONDS + 3_000);
+        assert_eq!(now, crate::world::clock::EPOCH_MILLISECONDS + 3_000);
         assert_eq!(ages([0; 3], &[], Dated::Formerly).timestamp(then), now - 2 * YEAR);
         let real = Instant::default() + Span::milliseconds(1_900_000_000_000);
         assert_eq!(ages([0; 3], &[], Dated::Now).timestamp(real), 1_900_000_000_000);

@@ -25,9 +25,9 @@ use super::{
 };
 use crate::{
     client::node_of,
-    dice::Dice,
     history::Partition,
     plan::Plan,
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -62,13 +62,13 @@ pub(in crate::workload) struct Committer {
 
 impl Committer {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
-        let mut dice = Dice::new(plan.seed, "committer", number, 0);
-        let find_version = version(&mut dice, FindCoordinatorRequest::API);
-        let commit_version = version(&mut dice, OffsetCommitRequest::API);
-        let fetch_version = version(&mut dice, OffsetFetchRequest::API);
+        let mut rng = Rng::new(plan.seed, "committer", number, 0);
+        let find_version = version(&mut rng, FindCoordinatorRequest::API);
+        let commit_version = version(&mut rng, OffsetCommitRequest::API);
+        let fetch_version = version(&mut rng, OffsetFetchRequest::API);
         let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("committer-{number}{suffix}"), plan.nodes.len(), partitions, dice),
+            kafka: Kafka::new(format!("committer-{number}{suffix}"), plan.nodes.len(), partitions, rng),
             find_version,
             commit_version,
             fetch_version,
@@ -88,8 +88,8 @@ impl Committer {
         let Some(coordinator) = self.coordinator else { return Step::Find };
         match self.done_since_heal {
             Some((true, false)) => Step::Ask { node: coordinator },
-            None if self.kafka.dice.coin() => {
-                let place = self.kafka.dice.index(self.coordinators.len());
+            None if self.kafka.rng.coin() => {
+                let place = self.kafka.rng.index(self.coordinators.len());
                 Step::Ask { node: *self.coordinators.iter().nth(place).expect("it was counted") }
             }
             Some(_) | None => {

@@ -25,11 +25,11 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    dice::Dice,
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
-    node::node_id,
     plan::{ConsumerPlan, Plan},
+    rng::Rng,
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 const RETRY: Span = Span::milliseconds(100);
@@ -76,9 +76,9 @@ pub(in crate::workload) struct Reader {
 
 impl Reader {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, consumer: &ConsumerPlan) -> Self {
-        let mut dice = Dice::new(plan.seed, "consumer", number, 0);
-        let version = version(&mut dice, FetchRequest::API);
-        let checks_epochs = dice.coin();
+        let mut rng = Rng::new(plan.seed, "consumer", number, 0);
+        let version = version(&mut rng, FetchRequest::API);
+        let checks_epochs = rng.coin();
         let mut racks = Racks::new(plan, "consumer", number);
         let rack = consumer.beside.map_or_else(|| racks.draw(), |node| plan.configuration.rack_of(node));
         let version = if rack.is_some() { version.max(RACK_VERSION) } else { version };
@@ -86,7 +86,7 @@ impl Reader {
         Self {
             next: vec![Offset(0); partitions.count() as usize],
             high_watermarks: vec![None; partitions.count() as usize],
-            kafka: Kafka::new(format!("consumer-{number}"), plan.nodes.len(), partitions, dice),
+            kafka: Kafka::new(format!("consumer-{number}"), plan.nodes.len(), partitions, rng),
             number: u32::try_from(number).expect("few consumers"),
             reads_again: is_first(plan, number),
             bytes_max: consumer.fetch_bytes_max,

@@ -84,7 +84,7 @@ impl<E: Errand> Client for Errands<E> {
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.errand.kafka_mut().next(now, history) {
             self.asked = false;
-            let pause = self.errand.kafka_mut().dice.exponential(self.pause);
+            let pause = self.errand.kafka_mut().rng.exponential(self.pause);
             self.act_at = now + pause;
             match told {
                 Told::Answer { what, version, mut body } => {

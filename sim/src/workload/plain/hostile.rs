@@ -22,9 +22,9 @@ use kauri_protocol::{
 use super::{super::partitions::Partitions, kafka::version};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket, host},
-    dice::Dice,
     history::{History, Partition, Value},
     plan::{HostilePlan, Plan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -41,7 +41,7 @@ pub(in crate::workload) struct Hostile {
     next_number: u32,
     nodes: usize,
     partitions: Partitions,
-    dice: Dice,
+    rng: Rng,
     pause: Span,
     attack_at: Instant,
     /// Whether some of its fetches get records.
@@ -64,7 +64,7 @@ impl Hostile {
             next_number: 0,
             nodes: plan.nodes.len(),
             partitions: Partitions::of(&plan.workload),
-            dice: Dice::new(plan.seed, "hostile", number, 0),
+            rng: Rng::new(plan.seed, "hostile", number, 0),
             pause: hostile.pause,
             attack_at: Instant::default() + Span::seconds(1),
             reads: true,
@@ -78,44 +78,44 @@ impl Hostile {
 
     /// The bytes of the next attack.
     fn attack(&mut self, now: Instant, history: &mut History) -> Vec<Bytes> {
-        match self.dice.below(6) {
+        match self.rng.below(6) {
             0 => vec![self.random_frame()],
             1 => vec![self.wrong_length()],
             2 => vec![self.damaged_request()],
             3 => {
                 // The rest never comes.
                 let frame = self.request();
-                vec![frame.slice(..self.dice.index(frame.len()))]
+                vec![frame.slice(..self.rng.index(frame.len()))]
             }
-            4 => (0..self.dice.range(2, 200)).map(|_| self.request()).collect(),
+            4 => (0..self.rng.range(2, 200)).map(|_| self.request()).collect(),
             _ => vec![self.damaged_batch(now, history)],
         }
     }
 
     fn random_frame(&mut self) -> Bytes {
-        let length = self.dice.range(0, 3_000);
+        let length = self.rng.range(0, 3_000);
         let mut frame = u32::try_from(length).expect("short").to_be_bytes().to_vec();
         frame.extend((0..length).map(|_| self.byte()));
         // One that is no request: whatever follows, nothing is carried out.
         if let Some(key) = frame.get_mut(4..6) {
-            key.copy_from_slice(&self.dice.pick(&[i16::MIN, -1, 4_711, i16::MAX]).to_be_bytes());
+            key.copy_from_slice(&self.rng.pick(&[i16::MIN, -1, 4_711, i16::MAX]).to_be_bytes());
         }
         Bytes::from(frame)
     }
 
     fn wrong_length(&mut self) -> Bytes {
-        let length: i32 = *self.dice.pick(&[i32::MIN, -1, 0, 1, 7, i32::MAX]);
+        let length: i32 = *self.rng.pick(&[i32::MIN, -1, 0, 1, 7, i32::MAX]);
         let mut bytes = length.to_be_bytes().to_vec();
-        bytes.extend((0..self.dice.below(64)).map(|_| 0xff));
+        bytes.extend((0..self.rng.below(64)).map(|_| 0xff));
         Bytes::from(bytes)
     }
 
     /// A request that reads, with a few other bytes behind its kind and version.
     fn damaged_request(&mut self) -> Bytes {
         let mut frame = self.request().to_vec();
-        for _ in 0..self.dice.range(1, 4) {
-            let place = 8 + self.dice.index(frame.len() - 8);
-            frame[place] = *self.dice.pick(&[0, 1, 0x7f, 0x80, 0xff]);
+        for _ in 0..self.rng.range(1, 4) {
+            let place = 8 + self.rng.index(frame.len() - 8);
+            frame[place] = *self.rng.pick(&[0, 1, 0x7f, 0x80, 0xff]);
         }
         Bytes::from(frame)
     }
@@ -127,16 +127,16 @@ impl Hostile {
         self.next_number += 1;
         let send = history.send(partition, value, now);
         history.fail(send, now);
-        let mut builder = BatchBuilder::new(*self.dice.pick(&[Compression::None, Compression::Lz4]));
+        let mut builder = BatchBuilder::new(*self.rng.pick(&[Compression::None, Compression::Lz4]));
         builder.append(0, None, Some(&value.encode()), &[]).expect("a small record fits");
         let mut batch = builder.build(Producer::default()).expect("a small batch can be built").to_vec();
-        let place = COVERED_FROM + self.dice.index(batch.len() - COVERED_FROM);
-        batch[place] ^= 1 << self.dice.below(8);
+        let place = COVERED_FROM + self.rng.index(batch.len() - COVERED_FROM);
+        batch[place] ^= 1 << self.rng.below(8);
         let (topic, index) = self.partitions.name(partition);
         let data = PartitionProduceData { index, records: Some(Bytes::from(batch)) };
         let request = ProduceRequest {
             transactional_id: None,
-            acks: *self.dice.pick(&[-1, 0, 1]),
+            acks: *self.rng.pick(&[-1, 0, 1]),
             timeout_ms: 1_000,
             topic_data: vec![TopicProduceData {
                 name: topic.clone(),
@@ -152,7 +152,7 @@ impl Hostile {
         let partition = self.partition();
         let (topic, index) = self.partitions.name(partition);
         let topic = topic.clone();
-        match self.dice.below(7) {
+        match self.rng.below(7) {
             0 => self.frame(&ApiVersionsRequest::default()),
             1 => self.frame(&MetadataRequest { topics: Some(Vec::new()), ..Default::default() }),
             2 => {
@@ -160,15 +160,15 @@ impl Hostile {
                 let partition = FetchPartition {
                     partition: index,
                     partition_max_bytes: i32::MAX,
-                    fetch_offset: *self.dice.pick(&[i64::MIN, -1, first, i64::MAX]),
+                    fetch_offset: *self.rng.pick(&[i64::MIN, -1, first, i64::MAX]),
                     ..Default::default()
                 };
                 let topics = vec![FetchTopic { topic, partitions: vec![partition], ..Default::default() }];
-                let max_wait_ms = *self.dice.pick(&[0, 500, i32::MAX]);
+                let max_wait_ms = *self.rng.pick(&[0, 500, i32::MAX]);
                 self.frame(&FetchRequest { max_wait_ms, min_bytes: i32::MAX, topics, ..Default::default() })
             }
             3 => {
-                let timestamp = *self.dice.pick(&[LATEST_TIMESTAMP, i64::MIN, i64::MAX]);
+                let timestamp = *self.rng.pick(&[LATEST_TIMESTAMP, i64::MIN, i64::MAX]);
                 let partition = ListOffsetsPartition { partition_index: index, timestamp, ..Default::default() };
                 let topics = vec![ListOffsetsTopic { name: topic, partitions: vec![partition] }];
                 self.frame(&ListOffsetsRequest { topics, ..Default::default() })
@@ -180,7 +180,7 @@ impl Hostile {
     }
 
     fn frame<M: RequestMessage>(&mut self, request: &M) -> Bytes {
-        let version = version(&mut self.dice, M::API);
+        let version = version(&mut self.rng, M::API);
         let name = Str::from(self.name.clone());
         // What a version does not have is left to the others.
         let frame = request_frame(request, version, i32::MAX, Some(name));
@@ -188,11 +188,11 @@ impl Hostile {
     }
 
     fn partition(&mut self) -> Partition {
-        Partition(u32::try_from(self.dice.below(u64::from(self.partitions.count()))).expect("few partitions"))
+        Partition(u32::try_from(self.rng.below(u64::from(self.partitions.count()))).expect("few partitions"))
     }
 
     fn byte(&mut self) -> u8 {
-        u8::try_from(self.dice.below(256)).expect("a byte")
+        u8::try_from(self.rng.below(256)).expect("a byte")
     }
 }
 
@@ -215,13 +215,13 @@ impl Client for Hostile {
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         if now >= self.attack_at {
-            self.attack_at = now + self.dice.exponential(self.pause);
+            self.attack_at = now + self.rng.exponential(self.pause);
             let socket = ClientSocket(self.next_socket);
             self.next_socket += 1;
             let bytes = self.attack(now, history);
             self.dialled.push((socket, bytes));
             self.open.push_back(socket);
-            effects.dials.push((socket, host(self.dice.index(self.nodes))));
+            effects.dials.push((socket, host(self.rng.index(self.nodes))));
             if self.open.len() > SOCKETS_MAX {
                 effects.closes.extend(self.open.pop_front());
             }

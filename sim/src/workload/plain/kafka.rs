@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{
     client::{ClientEffects, ClientInput},
-    dice::Dice,
     history::{History, Partition},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -39,7 +39,7 @@ pub(super) enum Told<T> {
 pub(in crate::workload) struct Kafka<T> {
     pub(super) name: String,
     pub(super) partitions: Partitions,
-    pub(super) dice: Dice,
+    pub(super) rng: Rng,
     nodes: usize,
     routes: Routes,
     wire: Wire<What<T>>,
@@ -48,10 +48,10 @@ pub(in crate::workload) struct Kafka<T> {
 }
 
 impl<T> Kafka<T> {
-    pub(super) fn new(name: String, nodes: usize, partitions: Partitions, mut dice: Dice) -> Self {
-        let patience = *dice.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(15)]);
+    pub(super) fn new(name: String, nodes: usize, partitions: Partitions, mut rng: Rng) -> Self {
+        let patience = *rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(15)]);
         // Older versions would create topics.
-        let metadata_version = version(&mut dice, MetadataRequest::API).max(4);
+        let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         Self {
             nodes,
             routes: Routes::new(&partitions),
@@ -59,7 +59,7 @@ impl<T> Kafka<T> {
             metadata_version,
             name,
             partitions,
-            dice,
+            rng,
             heard: Vec::new(),
         }
     }
@@ -90,7 +90,7 @@ impl<T> Kafka<T> {
     }
 
     pub(super) fn any_node(&mut self) -> usize {
-        self.dice.index(self.nodes)
+        self.rng.index(self.nodes)
     }
 
     pub(super) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
@@ -167,8 +167,8 @@ impl<T> Kafka<T> {
 }
 
 /// A version of an API that a client may use.
-pub(super) fn version(dice: &mut Dice, api: &Api) -> i16 {
+pub(super) fn version(rng: &mut Rng, api: &Api) -> i16 {
     let (low, high) = (api.supported.min.max(0), api.supported.max);
-    let drawn = dice.range(u64::from(low.unsigned_abs()), u64::from(high.unsigned_abs()));
+    let drawn = rng.range(u64::from(low.unsigned_abs()), u64::from(high.unsigned_abs()));
     i16::try_from(drawn).expect("between two versions")
 }

@@ -26,9 +26,9 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
-    dice::Dice,
     history::{History, Partition},
     plan::{KeeperPlan, Plan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -77,16 +77,16 @@ pub(in crate::workload) struct Keeper {
 
 impl Keeper {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, keeper: &KeeperPlan) -> Self {
-        let mut dice = Dice::new(plan.seed, "keeper", number, 0);
-        let create_version = version(&mut dice, CreateTopicsRequest::API);
-        let delete_version = version(&mut dice, DeleteTopicsRequest::API);
+        let mut rng = Rng::new(plan.seed, "keeper", number, 0);
+        let create_version = version(&mut rng, CreateTopicsRequest::API);
+        let delete_version = version(&mut rng, DeleteTopicsRequest::API);
         // Older versions would create the topic.
-        let metadata_version = version(&mut dice, MetadataRequest::API).max(4);
-        let produce_version = version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME);
-        let alter_version = version(&mut dice, IncrementalAlterConfigsRequest::API);
+        let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
+        let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
+        let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
         let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("keeper-{number}"), plan.nodes.len(), partitions, dice),
+            kafka: Kafka::new(format!("keeper-{number}"), plan.nodes.len(), partitions, rng),
             pause: keeper.pause,
             // A topic with fewer may be gone with a disk.
             replicas: plan.replication_factor(),
@@ -128,7 +128,7 @@ impl Keeper {
             Step::Create => {
                 let topic = CreatableTopic {
                     name,
-                    num_partitions: i32::try_from(self.kafka.dice.range(1, 3)).expect("few"),
+                    num_partitions: i32::try_from(self.kafka.rng.range(1, 3)).expect("few"),
                     replication_factor: self.replicas,
                     ..Default::default()
                 };
@@ -238,7 +238,7 @@ impl Keeper {
                 self.step = match self.is_limited {
                     // The leader has yet to hear of it, and does when everything is well again.
                     true if self.counts => Step::Find,
-                    false if self.kafka.dice.coin() => Step::Limit,
+                    false if self.kafka.rng.coin() => Step::Limit,
                     true | false => Step::Delete,
                 };
                 if self.step != Step::Find {
@@ -272,10 +272,10 @@ impl Keeper {
                         self.step = Step::Create;
                         // A node that has not heard of the deletion would refuse records for the next topic of this name.
                         let was_limited = std::mem::take(&mut self.is_limited);
-                        if self.kafka.dice.coin() || was_limited {
+                        if self.kafka.rng.coin() || was_limited {
                             self.take_new_name();
                         }
-                        self.act_at = now + self.kafka.dice.exponential(self.pause);
+                        self.act_at = now + self.kafka.rng.exponential(self.pause);
                         return Ok(());
                     }
                     ErrorCode::UnknownTopicOrPartition => {

@@ -28,9 +28,9 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
-    dice::Dice,
     history::{CommitNumber, History, Partition},
     plan::{MemberPlan, Plan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -99,19 +99,19 @@ pub(in crate::workload) struct Member {
 
 impl Member {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, member: &MemberPlan, suffix: &str) -> Self {
-        let mut dice = Dice::new(plan.seed, "member", number, 0);
+        let mut rng = Rng::new(plan.seed, "member", number, 0);
         let versions = Versions {
-            find: version(&mut dice, FindCoordinatorRequest::API),
-            join: version(&mut dice, JoinGroupRequest::API),
-            sync: version(&mut dice, SyncGroupRequest::API),
+            find: version(&mut rng, FindCoordinatorRequest::API),
+            join: version(&mut rng, JoinGroupRequest::API),
+            sync: version(&mut rng, SyncGroupRequest::API),
             // The committer uses the versions with topic ids.
-            fetch: version(&mut dice, OffsetFetchRequest::API).min(9),
-            commit: version(&mut dice, OffsetCommitRequest::API).min(9),
-            beat: version(&mut dice, HeartbeatRequest::API),
-            leave: version(&mut dice, LeaveGroupRequest::API),
+            fetch: version(&mut rng, OffsetFetchRequest::API).min(9),
+            commit: version(&mut rng, OffsetCommitRequest::API).min(9),
+            beat: version(&mut rng, HeartbeatRequest::API),
+            leave: version(&mut rng, LeaveGroupRequest::API),
         };
-        let session_ms = *dice.pick(&[6_000, 10_000]);
-        let mut kafka = Kafka::new(format!("member-{number}"), plan.nodes.len(), Partitions::of(&plan.workload), dice);
+        let session_ms = *rng.pick(&[6_000, 10_000]);
+        let mut kafka = Kafka::new(format!("member-{number}"), plan.nodes.len(), Partitions::of(&plan.workload), rng);
         if versions.join < NEEDS_ID_SINCE {
             // Whoever gives up before the group is complete and asks again is another member, whom the group waits for.
             kafka = kafka.with_patience(REBALANCE + Span::seconds(5));
@@ -330,8 +330,8 @@ impl Member {
                     self.commits.drain(..).for_each(|commit| history.committed(commit, now));
                     history.know_committer(GROUP, &self.id, now);
                     self.healed |= self.healing.is_some_and(|since| self.invoked >= since);
-                    self.step = if self.kafka.dice.below(40) == 0 { Step::Leave } else { Step::Beat };
-                    self.act_at = now + self.kafka.dice.exponential(self.pause);
+                    self.step = if self.kafka.rng.below(40) == 0 { Step::Leave } else { Step::Beat };
+                    self.act_at = now + self.kafka.rng.exponential(self.pause);
                 }
             }
             Step::Beat => {
@@ -339,7 +339,7 @@ impl Member {
                 match answer.error_code {
                     ErrorCode::None => {
                         self.step = if self.owned.is_empty() { Step::Beat } else { Step::Commit };
-                        self.act_at = now + self.kafka.dice.exponential(self.pause);
+                        self.act_at = now + self.kafka.rng.exponential(self.pause);
                         // Somebody else does the work.
                         self.healed |= self.owned.is_empty() && self.healing.is_some_and(|since| self.invoked >= since);
                     }
@@ -378,7 +378,7 @@ impl Member {
         for (partition, position) in &self.owned {
             history.fetched(*partition, *position, self.invoked, now);
         }
-        let is_late = self.generation_before.is_some() && self.kafka.dice.below(4) == 0;
+        let is_late = self.generation_before.is_some() && self.kafka.rng.below(4) == 0;
         self.step = if is_late { Step::CommitLate } else { Step::Commit };
         Ok(())
     }
@@ -441,7 +441,7 @@ impl Client for Member {
                     }
                 }
                 Told::Lost { what: Step::Commit } => {
-                    if self.kafka.dice.coin() {
+                    if self.kafka.rng.coin() {
                         self.end_life(now);
                     }
                     self.commits.clear();

@@ -26,11 +26,11 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
-    dice::Dice,
     history::{History, Partition},
-    node::node_id,
     plan::{Operation, PartitionChoice, Plan},
+    rng::Rng,
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 const RETRY: Span = Span::milliseconds(200);
@@ -105,9 +105,9 @@ impl Operator {
             }
         }
         intents.sort_by_key(|intent| intent.at);
-        let dice = Dice::new(plan.seed, "operator", 0, 0);
+        let rng = Rng::new(plan.seed, "operator", 0, 0);
         Self {
-            kafka: Kafka::new("operator".to_owned(), plan.nodes.len(), Partitions::of(&plan.workload), dice),
+            kafka: Kafka::new("operator".to_owned(), plan.nodes.len(), Partitions::of(&plan.workload), rng),
             active: (0..plan.nodes.len()).filter(|node| ends_active(&intents, *node)).collect(),
             intents: intents.into(),
             moves,
@@ -123,9 +123,9 @@ impl Operator {
 
     /// Mostly one that was up a moment ago.
     fn node(&mut self) -> usize {
-        match self.brokers.is_empty() || self.kafka.dice.below(8) == 0 {
+        match self.brokers.is_empty() || self.kafka.rng.below(8) == 0 {
             true => self.kafka.any_node(),
-            false => *self.kafka.dice.pick(&self.brokers),
+            false => *self.kafka.rng.pick(&self.brokers),
         }
     }
 
@@ -164,7 +164,7 @@ impl Operator {
                 let (feature, max_version_level) = (Str::from_static(KAURI_VERSION), FeatureLevel::ARTIFICIAL.0.into());
                 let feature_updates = vec![FeatureUpdateKey { feature, max_version_level, ..Default::default() }];
                 let request = UpdateFeaturesRequest { feature_updates, ..Default::default() };
-                let version = version(&mut self.kafka.dice, UpdateFeaturesRequest::API);
+                let version = version(&mut self.kafka.rng, UpdateFeaturesRequest::API);
                 return self.kafka.request(now, node, &request, version, What::Finalize);
             }
             _ => return self.kafka.request(now, node, &UnpinPartitionsRequest { topics: None }, 0, What::Unpin),
@@ -173,7 +173,7 @@ impl Operator {
         history.note(|| format!("operator: asks node {node} for {operation}, which is {name}/{partition_index}"));
         let topic = ReassignableTopic { name, partitions: vec![ReassignablePartition { partition_index, replicas }] };
         let request = AlterPartitionReassignmentsRequest { topics: vec![topic], ..Default::default() };
-        let version = version(&mut self.kafka.dice, AlterPartitionReassignmentsRequest::API);
+        let version = version(&mut self.kafka.rng, AlterPartitionReassignmentsRequest::API);
         self.kafka.request(now, node, &request, version, What::Reassign);
     }
 

@@ -22,9 +22,9 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    dice::Dice,
     history::{Found, History, Partition, ProbeNumber, SearchNumber, Sought},
     plan::{Plan, ProbePlan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -65,13 +65,13 @@ pub(in crate::workload) struct Prober {
 
 impl Prober {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, probe: &ProbePlan) -> Self {
-        let mut dice = Dice::new(plan.seed, "probe", number, 0);
+        let mut rng = Rng::new(plan.seed, "probe", number, 0);
         let ProbePlan { pause } = *probe;
         // Version 0 answers with a list of offsets, which is another question.
-        let list_version = version(&mut dice, ListOffsetsRequest::API).max(1);
-        let epoch_version = version(&mut dice, OffsetForLeaderEpochRequest::API);
+        let list_version = version(&mut rng, ListOffsetsRequest::API).max(1);
+        let epoch_version = version(&mut rng, OffsetForLeaderEpochRequest::API);
         Self {
-            kafka: Kafka::new(format!("probe-{number}"), plan.nodes.len(), Partitions::of(&plan.workload), dice),
+            kafka: Kafka::new(format!("probe-{number}"), plan.nodes.len(), Partitions::of(&plan.workload), rng),
             pause,
             version: list_version,
             epoch_version,
@@ -86,23 +86,23 @@ impl Prober {
 
     fn ask(&mut self, now: Instant, history: &mut History) {
         self.ask_at = now + self.pause;
-        let partition = Partition(self.kafka.dice.below(u64::from(self.kafka.partitions.count())) as u32);
+        let partition = Partition(self.kafka.rng.below(u64::from(self.kafka.partitions.count())) as u32);
         let Some(leader) = self.kafka.leader(partition) else { return };
         self.asked = true;
         if let Some(position) = self.positions.get(&partition).copied()
-            && self.kafka.dice.below(3) == 0
+            && self.kafka.rng.below(3) == 0
         {
             return self.ask_whether_kept(now, partition, leader, position);
         }
         let (topic, index) = self.kafka.partitions.name(partition);
         let topic = topic.clone();
-        let (timestamp, question) = if self.kafka.dice.below(3) > 0 {
+        let (timestamp, question) = if self.kafka.rng.below(3) > 0 {
             (LATEST_TIMESTAMP, Question::End(partition, history.probe(partition, now)))
-        } else if self.version >= LATEST_RECORD && self.kafka.dice.below(4) == 0 {
+        } else if self.version >= LATEST_RECORD && self.kafka.rng.below(4) == 0 {
             (MAX_TIMESTAMP, Question::Record(history.search(partition, Sought::Latest, now)))
         } else {
             // Up to a little later than anything can be.
-            let age = self.kafka.dice.exponential(Span::seconds(10)).0 / 1_000_000;
+            let age = self.kafka.rng.exponential(Span::seconds(10)).0 / 1_000_000;
             let timestamp = i64::try_from((now.0 / 1_000_000 + 100).saturating_sub(age)).expect("runs are short");
             (timestamp, Question::Record(history.search(partition, Sought::Since(timestamp), now)))
         };

@@ -27,9 +27,9 @@ use super::{
 use crate::{
     check::floor,
     client::{Client, ClientEffects, ClientInput},
-    dice::{Chance, Dice},
     history::{History, Partition, SendNumber, Value},
     plan::{Plan, ProducerPlan},
+    rng::{Chance, Rng},
     time::{Instant, Span},
 };
 
@@ -110,7 +110,7 @@ pub(in crate::workload) struct Writer {
 
 impl Writer {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, producer: &ProducerPlan) -> Self {
-        let mut dice = Dice::new(plan.seed, "producer", number, 0);
+        let mut rng = Rng::new(plan.seed, "producer", number, 0);
         let ProducerPlan { pause, records, value_bytes, .. } = *producer;
         let compressions = [
             Compression::None,
@@ -120,16 +120,16 @@ impl Writer {
             Compression::Snappy,
             Compression::Gzip,
         ];
-        let compression = *dice.pick(&compressions);
+        let compression = *rng.pick(&compressions);
         // Zstandard came with version 7 (KIP-110).
         let oldest = if compression == Compression::Zstd { 7 } else { 0 };
         let partitions = Partitions::of(&plan.workload);
-        let first_sequence = *dice.pick(&FIRST_SEQUENCES);
+        let first_sequence = *rng.pick(&FIRST_SEQUENCES);
         // What is left after a disaster may not know the producer, and then takes any sequence number; so do partitions that
         // forgot it.
         let may_be_unknown = plan.configuration.producers_expire.is_some()
             || plan.faults.iter().any(|fault| fault.fault.loses_records());
-        let overtakes = *dice.pick(&[Chance::NEVER, Chance::percent(20)]);
+        let overtakes = *rng.pick(&[Chance::NEVER, Chance::percent(20)]);
         Self {
             number: u32::try_from(number).expect("few producers"),
             process: 0,
@@ -139,10 +139,10 @@ impl Writer {
             makes_up: makes_up(plan, number),
             rounds: 0,
             value_bytes: value_bytes.max(Value::BYTES),
-            crash: *dice.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
-            gives_up: *dice.pick(&[Chance::NEVER, Chance::percent(30)]),
-            produce_version: version(&mut dice, ProduceRequest::API).max(oldest),
-            identity_version: version(&mut dice, InitProducerIdRequest::API),
+            crash: *rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
+            gives_up: *rng.pick(&[Chance::NEVER, Chance::percent(30)]),
+            produce_version: version(&mut rng, ProduceRequest::API).max(oldest),
+            identity_version: version(&mut rng, InitProducerIdRequest::API),
             overtakes: if may_be_unknown { Chance::NEVER } else { overtakes },
             may_be_unknown,
             first_sequence,
@@ -154,7 +154,7 @@ impl Writer {
             next_record_at: Instant::default() + Span::seconds(1),
             healing: false,
             last_error: None,
-            kafka: Kafka::new(format!("producer-{number}"), plan.nodes.len(), partitions, dice),
+            kafka: Kafka::new(format!("producer-{number}"), plan.nodes.len(), partitions, rng),
         }
     }
 
@@ -170,7 +170,7 @@ impl Writer {
         if queue.batches.len() >= QUEUED_MAX {
             return;
         }
-        let more = if self.kafka.dice.below(3) == 0 { self.kafka.dice.range(1, 5) } else { 0 };
+        let more = if self.kafka.rng.below(3) == 0 { self.kafka.rng.range(1, 5) } else { 0 };
         let records = self.records + more;
         let mut builder = BatchBuilder::new(self.compression);
         let mut sends = Vec::new();
@@ -205,7 +205,7 @@ impl Writer {
         }
         let waits = |batch: &Batch| !batch.in_flight && now >= batch.send_at;
         let overtakes =
-            queue.is_known && queue.batches.get(1).is_some_and(waits) && self.kafka.dice.chance(self.overtakes);
+            queue.is_known && queue.batches.get(1).is_some_and(waits) && self.kafka.rng.chance(self.overtakes);
         let batch = &mut queue.batches[usize::from(overtakes)];
         batch.in_flight = true;
         history.note(|| {
@@ -275,7 +275,7 @@ impl Writer {
         }
         let batch = &mut queue.batches[place];
         batch.in_flight = false;
-        batch.send_at = now + self.kafka.dice.span(Span::milliseconds(20), Span::milliseconds(200));
+        batch.send_at = now + self.kafka.rng.span(Span::milliseconds(20), Span::milliseconds(200));
         self.kafka.doubt(now);
     }
 
@@ -284,7 +284,7 @@ impl Writer {
             // The check of the order finds it if it is stored.
             Told::Lost { what: What::Stale } | Told::Answer { what: What::Stale, .. } => {}
             Told::Lost { what: What::Identity } => self.identity_asked = false,
-            Told::Lost { what: What::Batch { .. } } if self.kafka.dice.chance(self.gives_up) => {
+            Told::Lost { what: What::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
                 self.give_up(now, history);
             }
             Told::Lost { what: What::Batch { partition, base_sequence } } => {
@@ -399,17 +399,17 @@ impl Client for Writer {
                     .collect();
                 waiting.into_iter().for_each(|partition| self.write(now, partition, history));
                 self.next_record_at = now + Span::milliseconds(100);
-            } else if self.kafka.dice.chance(self.crash) && self.process + 1 < PROCESSES_MAX {
+            } else if self.kafka.rng.chance(self.crash) && self.process + 1 < PROCESSES_MAX {
                 self.restart(now, history);
             } else {
-                let partition = Partition(self.kafka.dice.below(u64::from(self.kafka.partitions.count())) as u32);
+                let partition = Partition(self.kafka.rng.below(u64::from(self.kafka.partitions.count())) as u32);
                 if self.kafka.leader(partition).is_some() {
                     self.write(now, partition, history);
-                    if self.kafka.dice.chance(self.overtakes) {
+                    if self.kafka.rng.chance(self.overtakes) {
                         self.write(now, partition, history);
                     }
                 }
-                self.next_record_at = now + self.kafka.dice.exponential(self.pause);
+                self.next_record_at = now + self.kafka.rng.exponential(self.pause);
             }
         }
         self.kafka.partitions.all().for_each(|partition| self.send(now, partition, history));

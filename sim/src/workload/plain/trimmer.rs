@@ -35,8 +35,8 @@ use super::{
 };
 use crate::{
     client::node_of,
-    dice::Dice,
     plan::{Plan, TrimmerPlan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -114,19 +114,19 @@ pub(in crate::workload) struct Trimmer {
 
 impl Trimmer {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, trimmer: &TrimmerPlan, suffix: &str) -> Self {
-        let mut dice = Dice::new(plan.seed, "trimmer", number, 0);
+        let mut rng = Rng::new(plan.seed, "trimmer", number, 0);
         let TrimmerPlan { pause: _, value_bytes, keeps_little, dated } = *trimmer;
-        let create_version = version(&mut dice, CreateTopicsRequest::API);
+        let create_version = version(&mut rng, CreateTopicsRequest::API);
         // Older versions would create the topic.
-        let metadata_version = version(&mut dice, MetadataRequest::API).max(4);
-        let produce_version = version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME);
-        let delete_version = version(&mut dice, DeleteRecordsRequest::API);
-        let list_version = version(&mut dice, ListOffsetsRequest::API).max(1);
-        let fetch_version = version(&mut dice, FetchRequest::API);
-        let alter_version = version(&mut dice, IncrementalAlterConfigsRequest::API);
+        let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
+        let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
+        let delete_version = version(&mut rng, DeleteRecordsRequest::API);
+        let list_version = version(&mut rng, ListOffsetsRequest::API).max(1);
+        let fetch_version = version(&mut rng, FetchRequest::API);
+        let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
         let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("trimmer-{number}{suffix}"), plan.nodes.len(), partitions, dice),
+            kafka: Kafka::new(format!("trimmer-{number}{suffix}"), plan.nodes.len(), partitions, rng),
             value_bytes: usize::try_from(value_bytes).expect("small"),
             // A topic with fewer may be gone with a disk.
             replicas: plan.replication_factor(),
@@ -176,10 +176,10 @@ impl Trimmer {
         if self.reading.is_some() {
             return Step::Read;
         }
-        if self.done_since_heal.is_none() && self.kafka.dice.below(20) == 0 {
-            return Step::EndSegments { after: *self.kafka.dice.pick(&SEGMENT_MILLISECONDS) };
+        if self.done_since_heal.is_none() && self.kafka.rng.below(20) == 0 {
+            return Step::EndSegments { after: *self.kafka.rng.pick(&SEGMENT_MILLISECONDS) };
         }
-        let chosen = self.done_since_heal.unwrap_or_else(|| match self.kafka.dice.below(10) {
+        let chosen = self.done_since_heal.unwrap_or_else(|| match self.kafka.rng.below(10) {
             0 => 1,
             1 => 2,
             2 => 3,
@@ -191,8 +191,8 @@ impl Trimmer {
             1 => {
                 // Half of the time everything, and never what is not known to be there.
                 let end = self.end();
-                let some = self.kafka.dice.below(u64::try_from(end - self.start).expect("a log has a length") + 1);
-                let to = if self.kafka.dice.coin() { end } else { self.start + some.cast_signed() };
+                let some = self.kafka.rng.below(u64::try_from(end - self.start).expect("a log has a length") + 1);
+                let to = if self.kafka.rng.coin() { end } else { self.start + some.cast_signed() };
                 self.asked_to = self.asked_to.max(to);
                 Step::Delete { to }
             }
@@ -201,7 +201,7 @@ impl Trimmer {
                 self.reading = Some(Reading { next: self.start, until: self.end() });
                 Step::Read
             }
-            _ => Step::Write { first: self.number, records: self.kafka.dice.range(1, 3) },
+            _ => Step::Write { first: self.number, records: self.kafka.rng.range(1, 3) },
         }
     }
 
@@ -211,7 +211,7 @@ impl Trimmer {
             Step::Create => {
                 let kept = Some(Str::from(KEPT_BYTES.to_string()));
                 let mut configs = self.ages.configs();
-                let after = self.kafka.dice.pick(&SEGMENT_MILLISECONDS).to_string();
+                let after = self.kafka.rng.pick(&SEGMENT_MILLISECONDS).to_string();
                 configs.push(CreatableTopicConfig { name: SEGMENT_MS, value: Some(Str::from(after)) });
                 if self.keeps_little {
                     configs.push(CreatableTopicConfig { name: Str::from_static("retention.bytes"), value: kept });

@@ -34,8 +34,8 @@ use super::{
 };
 use crate::{
     client::node_of,
-    dice::Dice,
     plan::{Plan, UpdaterPlan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -100,15 +100,15 @@ pub(in crate::workload) struct Updater {
 
 impl Updater {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, updater: &UpdaterPlan, suffix: &str) -> Self {
-        let mut dice = Dice::new(plan.seed, "updater", number, 0);
-        let create_version = version(&mut dice, CreateTopicsRequest::API);
+        let mut rng = Rng::new(plan.seed, "updater", number, 0);
+        let create_version = version(&mut rng, CreateTopicsRequest::API);
         // Older versions would create the topic.
-        let metadata_version = version(&mut dice, MetadataRequest::API).max(4);
-        let produce_version = version(&mut dice, ProduceRequest::API).min(PRODUCE_BY_NAME);
-        let fetch_version = version(&mut dice, FetchRequest::API);
+        let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
+        let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
+        let fetch_version = version(&mut rng, FetchRequest::API);
         let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("updater-{number}{suffix}"), plan.nodes.len(), partitions, dice),
+            kafka: Kafka::new(format!("updater-{number}{suffix}"), plan.nodes.len(), partitions, rng),
             racks: Racks::new(plan, "updater", number),
             keys: updater.keys,
             value_bytes: usize::try_from(updater.value_bytes).expect("small"),
@@ -145,7 +145,7 @@ impl Updater {
         let reads = match self.done_since_heal {
             // Enough for another compaction.
             Some((writes, _)) => writes >= 30,
-            None => self.kafka.dice.below(12) == 0,
+            None => self.kafka.rng.below(12) == 0,
         };
         if self.reading.is_none() && reads {
             self.reading = Some(Reading { until: self.end, ..Reading::default() });
@@ -181,16 +181,16 @@ impl Updater {
 
     fn write(&mut self) -> ProduceRequest {
         // Older than what any broker's clock shows, however wrong it is.
-        self.time += if self.kafka.dice.below(3) == 0 { 10 } else { 0 };
+        self.time += if self.kafka.rng.below(3) == 0 { 10 } else { 0 };
         // Zstandard came with these versions.
         let has_zstd = self.produce_version >= 7 && self.fetch_version >= 10;
-        let compression = *self.kafka.dice.pick(&Compression::ALL[..if has_zstd { 5 } else { 4 }]);
+        let compression = *self.kafka.rng.pick(&Compression::ALL[..if has_zstd { 5 } else { 4 }]);
         let mut builder = BatchBuilder::new(compression);
         self.writing.clear();
-        for _ in 0..self.kafka.dice.range(1, 3) {
-            let key = u8::try_from(self.kafka.dice.below(self.keys)).expect("few keys");
+        for _ in 0..self.kafka.rng.range(1, 3) {
+            let key = u8::try_from(self.kafka.rng.below(self.keys)).expect("few keys");
             self.number += 1;
-            let number = (self.kafka.dice.below(5) > 0).then_some(self.number);
+            let number = (self.kafka.rng.below(5) > 0).then_some(self.number);
             let value = number.map(|number| encode(number, self.time, self.value_bytes));
             builder.append(self.time, Some(&[key]), value.as_deref(), &[]).expect("a few records fit");
             self.writing.push((key, number));

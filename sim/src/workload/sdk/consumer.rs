@@ -14,9 +14,9 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    dice::Dice,
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
     plan::{ConsumerPlan, Plan},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -33,7 +33,7 @@ pub(in crate::workload) struct Reader {
     rests: bool,
     /// When it begins to rest, or goes on.
     turns_at: Instant,
-    dice: Dice,
+    rng: Rng,
     next: Vec<Offset>,
     last_error: Option<String>,
 }
@@ -53,20 +53,20 @@ fn reads_all(cluster: &ClusterConfig, config: &ConsumerConfig, partitions: &Part
 
 impl Reader {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, consumer: &ConsumerPlan) -> Self {
-        let mut dice = Dice::new(plan.seed, "sdk consumer", number, 0);
+        let mut rng = Rng::new(plan.seed, "sdk consumer", number, 0);
         let name = format!("consumer-{number}");
         let bytes = usize::try_from(consumer.fetch_bytes_max).expect("small");
         let config = ConsumerConfig {
             // With shorter ones nearly all events of a run would be empty answers: 10 ms took as much time as all the rest.
-            wait_max: duration(*dice.pick(&[Span::milliseconds(500), Span::milliseconds(1_500)])),
+            wait_max: duration(*rng.pick(&[Span::milliseconds(500), Span::milliseconds(1_500)])),
             fetch_bytes: bytes * 4,
             partition_bytes: bytes,
             rack: Racks::new(plan, "consumer", number).draw(),
             ..ConsumerConfig::default()
         };
-        let cluster = ClusterConfigs::of(plan).draw(&mut dice, &name);
+        let cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         let partitions = Partitions::of(&plan.workload);
-        let start = if dice.coin() { Start::Earliest } else { Start::Offset(0) };
+        let start = if rng.coin() { Start::Earliest } else { Start::Offset(0) };
         let larger = bytes.max(AGAIN_BYTES_MIN as usize);
         let faster = ConsumerConfig { fetch_bytes: larger * 4, partition_bytes: larger, ..config.clone() };
         let again = is_first(plan, number).then(|| reads_all(&cluster, &faster, &partitions, start));
@@ -76,8 +76,8 @@ impl Reader {
             again,
             heals: false,
             rests: false,
-            turns_at: Instant::default() + dice.exponential(BETWEEN_RESTS),
-            dice,
+            turns_at: Instant::default() + rng.exponential(BETWEEN_RESTS),
+            rng,
             number: u32::try_from(number).expect("few consumers"),
             next: vec![Offset(0); partitions.count() as usize],
             partitions,
@@ -89,7 +89,7 @@ impl Reader {
 
     fn rest_or_go_on(&mut self, at: Instant) {
         self.rests = !self.rests && !self.heals;
-        self.turns_at = at + self.dice.exponential(if self.rests { REST } else { BETWEEN_RESTS });
+        self.turns_at = at + self.rng.exponential(if self.rests { REST } else { BETWEEN_RESTS });
         for partition in self.partitions.all() {
             let (topic, index) = self.partitions.name(partition);
             let is_assigned =

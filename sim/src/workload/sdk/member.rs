@@ -15,9 +15,9 @@ use kauri_protocol::Str;
 use super::{super::partitions::Partitions, ClusterConfigs, Sockets, duration, instant, now};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    dice::{Chance, Dice},
     history::{History, Partition, Value},
     plan::{MemberPlan, Plan},
+    rng::{Chance, Rng},
     time::{Instant, Span},
 };
 
@@ -31,7 +31,7 @@ pub(in crate::workload) struct Processor {
     name: String,
     clusters: ClusterConfigs,
     partitions: Partitions,
-    dice: Dice,
+    rng: Rng,
     sockets: Sockets,
     config: GroupConfig,
     consumer: GroupConsumer,
@@ -53,7 +53,7 @@ impl Processor {
         let partitions = Partitions::of(&plan.workload);
         let topics: Vec<Str> = partitions.topics().cloned().collect();
         // What all members of the group have in common.
-        let mut dice = Dice::new(plan.seed, "sdk group", 0, 0);
+        let mut rng = Rng::new(plan.seed, "sdk group", 0, 0);
         let assignors: [&[Assignor]; 6] = [
             &[Assignor::CooperativeSticky],
             &[Assignor::CooperativeSticky],
@@ -62,11 +62,11 @@ impl Processor {
             &[Assignor::Sticky],
             &[Assignor::Range, Assignor::CooperativeSticky],
         ];
-        let assignors = dice.pick(&assignors).to_vec();
-        let mut dice = Dice::new(plan.seed, "sdk member", number, 0);
+        let assignors = rng.pick(&assignors).to_vec();
+        let mut rng = Rng::new(plan.seed, "sdk member", number, 0);
         let mut config = GroupConfig {
             assignors,
-            commits: match dice.below(3) {
+            commits: match rng.below(3) {
                 0 => CommitMode::Manual,
                 1 => CommitMode::Automatic { interval: Duration::from_millis(200) },
                 _ => CommitMode::Automatic { interval: Duration::from_secs(5) },
@@ -74,28 +74,28 @@ impl Processor {
             ..GroupConfig::new(&format!("{GROUP}{suffix}"), topics.iter().map(Str::as_str))
         };
         if !plan.configuration.default_timeouts {
-            config.session_timeout = duration(*dice.pick(&[Span::seconds(6), Span::seconds(10)]));
-            config.heartbeat_interval = duration(*dice.pick(&[Span::seconds(1), Span::seconds(3)]));
+            config.session_timeout = duration(*rng.pick(&[Span::seconds(6), Span::seconds(10)]));
+            config.heartbeat_interval = duration(*rng.pick(&[Span::seconds(1), Span::seconds(3)]));
             config.processing_time_max = Duration::from_secs(10);
         }
         let name = format!("processor-{number}");
         let clusters = ClusterConfigs::of(plan);
         Self {
-            consumer: GroupConsumer::new(clusters.draw(&mut dice, &name), reading(), config.clone()),
+            consumer: GroupConsumer::new(clusters.draw(&mut rng, &name), reading(), config.clone()),
             name,
             clusters,
             partitions,
             sockets: Sockets::default(),
             config,
             pause: member.pause,
-            crash: *dice.pick(&[Chance::NEVER, Chance(2_000)]),
+            crash: *rng.pick(&[Chance::NEVER, Chance(2_000)]),
             work: None,
             busy_until: Instant::default(),
             heals: false,
             told: (-1, 0),
             last_error: None,
             last_failure: None,
-            dice,
+            rng,
         }
     }
 
@@ -103,13 +103,13 @@ impl Processor {
     fn work(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
         while at >= self.busy_until {
             if let Some((partition, offset, value)) = self.work.take() {
-                if !self.heals && self.dice.chance(self.crash) {
+                if !self.heals && self.rng.chance(self.crash) {
                     self.restart(effects, history);
                     self.busy_until = at + Span::milliseconds(100);
                     return;
                 }
                 history.process(partition, offset, value);
-                if self.config.commits == CommitMode::Manual && self.dice.below(10) == 0 {
+                if self.config.commits == CommitMode::Manual && self.rng.below(10) == 0 {
                     self.consumer.commit(now(at), COMMIT_MAX);
                 }
             }
@@ -131,8 +131,8 @@ impl Processor {
                 None => history.refuse(format!("{}: a record of {partition} holds no value", self.name)),
             }
             // Most work is done at once, and some takes its time.
-            if !self.heals && self.dice.below(20) == 0 {
-                self.busy_until = at + self.dice.exponential(self.pause);
+            if !self.heals && self.rng.below(20) == 0 {
+                self.busy_until = at + self.rng.exponential(self.pause);
             }
         }
     }
@@ -179,7 +179,7 @@ impl Processor {
     /// The process ends and another one takes its place. What was worked on is not done.
     fn restart(&mut self, effects: &mut ClientEffects, history: &mut History) {
         self.sockets.restart(effects);
-        let cluster = self.clusters.draw(&mut self.dice, &self.name);
+        let cluster = self.clusters.draw(&mut self.rng, &self.name);
         self.consumer = GroupConsumer::new(cluster, reading(), self.config.clone());
         self.told = (-1, 0);
         history.note(|| format!("{}: another process begins", self.name));

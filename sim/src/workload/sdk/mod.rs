@@ -19,8 +19,8 @@ use kauri_client::{
 
 use crate::{
     client::{ClientEffects, ClientInput, ClientSocket, host},
-    dice::Dice,
     plan::Plan,
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -64,17 +64,17 @@ impl ClusterConfigs {
         Self { nodes: plan.nodes.len(), default_timeouts: plan.configuration.default_timeouts }
     }
 
-    fn draw(self, dice: &mut Dice, name: &str) -> ClusterConfig {
+    fn draw(self, rng: &mut Rng, name: &str) -> ClusterConfig {
         let mut nodes: Vec<usize> = (0..self.nodes).collect();
-        dice.shuffle(&mut nodes);
+        rng.shuffle(&mut nodes);
         let defaults = ClusterConfig::new(nodes.into_iter().map(|node| (host(node), PORT)).collect(), name);
         if self.default_timeouts {
             return defaults;
         }
         ClusterConfig {
-            request_timeout: duration(*dice.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(30)])),
-            connect_timeout: duration(*dice.pick(&[Span::seconds(1), Span::seconds(5)])),
-            metadata_age_max: duration(*dice.pick(&[Span::seconds(5), Span::seconds(300)])),
+            request_timeout: duration(*rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(30)])),
+            connect_timeout: duration(*rng.pick(&[Span::seconds(1), Span::seconds(5)])),
+            metadata_age_max: duration(*rng.pick(&[Span::seconds(5), Span::seconds(300)])),
             ..defaults
         }
     }

@@ -19,9 +19,9 @@ use super::{
 use crate::{
     check::floor,
     client::{Client, ClientEffects, ClientInput},
-    dice::{Chance, Dice},
     history::{History, Partition, SendNumber, Value},
     plan::{Plan, ProducerPlan},
+    rng::{Chance, Rng},
     time::{Instant, Span},
 };
 
@@ -37,7 +37,7 @@ pub(in crate::workload) struct Writer {
     name: String,
     clusters: ClusterConfigs,
     partitions: Partitions,
-    dice: Dice,
+    rng: Rng,
     sockets: Sockets,
     config: ProducerConfig,
     producer: Producer,
@@ -60,7 +60,7 @@ pub(in crate::workload) struct Writer {
 
 impl Writer {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, producer: &ProducerPlan) -> Self {
-        let mut dice = Dice::new(plan.seed, "sdk producer", number, 0);
+        let mut rng = Rng::new(plan.seed, "sdk producer", number, 0);
         let compressions = [
             Compression::None,
             Compression::None,
@@ -70,13 +70,13 @@ impl Writer {
             Compression::Gzip,
         ];
         let config = ProducerConfig {
-            compression: *dice.pick(&compressions),
-            linger: duration(*dice.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)])),
-            batch_bytes: *dice.pick(&[500, 4 << 10, 128 << 10]),
-            in_flight_max: usize::try_from(dice.range(1, 5)).expect("few"),
+            compression: *rng.pick(&compressions),
+            linger: duration(*rng.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)])),
+            batch_bytes: *rng.pick(&[500, 4 << 10, 128 << 10]),
+            in_flight_max: usize::try_from(rng.range(1, 5)).expect("few"),
             delivery_timeout: match plan.configuration.default_timeouts {
                 true => ProducerConfig::default().delivery_timeout,
-                false => duration(*dice.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
+                false => duration(*rng.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
             },
             // Real brokers would create the topic with their defaults before the plan's admin client does.
             create_topics: false,
@@ -84,7 +84,7 @@ impl Writer {
         };
         let name = format!("producer-{number}");
         let clusters = ClusterConfigs::of(plan);
-        let cluster = clusters.draw(&mut dice, &name);
+        let cluster = clusters.draw(&mut rng, &name);
         Self {
             producer: Producer::new(cluster, config.clone()),
             name,
@@ -99,12 +99,12 @@ impl Writer {
             makes_up: makes_up(plan, number),
             rounds: 0,
             value: vec![0; producer.value_bytes.max(Value::BYTES)],
-            crash: *dice.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
+            crash: *rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
             sends: BTreeMap::new(),
             healing: None,
             next_record_at: Instant::default() + Span::seconds(1),
             last_failure: None,
-            dice,
+            rng,
         }
     }
 
@@ -175,7 +175,7 @@ impl Writer {
     /// The process ends and another one takes its place.
     fn restart(&mut self, effects: &mut ClientEffects) {
         self.sockets.restart(effects);
-        let cluster = self.clusters.draw(&mut self.dice, &self.name);
+        let cluster = self.clusters.draw(&mut self.rng, &self.name);
         self.producer = Producer::new(cluster, self.config.clone());
         self.sends.clear();
         self.next_number = 0;
@@ -198,18 +198,18 @@ impl Writer {
                 }
                 self.next_record_at = at + HEAL_RETRY;
             }
-            None if self.dice.chance(self.crash) && self.sockets.process + 1 < PROCESSES_MAX => {
+            None if self.rng.chance(self.crash) && self.sockets.process + 1 < PROCESSES_MAX => {
                 self.restart(effects);
                 self.next_record_at = at + Span::milliseconds(100);
             }
             None => {
-                let partition = self.dice.below(u64::from(self.partitions.count()));
+                let partition = self.rng.below(u64::from(self.partitions.count()));
                 let partition = Partition(u32::try_from(partition).expect("few partitions"));
-                let records = if self.dice.chance(BURST) { self.dice.range(2, BURST_MAX) } else { self.records };
+                let records = if self.rng.chance(BURST) { self.rng.range(2, BURST_MAX) } else { self.records };
                 for _ in 0..records {
                     self.write(at, partition, history);
                 }
-                self.next_record_at = at + self.dice.exponential(self.pause);
+                self.next_record_at = at + self.rng.exponential(self.pause);
             }
         }
     }

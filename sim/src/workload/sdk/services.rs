@@ -21,9 +21,9 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    dice::Dice,
     history::{History, Partition},
     plan::Plan,
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -48,7 +48,7 @@ struct Common {
     producers_expire: Option<Span>,
     replicas: i16,
     assignor: Assignor,
-    dice: RefCell<Dice>,
+    rng: RefCell<Rng>,
     ledger: RefCell<Ledger>,
 }
 
@@ -69,8 +69,8 @@ struct Program {
 
 impl Services {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, pause: Span, suffix: &str) -> Self {
-        let (name, mut dice) = (format!("transactor-{number}{suffix}"), Dice::new(plan.seed, "copiers", number, 0));
-        let mut cluster = ClusterConfigs::of(plan).draw(&mut dice, &name);
+        let (name, mut rng) = (format!("transactor-{number}{suffix}"), Rng::new(plan.seed, "copiers", number, 0));
+        let mut cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         let default_timeouts = plan.configuration.default_timeouts;
         if !default_timeouts {
             // A coordinator that is cut off must not cost the time that healing has.
@@ -85,8 +85,8 @@ impl Services {
             pause,
             producers_expire: plan.configuration.producers_expire,
             replicas: plan.replication_factor(),
-            assignor: *dice.pick(&[Assignor::Range, Assignor::CooperativeSticky]),
-            dice: dice.into(),
+            assignor: *rng.pick(&[Assignor::Range, Assignor::CooperativeSticky]),
+            rng: rng.into(),
             ledger: Ledger::new(plan.agreed_time().may_leap(OFFSETS_RETENTION)).into(),
         });
         let process = |(number, role)| {
@@ -336,11 +336,11 @@ impl Program {
     }
 
     fn below(&self, end: u64) -> u64 {
-        self.common.dice.borrow_mut().below(end)
+        self.common.rng.borrow_mut().below(end)
     }
 
     fn about(&self, mean: Span) -> Span {
-        self.common.dice.borrow_mut().exponential(mean)
+        self.common.rng.borrow_mut().exponential(mean)
     }
 
     fn ledger(&self) -> std::cell::RefMut<'_, Ledger> {

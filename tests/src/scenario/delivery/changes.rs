@@ -25,7 +25,7 @@ use kauri_protocol::{
         incremental_alter_configs::{ChangedConfig, ChangedResource},
     },
 };
-use kauri_sim::{dice::Dice, time::Span};
+use kauri_sim::{rng::Rng, time::Span};
 
 use super::senders::Orders;
 use crate::kafka::{Connection, metadata};
@@ -46,7 +46,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Changes the topics of one round.
 pub(super) struct Changes {
-    dice: Dice,
+    rng: Rng,
     nodes: Vec<SocketAddr>,
     next: usize,
     orders: Orders,
@@ -82,7 +82,7 @@ impl Changes {
     /// Creates the topics that are there from the beginning.
     pub(super) fn start(seed: u64, nodes: &[SocketAddr], orders: Orders) -> Self {
         let mut changes = Self {
-            dice: Dice::new(seed, "delivery changes", 0, 0),
+            rng: Rng::new(seed, "delivery changes", 0, 0),
             nodes: nodes.to_owned(),
             next: 0,
             orders,
@@ -99,8 +99,8 @@ impl Changes {
     /// Goes on until it is told to stop.
     pub(super) fn run(mut self, stops: &AtomicBool) -> Topics {
         while !stops.load(Ordering::Acquire) {
-            thread::sleep(Duration::from_nanos(self.dice.exponential(PAUSE).0));
-            let done = match self.dice.below(11) {
+            thread::sleep(Duration::from_nanos(self.rng.exponential(PAUSE).0));
+            let done = match self.rng.below(11) {
                 0..=4 => self.change_configuration(),
                 5 | 6 => self.create_new(),
                 7 | 8 => self.add_partition(),
@@ -117,9 +117,9 @@ impl Changes {
         // Topics that nobody writes to any more are not worth it.
         let mut topics = self.new.clone();
         topics.extend([SHARED, SHARED, CREATED_AGAIN[0]].map(str::to_owned));
-        let topic = self.dice.pick(&topics).clone();
+        let topic = self.rng.pick(&topics).clone();
         // Longer than the test takes, in any case.
-        let value = 10_000_000_000 + self.dice.below(1_000_000);
+        let value = 10_000_000_000 + self.rng.below(1_000_000);
         let config = ChangedConfig {
             name: "retention.ms".into(),
             config_operation: 0,
@@ -147,7 +147,7 @@ impl Changes {
     fn add_partition(&mut self) -> Result<(), Unanswered> {
         let mut topics = self.new.clone();
         topics.push(SHARED.to_owned());
-        let topic = self.dice.pick(&topics).clone();
+        let topic = self.rng.pick(&topics).clone();
         let count = self.partitions[&topic] + 1;
         if count > if topic == SHARED { SHARED_PARTITIONS_MAX } else { NEW_PARTITIONS_MAX } {
             return Ok(());
@@ -163,7 +163,7 @@ impl Changes {
     }
 
     fn create_again(&mut self) -> Result<(), Unanswered> {
-        let topic = *self.dice.pick(&CREATED_AGAIN);
+        let topic = *self.rng.pick(&CREATED_AGAIN);
         let Some(partitions) = self.partitions.remove(topic) else { return Ok(()) };
         let found = self.ask(|connection| {
             let answer = metadata(connection, &[topic]).ok()?;

@@ -35,10 +35,10 @@ use std::{
 };
 
 use kauri_sim::{
-    dice::Dice,
     failure::Failure,
     plan::{Fault, Plan, TimedFault},
     real::FaultyCluster,
+    rng::Rng,
     time::Span,
 };
 use tempfile::TempDir;
@@ -240,23 +240,23 @@ fn play(options: &Options, seed: u64, directory: &Path) -> Result<Round, Failure
 fn add_faults(plan: &mut Plan) {
     const FIRST: Span = Span::seconds(8);
     let (nodes, clients, last) = (plan.nodes.len(), plan.nodes.len(), plan.chaos - Span::seconds(5));
-    let mut dice = Dice::new(plan.seed, "delivery answers", 0, 0);
+    let mut rng = Rng::new(plan.seed, "delivery answers", 0, 0);
     let mut at = FIRST;
     while at < last {
         // Requests go to a node, and its answers are lost with the connections.
-        let (node, lasting) = (dice.index(nodes), dice.span(Span::milliseconds(100), Span::milliseconds(400)));
+        let (node, lasting) = (rng.index(nodes), rng.span(Span::milliseconds(100), Span::milliseconds(400)));
         plan.faults.push(TimedFault { at, fault: Fault::Cut { ways: vec![(node, clients)], lasting } });
         let reset = at + lasting - Span::milliseconds(30);
         plan.faults.push(TimedFault { at: reset, fault: Fault::Reset { a: node, b: clients } });
-        at += Span::seconds(1) + dice.exponential(Span::seconds(5));
+        at += Span::seconds(1) + rng.exponential(Span::seconds(5));
     }
-    let mut dice = Dice::new(plan.seed, "delivery leaders", 0, 0);
+    let mut rng = Rng::new(plan.seed, "delivery leaders", 0, 0);
     let mut at = FIRST;
     while at < last {
         // Long enough for others to lead.
-        let lasting = dice.span(Span::milliseconds(1_500), Span::milliseconds(2_500));
-        plan.faults.push(TimedFault { at, fault: Fault::Pause { node: dice.index(nodes), lasting } });
-        at += Span::seconds(5) + dice.exponential(Span::seconds(10));
+        let lasting = rng.span(Span::milliseconds(1_500), Span::milliseconds(2_500));
+        plan.faults.push(TimedFault { at, fault: Fault::Pause { node: rng.index(nodes), lasting } });
+        at += Span::seconds(5) + rng.exponential(Span::seconds(10));
     }
     plan.faults.sort_by_key(|fault| fault.at);
 }

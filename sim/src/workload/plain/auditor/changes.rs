@@ -25,7 +25,7 @@ use super::{
     model::{Change, Fact, HOSTS, Model, Rule},
     probes::{GROUPS, TOPICS},
 };
-use crate::{dice::Dice, security};
+use crate::{rng::Rng, world::security};
 
 /// The producer_byte_rate of every user that has one.
 pub(super) const QUOTA_BYTES: u32 = 1_000;
@@ -51,26 +51,26 @@ pub(super) fn users(model: &Model) -> usize {
 }
 
 /// One of the newest users, which may be removed. There must be one.
-pub(super) fn recent_user(model: &Model, dice: &mut Dice) -> String {
+pub(super) fn recent_user(model: &Model, rng: &mut Rng) -> String {
     let users = users(model);
-    user(users - 1 - dice.index(users.min(USERS + 1)))
+    user(users - 1 - rng.index(users.min(USERS + 1)))
 }
 
-pub(super) fn draw(model: &Model, dice: &mut Dice) -> Change {
+pub(super) fn draw(model: &Model, rng: &mut Rng) -> Change {
     loop {
-        let change = match dice.below(16) {
-            _ if users(model) == 0 => draw_for_user(model, dice),
-            0 | 1 => draw_for_user(model, dice),
+        let change = match rng.below(16) {
+            _ if users(model) == 0 => draw_for_user(model, rng),
+            0 | 1 => draw_for_user(model, rng),
             2 => {
-                let quota = Fact::Quota { user: recent_user(model, dice) };
+                let quota = Fact::Quota { user: recent_user(model, rng) };
                 if model.removable().any(|fact| *fact == quota) { remove(&quota) } else { add(quota) }
             }
             _ => {
                 let rules: Vec<&Fact> = model.removable().filter(|fact| matches!(fact, Fact::Acl(_))).collect();
-                if rules.len() > RULES / 2 + dice.index(RULES) {
-                    remove(rules[dice.index(rules.len())])
+                if rules.len() > RULES / 2 + rng.index(RULES) {
+                    remove(rules[rng.index(rules.len())])
                 } else {
-                    add(Fact::Acl(draw_rule(model, dice)))
+                    add(Fact::Acl(draw_rule(model, rng)))
                 }
             }
         };
@@ -88,13 +88,13 @@ fn remove(fact: &Fact) -> Change {
     Change { adds: None, removes: Some(fact.clone()) }
 }
 
-fn draw_for_user(model: &Model, dice: &mut Dice) -> Change {
+fn draw_for_user(model: &Model, rng: &mut Rng) -> Change {
     let known: Vec<&Fact> = model.removable().filter(|fact| matches!(fact, Fact::Password { .. })).collect();
     if known.len() < USERS {
-        return add(Fact::Password { user: user(users(model)), hash: *dice.pick(&Hash::ALL), password: 0 });
+        return add(Fact::Password { user: user(users(model)), hash: *rng.pick(&Hash::ALL), password: 0 });
     }
     match known[0] {
-        old @ Fact::Password { user, hash, password } if password + 1 < PASSWORDS && dice.coin() => Change {
+        old @ Fact::Password { user, hash, password } if password + 1 < PASSWORDS && rng.coin() => Change {
             adds: Some(Fact::Password { user: user.clone(), hash: *hash, password: password + 1 }),
             ..remove(old)
         },
@@ -102,24 +102,24 @@ fn draw_for_user(model: &Model, dice: &mut Dice) -> Change {
     }
 }
 
-fn draw_rule(model: &Model, dice: &mut Dice) -> Rule {
-    let (resource, names, prefixes): (_, &[&str], &[&str]) = match dice.below(8) {
+fn draw_rule(model: &Model, rng: &mut Rng) -> Rule {
+    let (resource, names, prefixes): (_, &[&str], &[&str]) = match rng.below(8) {
         0 => (Resource::Cluster, &[], &[]),
         1 | 2 => (Resource::Group, &GROUPS, &["a", "audit-", "audit-a", "topic-"]),
         _ => (Resource::Topic, &TOPICS, &["t", "top", "topic-", "topic-0", "topic-0-", "topic-1", "audit-"]),
     };
-    let (pattern, name) = match dice.below(8) {
+    let (pattern, name) = match rng.below(8) {
         // Kafka accepts no other name for the cluster.
         _ if resource == Resource::Cluster => (Pattern::Literal, CLUSTER_NAME),
         0 => (Pattern::Literal, "*"),
-        1 | 2 => (Pattern::Literal, *dice.pick(names)),
-        _ => (Pattern::Prefixed, *dice.pick(prefixes)),
+        1 | 2 => (Pattern::Literal, *rng.pick(names)),
+        _ => (Pattern::Prefixed, *rng.pick(prefixes)),
     };
     Rule {
-        permission: if dice.below(4) == 0 { Permission::Deny } else { Permission::Allow },
-        user: if dice.below(3) == 0 { "*".to_owned() } else { recent_user(model, dice) },
-        host: if dice.coin() { "*" } else { dice.pick(&HOSTS).0 },
-        operation: if dice.below(4) == 0 { Operation::All } else { *dice.pick(resource.operations()) },
+        permission: if rng.below(4) == 0 { Permission::Deny } else { Permission::Allow },
+        user: if rng.below(3) == 0 { "*".to_owned() } else { recent_user(model, rng) },
+        host: if rng.coin() { "*" } else { rng.pick(&HOSTS).0 },
+        operation: if rng.below(4) == 0 { Operation::All } else { *rng.pick(resource.operations()) },
         resource,
         pattern,
         name,

@@ -21,9 +21,9 @@ use super::{
 };
 use crate::{
     client::ClientSocket,
-    dice::Dice,
-    security::{self, SESSION_LIFETIME},
+    rng::Rng,
     time::{Instant, Span},
+    world::security::{self, SESSION_LIFETIME},
 };
 
 /// Longer than a node waits for the others, and than a quota holds one probe.
@@ -74,7 +74,7 @@ pub(super) struct Connection {
     produced: Option<(Instant, u64)>,
     /// By how much the node's monotonic clock is fast.
     rate_ppm: i64,
-    dice: Dice,
+    rng: Rng,
 }
 
 /// Sends one request, in a version that it draws.
@@ -86,8 +86,8 @@ impl Sender<'_> {
     }
 
     pub(super) fn send_within<M: RequestMessage>(self, request: &M, oldest: i16, newest: i16) {
-        let Connection { wire, sent_at, node, dice, .. } = self.0;
-        wire.request(*sent_at, *node, request, version(dice, M::API).clamp(oldest, newest), ());
+        let Connection { wire, sent_at, node, rng, .. } = self.0;
+        wire.request(*sent_at, *node, request, version(rng, M::API).clamp(oldest, newest), ());
     }
 }
 
@@ -113,14 +113,7 @@ impl Login {
 }
 
 impl Connection {
-    pub(super) fn open(
-        now: Instant,
-        socket: ClientSocket,
-        node: usize,
-        rate_ppm: i64,
-        login: Login,
-        dice: Dice,
-    ) -> Self {
+    pub(super) fn open(now: Instant, socket: ClientSocket, node: usize, rate_ppm: i64, login: Login, rng: Rng) -> Self {
         let mut connection = Self {
             node,
             login,
@@ -131,7 +124,7 @@ impl Connection {
             logged_in_at: None,
             produced: None,
             rate_ppm,
-            dice,
+            rng,
         };
         connection.log_in(now);
         connection

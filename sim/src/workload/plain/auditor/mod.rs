@@ -24,11 +24,11 @@ use self::{
 use super::wire::Heard;
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
-    dice::Dice,
     history::{History, Partition},
-    node::node_id,
     plan::{AuditorPlan, Fault, Operation, Plan},
+    rng::Rng,
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 /// Connections that send probes.
@@ -44,7 +44,7 @@ pub(in crate::workload) struct Auditor {
     /// When the operator first asks to remove each node. A response does not name a node that is no member any more, and that
     /// node does not know it while it is cut off.
     leaves_at: Vec<Option<Instant>>,
-    dice: Dice,
+    rng: Rng,
     pause: Span,
     model: Model,
     connections: BTreeMap<ClientSocket, Connection>,
@@ -67,7 +67,7 @@ impl Auditor {
             seed: plan.seed,
             rates_ppm: plan.nodes.iter().map(|node| node.monotonic_rate_ppm).collect(),
             leaves_at: (0..plan.nodes.len()).map(|node| first_removal(plan, node)).collect(),
-            dice: Dice::new(plan.seed, "auditor", 0, 0),
+            rng: Rng::new(plan.seed, "auditor", 0, 0),
             pause: auditor.pause,
             model: Model::new(plan.nodes.len()),
             connections: BTreeMap::new(),
@@ -84,10 +84,10 @@ impl Auditor {
     }
 
     fn open(&mut self, now: Instant, login: Login) -> ClientSocket {
-        let (socket, node) = (ClientSocket(self.next_socket), self.dice.index(self.rates_ppm.len()));
+        let (socket, node) = (ClientSocket(self.next_socket), self.rng.index(self.rates_ppm.len()));
         self.next_socket += 1;
-        let dice = Dice::new(self.seed, "auditor connection", 0, socket.0 as usize);
-        self.connections.insert(socket, Connection::open(now, socket, node, self.rates_ppm[node], login, dice));
+        let rng = Rng::new(self.seed, "auditor connection", 0, socket.0 as usize);
+        self.connections.insert(socket, Connection::open(now, socket, node, self.rates_ppm[node], login, rng));
         socket
     }
 
@@ -99,23 +99,23 @@ impl Auditor {
         }
         if self.administrator == Some(socket) {
             self.administrator = None;
-            self.change_at = now + self.dice.exponential(self.pause);
+            self.change_at = now + self.rng.exponential(self.pause);
         }
     }
 
     /// Most logins are right, unless the user was removed.
     fn draw_login(&mut self) -> Login {
-        let (users, mechanism) = (changes::users(&self.model), *self.dice.pick(&MECHANISMS));
-        let password = self.dice.below(changes::PASSWORDS);
-        let user = match self.dice.below(16) {
+        let (users, mechanism) = (changes::users(&self.model), *self.rng.pick(&MECHANISMS));
+        let password = self.rng.below(changes::PASSWORDS);
+        let user = match self.rng.below(16) {
             0 => changes::user(users),
             other if other == 1 || users == 0 => ADMIN.to_owned(),
-            _ => changes::recent_user(&self.model, &mut self.dice),
+            _ => changes::recent_user(&self.model, &mut self.rng),
         };
         let newest =
             self.model.facts().rev().find(|fact| matches!(fact, Fact::Password { user: of, .. } if *of == user));
         match newest {
-            Some(&Fact::Password { hash, password, .. }) if self.dice.below(4) > 0 => {
+            Some(&Fact::Password { hash, password, .. }) if self.rng.below(4) > 0 => {
                 let mechanism = if mechanism == Mechanism::Plain { mechanism } else { Mechanism::Scram(hash) };
                 Login { user, mechanism, password }
             }
@@ -130,7 +130,7 @@ impl Auditor {
             Outcome::LoginRefused => self.close(now, socket),
             Outcome::LoggedIn if self.administrator == Some(socket) => {
                 let change = self.change.get_or_insert_with(|| {
-                    let change = changes::draw(&self.model, &mut self.dice);
+                    let change = changes::draw(&self.model, &mut self.rng);
                     self.model.begin(&change);
                     change
                 });
@@ -144,8 +144,8 @@ impl Auditor {
             }
             Outcome::Served => {
                 self.served_since_heal |= self.healing && connection.login.user != ADMIN;
-                connection.probe_at = Some(now + self.dice.exponential(self.pause));
-                if connection.is_metered() && self.dice.coin() {
+                connection.probe_at = Some(now + self.rng.exponential(self.pause));
+                if connection.is_metered() && self.rng.coin() {
                     connection.probe(now, Probe::Produce(TOPICS[0]));
                 }
             }
@@ -240,10 +240,10 @@ impl Client for Auditor {
             if connection.wire.next_deadline().is_some_and(|at| at <= now) {
                 ended.push(*socket);
             } else if connection.step.is_none() && connection.probe_at.is_some_and(|at| at <= now) {
-                match self.dice.below(40) {
+                match self.rng.below(40) {
                     0 => ended.push(*socket),
                     1 => connection.log_in(now),
-                    _ => connection.probe(now, Probe::draw(&mut self.dice)),
+                    _ => connection.probe(now, Probe::draw(&mut self.rng)),
                 }
             }
         }
@@ -251,11 +251,11 @@ impl Client for Auditor {
             self.close(now, socket);
         }
         if !self.is_done() && self.administrator.is_none() && self.change_at <= now {
-            let login = Login { user: ADMIN.to_owned(), mechanism: *self.dice.pick(&MECHANISMS), password: 0 };
+            let login = Login { user: ADMIN.to_owned(), mechanism: *self.rng.pick(&MECHANISMS), password: 0 };
             self.administrator = Some(self.open(now, login));
         }
         if !self.is_done() && self.has_room() && self.login_at <= now {
-            self.login_at = now + self.dice.exponential(self.pause);
+            self.login_at = now + self.rng.exponential(self.pause);
             let login = self.draw_login();
             self.open(now, login);
         }

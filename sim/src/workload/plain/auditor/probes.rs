@@ -21,7 +21,7 @@ use kauri_protocol::{
 };
 
 use super::{super::wire, connection::Sender};
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 /// The first two exist in the plans of seeds, and the others never do.
 pub(super) const TOPICS: [&str; 5] = ["topic-0", "topic-1", "topic-0-missing", "topaz", "missing"];
@@ -61,9 +61,9 @@ pub(super) struct Decision {
 }
 
 impl Probe {
-    pub(super) fn draw(dice: &mut Dice) -> Self {
-        let (topic, group) = (*dice.pick(&TOPICS), *dice.pick(&GROUPS));
-        *dice.pick(&[
+    pub(super) fn draw(rng: &mut Rng) -> Self {
+        let (topic, group) = (*rng.pick(&TOPICS), *rng.pick(&GROUPS));
+        *rng.pick(&[
             Self::Metadata,
             Self::AllTopics,
             Self::Produce(topic),

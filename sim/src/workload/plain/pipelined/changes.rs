@@ -30,8 +30,8 @@ use super::{
 };
 use crate::{
     client::{ClientEffects, ClientInput, ClientSocket},
-    dice::Dice,
     plan::Plan,
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -115,7 +115,7 @@ pub(super) struct Changes {
     name: String,
     wire: Wire<(Step, usize)>,
     heard: Vec<Heard<(Step, usize)>>,
-    dice: Dice,
+    rng: Rng,
     nodes: usize,
     /// A node that does not respond may never come back.
     may_lose_nodes: bool,
@@ -141,7 +141,7 @@ pub(super) struct Changes {
 
 impl Changes {
     /// `sockets`: the first number of its connections.
-    pub(super) fn new(name: &str, plan: &Plan, pause: Span, mut dice: Dice, sockets: ClientSocket) -> Self {
+    pub(super) fn new(name: &str, plan: &Plan, pause: Span, mut rng: Rng, sockets: ClientSocket) -> Self {
         let topic = |number| Owned { name: Str::from(format!("{name}-{number}")), exists: false };
         Self {
             wire: Wire::new(name, PATIENCE).with_sockets_from(sockets),
@@ -151,9 +151,9 @@ impl Changes {
             may_lose_nodes: plan.elastic.is_some(),
             replicas: plan.replication_factor(),
             pause,
-            create_version: version(&mut dice, CreateTopicsRequest::API),
-            alter_version: version(&mut dice, IncrementalAlterConfigsRequest::API),
-            dice,
+            create_version: version(&mut rng, CreateTopicsRequest::API),
+            alter_version: version(&mut rng, IncrementalAlterConfigsRequest::API),
+            rng,
             topics: (0..TOPICS).map(topic).collect(),
             number: TOPICS,
             alterations: 0,
@@ -215,7 +215,7 @@ impl Changes {
             if let Heard::Answer { what: (step, node), version, body } = heard {
                 self.answered(now, (step, node), version, body, &mut changes)?;
             } else if self.may_lose_nodes {
-                self.steps[0].0 = self.dice.index(self.nodes);
+                self.steps[0].0 = self.rng.index(self.nodes);
             }
         }
         if self.asked {
@@ -239,7 +239,7 @@ impl Changes {
             return self.push(step);
         }
         let kind = match self.last {
-            None if now >= self.act_at => match self.dice.below(10) {
+            None if now >= self.act_at => match self.rng.below(10) {
                 0..=4 => Kind::Alter,
                 5 | 6 => Kind::Grow,
                 7 | 8 => Kind::Recreate,
@@ -252,7 +252,7 @@ impl Changes {
             None | Some(_) => return,
         };
         // What is done last is done to the newest topic.
-        let place = if self.last.is_some() { self.topics.len() - 1 } else { self.dice.index(self.topics.len()) };
+        let place = if self.last.is_some() { self.topics.len() - 1 } else { self.rng.index(self.topics.len()) };
         let name = self.topics[place].name.clone();
         let count = topics.count(&name);
         match kind {
@@ -270,7 +270,7 @@ impl Changes {
     }
 
     fn push(&mut self, step: Step) {
-        let node = self.dice.index(self.nodes);
+        let node = self.rng.index(self.nodes);
         self.steps.push_back((node, step));
     }
 
@@ -283,7 +283,7 @@ impl Changes {
                 }
                 let topic = CreatableTopic {
                     name,
-                    num_partitions: i32::try_from(self.dice.range(1, 2)).expect("few"),
+                    num_partitions: i32::try_from(self.rng.range(1, 2)).expect("few"),
                     // A topic with fewer may be gone with a disk.
                     replication_factor: self.replicas,
                     configs: vec![keep_forever()],
@@ -378,7 +378,7 @@ impl Changes {
         if !is_done {
             self.last_error = Some(error);
             // Perhaps another node can do it.
-            self.steps[0].0 = self.dice.index(self.nodes);
+            self.steps[0].0 = self.rng.index(self.nodes);
             return Ok(());
         }
         self.steps.pop_front();
@@ -408,7 +408,7 @@ impl Changes {
             Step::Alter { .. } | Step::Grow { .. } | Step::Look { .. } => {}
         }
         if self.last.is_none() {
-            self.act_at = now + self.dice.exponential(self.pause);
+            self.act_at = now + self.rng.exponential(self.pause);
         }
         Ok(())
     }

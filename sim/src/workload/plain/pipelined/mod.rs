@@ -44,9 +44,9 @@ use super::{
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
-    dice::{Chance, Dice},
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
     plan::{ClientLibrary, PipelinedPlan, Plan},
+    rng::{Chance, Rng},
     time::{Instant, Span},
 };
 
@@ -95,7 +95,7 @@ pub(in crate::workload) struct PipelinedProducer {
     name: String,
     number: u32,
     process: u32,
-    dice: Dice,
+    rng: Rng,
     nodes: usize,
     kind: ClientLibrary,
     pause: Span,
@@ -159,14 +159,14 @@ fn library(kind: ClientLibrary, backoff: Span) -> Box<dyn Library> {
 
 impl PipelinedProducer {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, producer: &PipelinedPlan, suffix: &str) -> Self {
-        let mut dice = Dice::new(plan.seed, "pipelined", number, 0);
+        let mut rng = Rng::new(plan.seed, "pipelined", number, 0);
         let name = format!("pipelined-{number}{suffix}");
         let PipelinedPlan { library: kind, pause, changes, value_bytes } = *producer;
         let nodes = plan.nodes.len();
         let number = u32::try_from(number).expect("few producers");
-        let patience = *dice.pick(&[Span::seconds(2), Span::seconds(5)]);
-        let backoff = *dice.pick(&[Span::milliseconds(10), Span::milliseconds(100)]);
-        let changing = Dice::new(plan.seed, "pipelined changes", number as usize, 0);
+        let patience = *rng.pick(&[Span::seconds(2), Span::seconds(5)]);
+        let backoff = *rng.pick(&[Span::milliseconds(10), Span::milliseconds(100)]);
+        let changing = Rng::new(plan.seed, "pipelined changes", number as usize, 0);
         Self {
             number,
             process: 0,
@@ -175,14 +175,14 @@ impl PipelinedProducer {
             pause,
             value_bytes: usize::try_from(value_bytes).expect("small").max(Value::BYTES),
             backoff,
-            restarts: *dice.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
+            restarts: *rng.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
             leaders_move: plan.rare.contains(Rare::LeadershipMoves) || plan.network.may_silence_nodes(),
             // Sequence numbers came with version 3, and the ids of topics with version 10 of Metadata.
-            produce_version: version(&mut dice, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME),
-            metadata_version: version(&mut dice, MetadataRequest::API).max(10),
-            identity_version: version(&mut dice, InitProducerIdRequest::API),
-            fetch_version: version(&mut dice, FetchRequest::API).min(BY_NAME_MAX),
-            dice,
+            produce_version: version(&mut rng, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME),
+            metadata_version: version(&mut rng, MetadataRequest::API).max(10),
+            identity_version: version(&mut rng, InitProducerIdRequest::API),
+            fetch_version: version(&mut rng, FetchRequest::API).min(BY_NAME_MAX),
+            rng,
             wire: Wire::new(&name, patience),
             heard: Vec::new(),
             changes: Changes::new(&name, plan, changes, changing, CHANGES),
@@ -220,9 +220,9 @@ impl PipelinedProducer {
 
     /// Writes some batches to a partition, one shortly after the other.
     fn burst(&mut self, now: Instant, partition: Partition) {
-        let pause = self.dice.span(Span::ZERO, Span::milliseconds(3));
+        let pause = self.rng.span(Span::ZERO, Span::milliseconds(3));
         let mut at = now;
-        for _ in 0..self.dice.range(2, 8) {
+        for _ in 0..self.rng.range(2, 8) {
             self.due.insert((at, self.next_batch, partition));
             self.next_batch += 1;
             at = at + pause;
@@ -234,7 +234,7 @@ impl PipelinedProducer {
             return;
         }
         let mut records = Vec::new();
-        for _ in 0..self.dice.range(1, 2) {
+        for _ in 0..self.rng.range(1, 2) {
             let value = Value { producer: self.id(), number: self.next_value };
             self.next_value += 1;
             records.push((value, history.send(partition, value, now)));
@@ -490,7 +490,7 @@ impl PipelinedProducer {
                 Change::Altering { name } => {
                     for partition in self.topics.partitions() {
                         if self.topics.name(partition).0 == name {
-                            let at = now + self.dice.span(Span::ZERO, Span::milliseconds(8));
+                            let at = now + self.rng.span(Span::ZERO, Span::milliseconds(8));
                             self.burst(at, partition);
                         }
                     }
@@ -634,7 +634,7 @@ impl PipelinedProducer {
     }
 
     fn request<M: RequestMessage>(&mut self, now: Instant, request: &M, version: i16, what: What) {
-        let node = self.dice.index(self.nodes);
+        let node = self.rng.index(self.nodes);
         self.wire.request(now, node, request, version, what);
     }
 
@@ -708,13 +708,13 @@ impl Client for PipelinedProducer {
             self.hear(now, heard, history);
         }
         if self.phase == Phase::Chaos && now >= self.write_at {
-            self.write_at = now + self.dice.exponential(self.pause);
-            if self.dice.chance(self.restarts) && self.process + 1 < NUMBERS {
+            self.write_at = now + self.rng.exponential(self.pause);
+            if self.rng.chance(self.restarts) && self.process + 1 < NUMBERS {
                 self.restart();
             }
             let partitions = self.topics.partitions();
             if !partitions.is_empty() {
-                let partition = *self.dice.pick(&partitions);
+                let partition = *self.rng.pick(&partitions);
                 self.burst(now, partition);
             }
         }

@@ -40,8 +40,8 @@ use super::{
 };
 use crate::{
     client::node_of,
-    dice::Dice,
     plan::Plan,
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -193,22 +193,22 @@ pub(in crate::workload) struct Transactor {
 
 impl Transactor {
     pub(in crate::workload) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
-        let mut dice = Dice::new(plan.seed, "transactor", number, 0);
+        let mut rng = Rng::new(plan.seed, "transactor", number, 0);
         let instances = [(); PRODUCERS].map(|()| Instance {
-            is_version_2: dice.coin(),
+            is_version_2: rng.coin(),
             todo: [Operation::Init { resumes: false }].into(),
             ..Instance::default()
         });
         let idle = plan.configuration.producers_expire.map(|after| after + IDLE_MARGIN);
-        let idle = idle.filter(|idle| *idle < LONGEST_TIMEOUT && dice.coin());
+        let idle = idle.filter(|idle| *idle < LONGEST_TIMEOUT && rng.coin());
         let timeouts = [Span::seconds(3), Span::seconds(10), LONGEST_TIMEOUT];
         let offsets_expire = plan.configuration.offsets_expire;
         Self {
-            partitions: *dice.pick(&[1, 2, 4]),
+            partitions: *rng.pick(&[1, 2, 4]),
             // A topic with fewer may be gone with a disk.
             replicas: plan.replication_factor(),
-            is_compacted: dice.coin(),
-            timeout: if idle.or(offsets_expire).is_some() { LONGEST_TIMEOUT } else { *dice.pick(&timeouts) },
+            is_compacted: rng.coin(),
+            timeout: if idle.or(offsets_expire).is_some() { LONGEST_TIMEOUT } else { *rng.pick(&timeouts) },
             idle,
             may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION.min(TRANSACTIONAL_ID_EXPIRATION)),
             offsets_expire,
@@ -216,7 +216,7 @@ impl Transactor {
                 format!("transactor-{number}{suffix}"),
                 plan.nodes.len(),
                 Partitions::of(&plan.workload),
-                dice,
+                rng,
             ),
             racks: Racks::new(plan, "transactor", number),
             exists: false,
@@ -254,26 +254,26 @@ impl Transactor {
         if let Some(producer) = self.racing_producer() {
             return Step::Producer(producer, self.instances[producer].todo[0]);
         }
-        let producer = self.kafka.dice.index(PRODUCERS);
+        let producer = self.kafka.rng.index(PRODUCERS);
         if let Some(pause) = self.instances[producer].next_pause.take() {
             self.instances[producer].paused_until = now + pause;
         }
-        let draw = self.kafka.dice.below(100);
+        let draw = self.kafka.rng.below(100);
         if draw < 6 && !self.sent.is_empty() {
             return Step::Late;
         }
         if draw < 20 || now < self.instances[producer].paused_until {
-            let partition = self.kafka.dice.below(self.partitions as u64) as i32;
+            let partition = self.kafka.rng.below(self.partitions as u64) as i32;
             let position = self.positions.get(&partition).copied().unwrap_or(0);
             let from =
-                if self.kafka.dice.below(4) == 0 { self.kafka.dice.range(0, position as u64) as i64 } else { position };
+                if self.kafka.rng.below(4) == 0 { self.kafka.rng.range(0, position as u64) as i64 } else { position };
             return Step::Read { partition, from };
         }
         let instance = &mut self.instances[producer];
-        match self.kafka.dice.below(150) {
+        match self.kafka.rng.below(150) {
             0 => {
                 instance.paused_until =
-                    now + *self.kafka.dice.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)]);
+                    now + *self.kafka.rng.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)]);
             }
             1 | 2 => {
                 // The instance is replaced, and does not know it: its next request arrives behind those of its successor.
@@ -289,7 +289,7 @@ impl Transactor {
             _ => {}
         }
         if self.instances[producer].todo.is_empty() {
-            let is_commit = self.kafka.dice.below(3) > 0;
+            let is_commit = self.kafka.rng.below(3) > 0;
             self.plan(producer, is_commit);
         }
         Step::Producer(producer, self.instances[producer].todo[0])
@@ -302,31 +302,31 @@ impl Transactor {
 
     /// Appends the operations of one transaction.
     fn plan(&mut self, producer: usize, is_commit: bool) {
-        let (instance, dice) = (&mut self.instances[producer], &mut self.kafka.dice);
+        let (instance, rng) = (&mut self.instances[producer], &mut self.kafka.rng);
         (instance.transaction, instance.began, instance.watched) = (self.ledger.begin(), None, Vec::new());
         let mut partition = 0;
-        for _ in 0..dice.range(1, 4) {
-            partition = dice.below(self.partitions as u64) as i32;
+        for _ in 0..rng.range(1, 4) {
+            partition = rng.below(self.partitions as u64) as i32;
             if !instance.is_version_2 && !instance.todo.contains(&Operation::AddPartition(partition)) {
                 instance.todo.push_back(Operation::AddPartition(partition));
             }
-            instance.todo.push_back(Operation::Produce { partition, key: dice.below(6) as u8 });
+            instance.todo.push_back(Operation::Produce { partition, key: rng.below(6) as u8 });
         }
-        for round in 0..dice.below(3) {
+        for round in 0..rng.below(3) {
             instance.todo.extend((round == 0 && !instance.is_version_2).then_some(Operation::AddOffsets));
             instance.last_offset += 1;
             instance.todo.push_back(Operation::CommitOffset(instance.last_offset));
         }
         let has_offset = matches!(instance.todo.back(), Some(Operation::CommitOffset(_)));
-        if has_offset && self.offsets_expire.is_some() && self.unread.is_none() && dice.below(3) == 0 {
+        if has_offset && self.offsets_expire.is_some() && self.unread.is_none() && rng.below(3) == 0 {
             instance.todo.extend([Operation::WatchOffset; 2]);
         }
         instance.todo.push_back(Operation::End { is_commit });
-        if !is_commit && !instance.is_version_2 && dice.below(4) == 0 {
-            let key = dice.below(6) as u8;
+        if !is_commit && !instance.is_version_2 && rng.below(4) == 0 {
+            let key = rng.below(6) as u8;
             instance.todo.extend([Operation::ProduceAfterAbort { partition, key }, Operation::Init { resumes: true }]);
         }
-        instance.todo.extend((dice.coin() || self.unread.is_some()).then_some(Operation::FetchOffset));
+        instance.todo.extend((rng.coin() || self.unread.is_some()).then_some(Operation::FetchOffset));
     }
 
     fn restart(&mut self, producer: usize, resumes: bool) {
@@ -356,8 +356,8 @@ impl Transactor {
         let (name, transactional_id, group_id) = (self.topic(), self.name(producer), self.name(producer));
         let Instance { is_version_2, id: producer_id, epoch: producer_epoch, transaction, .. } =
             self.instances[producer];
-        let dice = &mut self.kafka.dice;
-        let mut version = |oldest, newest, of_2| if is_version_2 { of_2 } else { dice.range(oldest, newest) as i16 };
+        let rng = &mut self.kafka.rng;
+        let mut version = |oldest, newest, of_2| if is_version_2 { of_2 } else { rng.range(oldest, newest) as i16 };
         let (request, version) = match operation {
             Operation::Init { resumes } => {
                 let (producer_id, producer_epoch) = if resumes { (producer_id, producer_epoch) } else { (-1, -1) };
@@ -451,7 +451,7 @@ impl Transactor {
 
     fn fetch(&mut self, partition: i32, fetch_offset: i64) -> FetchRequest {
         let sizes: &[i32] = if self.unread.is_some() { &[3_000, 100_000] } else { &[1, 300, 3_000, 100_000] };
-        let max_bytes = *self.kafka.dice.pick(sizes);
+        let max_bytes = *self.kafka.rng.pick(sizes);
         let partitions =
             vec![FetchPartition { partition, fetch_offset, partition_max_bytes: max_bytes, ..Default::default() }];
         let topics = vec![FetchTopic { topic: self.topic(), partitions, ..Default::default() }];
@@ -552,7 +552,7 @@ impl Transactor {
                 }
                 let verdict =
                     if operation.is_in_transaction() { instance.judge_abort(now, self.timeout) } else { Ok(()) };
-                let resumes = !matches!(operation, Operation::Init { .. }) && self.kafka.dice.coin();
+                let resumes = !matches!(operation, Operation::Init { .. }) && self.kafka.rng.coin();
                 self.restart(producer, resumes);
                 return verdict;
             }
@@ -663,7 +663,7 @@ impl Errand for Transactor {
         // A coordinator must tell a producer that reconnects from a late copy that arrives meanwhile.
         let may_reconnect =
             self.unread.is_none() && matches!(step, Step::Late | Step::Producer(_, Operation::End { .. }));
-        if may_reconnect && self.kafka.dice.below(4) == 0 {
+        if may_reconnect && self.kafka.rng.below(4) == 0 {
             self.kafka.crash();
         }
         let target = match step {
@@ -674,7 +674,7 @@ impl Errand for Transactor {
             }
             Step::Late => {
                 let ((target, request, version), correlation) =
-                    self.sent.remove(self.kafka.dice.index(self.sent.len())).expect("it is there");
+                    self.sent.remove(self.kafka.rng.index(self.sent.len())).expect("it is there");
                 let node = self.nodes.get(&target).copied().unwrap_or_else(|| self.kafka.any_node());
                 self.kafka.use_lone_connection(correlation);
                 self.send(now, node, &request, version, step);
@@ -694,9 +694,9 @@ impl Errand for Transactor {
                 self.asking = Some((target, request, version));
             }
             (Step::Read { partition, from }, Some(mut node)) => {
-                let (mut request, mut version) = (self.fetch(partition, from), self.kafka.dice.range(4, 12) as i16);
+                let (mut request, mut version) = (self.fetch(partition, from), self.kafka.rng.range(4, 12) as i16);
                 // The last pass needs the leader's high watermark.
-                if self.unread.is_none() && self.racks.of_node(node).is_some() && self.kafka.dice.coin() {
+                if self.unread.is_none() && self.racks.of_node(node).is_some() && self.kafka.rng.coin() {
                     version = version.max(RACK_VERSION);
                     node = self.racks.divert(&mut request, version, node);
                 }

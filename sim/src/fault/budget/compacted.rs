@@ -1,0 +1,44 @@
+//! Reads compacted files off a platter, as `docs/reference/segment-format.md` describes them, to know which replicas have the beginning
+//! of a partition.
+//!
+//! Written from the page and not with the core's own code, as [`super::wal`]. Invariant: a file counts only if every byte of it
+//! is readable and has its checksum.
+
+use bytes::Bytes;
+use kauri_core::{
+    ids::{GroupId, Offset},
+    io::FileName,
+};
+
+use crate::{plan::Place, world::disk::Disk};
+
+const TRAILER_BYTES: usize = 72;
+const ENTRY_BYTES: usize = 24;
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The newest whole file of a group on a disk, and the offset before which it holds everything that is left.
+pub(super) fn newest(disk: &Disk, group: GroupId) -> Option<(FileName, Offset)> {
+    let files = disk.durable_files(Place::Compacted).into_iter();
+    let of_group = files.filter(|(file, _)| matches!(file, FileName::Compacted { group: of, .. } if *of == group));
+    let whole = of_group.filter_map(|(file, size)| {
+        let bytes = disk.readable(file, 0, usize::try_from(size).expect("simulated files fit into memory"))?;
+        Some((file, until(&bytes)?))
+    });
+    whole.max()
+}
+
+/// What a whole file says.
+fn until(bytes: &Bytes) -> Option<Offset> {
+    let trailer: &[u8; TRAILER_BYTES] = bytes.last_chunk()?;
+    let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("four bytes"));
+    let u64_at = |at: usize| u64::from_le_bytes(trailer[at..at + 8].try_into().expect("eight bytes"));
+    let data_bytes = usize::try_from(u64_at(48)).ok()?;
+    let index = bytes.get(data_bytes..bytes.len() - TRAILER_BYTES)?;
+    let is_sound = crc32c::crc32c(&trailer[..68]) == u32_at(68) && crc32c::crc32c(index) == u32_at(64);
+    let chunks = bytes[..data_bytes].chunks(CHUNK_BYTES);
+    let is_whole = chunks.len() == index.len() / ENTRY_BYTES
+        && chunks
+            .zip(index.chunks(ENTRY_BYTES))
+            .all(|(chunk, entry)| entry[..4] == crc32c::crc32c(chunk).to_le_bytes());
+    (is_sound && is_whole).then(|| Offset(u64_at(24).cast_signed()))
+}

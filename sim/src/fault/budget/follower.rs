@@ -1,0 +1,57 @@
+//! Reads what was added to the log on a platter since the last look.
+//!
+//! Invariant: each entry is told once, when it is durable. After a start the log goes on in another file; what a start
+//! writes once more is told once more.
+
+use kauri_core::{ids::FileSequence, io::FileName};
+
+use super::{
+    records::values,
+    wal::{BLOCK_BYTES, Item, read_write},
+};
+use crate::{plan::Place, report::trace::Durable, world::disk::Disk};
+
+/// Up to where a log was read.
+#[derive(Debug, Default)]
+pub(crate) struct Follower(Option<(FileSequence, u64)>);
+
+impl Follower {
+    pub(crate) fn follow(&mut self, disk: &Disk) -> Vec<Durable> {
+        let mut files: Vec<FileSequence> = disk
+            .durable_files(Place::Wal)
+            .into_iter()
+            .filter_map(|(file, _)| if let FileName::Wal(sequence) = file { Some(sequence) } else { None })
+            .collect();
+        files.sort_unstable();
+        // An empty disk counts anew, and so does an older one.
+        self.0.take_if(|(known, _)| files.last().is_none_or(|last| *last < *known));
+        let mut entries = Vec::new();
+        for file in files {
+            let mut at = match self.0 {
+                Some((known, _)) if file < known => continue,
+                Some((known, at)) if file == known => at,
+                Some(_) | None => 0,
+            };
+            // Damage, and what a crash left, may lie between two writes.
+            while let Some(data) = disk.seek_data(FileName::Wal(file), at) {
+                at = data / BLOCK_BYTES * BLOCK_BYTES;
+                let Some(write) = read_write(disk, file, at) else {
+                    at += BLOCK_BYTES;
+                    continue;
+                };
+                at = write.end.max(at + BLOCK_BYTES);
+                self.0 = Some((file, at));
+                entries.extend(write.items.into_iter().filter_map(|item| match item {
+                    Item::Entry(entry) => Some(Durable {
+                        group: entry.group,
+                        index: entry.index,
+                        term: entry.term,
+                        values: entry.data(disk).into_iter().flat_map(values).collect(),
+                    }),
+                    Item::Fill(_) | Item::Other { .. } => None,
+                }));
+            }
+        }
+        entries
+    }
+}

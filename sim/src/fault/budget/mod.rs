@@ -1,0 +1,699 @@
+//! The fault budget: which damage leaves an intact copy of everything, and which partitions may stop because one did not.
+//!
+//! A cluster must serve everything after the chaos as long as (1) of every entry and every batch of a segment that
+//! damage hit, another node holds an intact durable copy, unless it is an entry that can never be committed, and (2) no
+//! more than `disks` nodes of the plan had damage that leaves unknown how far they got: hard states, identities, wiped,
+//! rolled back and lying disks. Such nodes are *spent*: they count for nothing from then on. What would break one of the
+//! two rules is held back in ordinary runs, and so is damage that leaves no trace: of the last write, which looks as if a
+//! crash had torn it. In runs over budget it is dealt all the same, and the groups that it breaks are *forfeited*, with
+//! the reason: these and no others may stop, and none may answer wrongly.
+//!
+//! While replicas move, only the copies of voters that the target names count for rule (1). A move verifies segments before it
+//! drops a voter, but not the WAL. So each damaged entry of a learner counts against one intact copy.
+//!
+//! Invariant: what is intact is read off the platters whenever it is asked for, never remembered, so that repair counts
+//! as soon as it is durable. Does not damage anything.
+
+mod checkpoint;
+mod compacted;
+mod follower;
+mod records;
+#[cfg(test)]
+mod tests;
+mod wal;
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use kauri_core::{
+    ids::{GroupId, LogIndex, Offset},
+    io::{Directory, FileName, SegmentFile},
+};
+use kauri_protocol::records::Batches;
+
+pub(crate) use self::follower::Follower;
+use self::wal::{Entry, Item, KnownFiles, Log, Write};
+use crate::{
+    check::inside::log_matching::Named,
+    plan::DiskBudget,
+    rng::Rng,
+    world::disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue},
+};
+
+/// Of a write to the log, as the page of the format says.
+pub(crate) const HEADER_BYTES: u64 = 128;
+/// Of segments and their side files, as the page of that format says.
+const CHUNK_BYTES: u64 = 64 << 10;
+const SIDE_HEADER_BYTES: u64 = 32;
+const SIDE_ENTRY_BYTES: u64 = 32;
+/// So many of a log's newest payloads are new.
+const NEW_PAYLOADS: usize = 12;
+
+/// Something that must stay readable on some node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Piece {
+    Entry(Entry),
+    /// Bytes of a segment, as they were.
+    Segment {
+        group: GroupId,
+        file: FileName,
+        offset: u64,
+        bytes: Bytes,
+        /// Whoever has compacted everything before this offset does not need it.
+        next: Offset,
+    },
+    /// Everything before an offset that compaction left.
+    Compacted {
+        group: GroupId,
+        until: Offset,
+    },
+}
+
+/// What becomes of a place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Harm {
+    Flipped,
+    Unreadable,
+}
+
+/// What damage to a place would mean.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Hit {
+    /// Nothing that anyone needs lies there.
+    Nothing,
+    Pieces(Vec<Piece>),
+    /// Something that was safe would be gone without a trace.
+    Traceless(&'static str),
+    /// How far this node got becomes unknown.
+    Node(&'static str),
+}
+
+/// Damage that may not be dealt, and what it would break.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Excess {
+    pub(crate) groups: BTreeSet<GroupId>,
+    pub(crate) reason: String,
+}
+
+impl fmt::Display for Excess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let groups: Vec<String> = self.groups.iter().map(ToString::to_string).collect();
+        write!(f, "groups {}: {}", groups.join(", "), self.reason)
+    }
+}
+
+/// See the module head.
+#[derive(Debug, Default)]
+pub(crate) struct Copies {
+    budget: DiskBudget,
+    spent: BTreeSet<usize>,
+    /// Nodes that damage was dealt to, of any kind.
+    hurt: BTreeSet<usize>,
+    /// What pinpoint damage hit, by node.
+    pieces: Vec<(usize, Piece)>,
+    forfeited: BTreeMap<GroupId, String>,
+    /// While replicas move: the nodes whose copies of a group count. Others may be deleted at any time.
+    keepers: Option<BTreeSet<(GroupId, usize)>>,
+}
+
+/// All platters at one moment.
+pub(crate) struct DurableBytes<'a> {
+    disks: Vec<&'a Disk>,
+    logs: Vec<Rc<Log>>,
+}
+
+/// The log that was read off a disk last: one fault may ask for it many times, and from one time to the next few files
+/// change.
+#[derive(Debug, Default)]
+pub(crate) struct KnownLog {
+    files: RefCell<KnownFiles>,
+    /// With the number of changes that the disk had seen.
+    newest: RefCell<Option<(u64, Rc<Log>)>>,
+}
+
+impl KnownLog {
+    fn read(&self, queue: &Queue) -> Rc<Log> {
+        let mut known = self.newest.borrow_mut();
+        if let Some((_, log)) = known.as_ref().filter(|(changes, _)| *changes == queue.changes()) {
+            return log.clone();
+        }
+        let log = Rc::new(Log::read(queue.disk(), &mut self.files.borrow_mut()));
+        *known = Some((queue.changes(), log.clone()));
+        log
+    }
+}
+
+/// The pages of a file that hold so many bytes: what cannot be read is lost by the page.
+fn pages(offset: u64, length: usize) -> std::ops::Range<u64> {
+    offset / UNREADABLE_BYTES * UNREADABLE_BYTES..(offset + length as u64).next_multiple_of(UNREADABLE_BYTES)
+}
+
+/// Whether one of the two copies in a file `identity` is intact: bytes 12 to 16 are the CRC of all others.
+fn is_identity(copy: &[u8]) -> bool {
+    let Some((head, rest)) = copy.split_first_chunk::<16>() else { return false };
+    crc32c::crc32c_append(crc32c::crc32c(&head[..12]), rest).to_le_bytes() == head[12..]
+}
+
+impl<'a> DurableBytes<'a> {
+    pub(crate) fn read(disks: Vec<&'a Disk>) -> Self {
+        let logs = disks.iter().map(|disk| Rc::new(Log::read(disk, &mut KnownFiles::default()))).collect();
+        Self { disks, logs }
+    }
+
+    /// Those of running nodes.
+    pub(crate) fn of(nodes: impl Iterator<Item = (&'a Queue, &'a KnownLog)>) -> Self {
+        let (disks, logs) = nodes.map(|(queue, known)| (queue.disk(), known.read(queue))).unzip();
+        Self { disks, logs }
+    }
+
+    /// What lies at a byte of a file of a node.
+    fn hit(&self, node: usize, file: FileName, at: u64) -> Hit {
+        let sector = at / 512 * 512..(at / 512 + 1) * 512;
+        match file {
+            FileName::Wal(sequence) => {
+                let log = &self.logs[node];
+                let touched =
+                    log.writes.iter().enumerate().find(|(_, write)| {
+                        write.file == sequence && write.offset < sector.end && sector.start < write.end
+                    });
+                match touched {
+                    Some((place, write)) => self.hit_write(node, log, place, write, &sector),
+                    None => Hit::Nothing,
+                }
+            }
+            FileName::Segment { group, base, kind: SegmentFile::Log } => {
+                let bytes = self.disks[node].platter(file, sector.start, 512).unwrap_or_default();
+                let next = self.next_base(node, group, base);
+                Hit::Pieces(vec![Piece::Segment { group, file, offset: sector.start, bytes, next }])
+            }
+            FileName::Segment { group, base, kind: SegmentFile::Checksums } => {
+                // They can be made again only from the bytes that they vouch for.
+                let log = FileName::Segment { group, base, kind: SegmentFile::Log };
+                let bytes = self.disks[node].platter(log, 0, usize::MAX).unwrap_or_default();
+                let next = self.next_base(node, group, base);
+                Hit::Pieces(vec![Piece::Segment { group, file: log, offset: 0, bytes, next }])
+            }
+            FileName::Compacted { group, .. } => match compacted::newest(self.disks[node], group) {
+                Some((newest, until)) if newest == file => Hit::Pieces(vec![Piece::Compacted { group, until }]),
+                // It is on its way there, or on its way out.
+                Some(_) | None => Hit::Nothing,
+            },
+            // An older one may do instead, but what this budget knows of a node's entries comes from its WAL alone.
+            FileName::Checkpoint(_) | FileName::Image { .. } => Hit::Node("a checkpoint is damaged"),
+            FileName::Diverged(_) => Hit::Nothing,
+            FileName::Identity | FileName::IdentityNew => {
+                let half = self.disks[node].platter(file, 0, usize::MAX).map_or(0, |bytes| bytes.len() / 2);
+                let other = if at < half as u64 { half as u64 } else { 0 };
+                let is_left = self.disks[node].readable(file, other, half).is_some_and(|copy| is_identity(&copy));
+                if is_left {
+                    Hit::Nothing
+                } else {
+                    Hit::Traceless("both copies of its identity would be damaged, and a person would have to help")
+                }
+            }
+        }
+    }
+
+    /// Where the segment behind another one begins on a node.
+    fn next_base(&self, node: usize, group: GroupId, base: Offset) -> Offset {
+        let files = self.disks[node].list(Directory::Group(group)).into_iter();
+        let bases = files.filter_map(|(file, _)| match file {
+            FileName::Segment { base: next, .. } if next > base => Some(next),
+            _ => None,
+        });
+        bases.min().unwrap_or(Offset(i64::MAX))
+    }
+
+    /// Whether a node has everything before an offset that compaction left.
+    fn has_compacted(&self, node: usize, group: GroupId, before: Offset) -> bool {
+        compacted::newest(self.disks[node], group).is_some_and(|(_, until)| until >= before)
+    }
+
+    fn hit_write(&self, node: usize, log: &Log, place: usize, write: &Write, sector: &std::ops::Range<u64>) -> Hit {
+        let Some(next) = log.writes.get(place + 1) else {
+            return Hit::Traceless("the last write of its log would look as if the power had interrupted it");
+        };
+        let is_head = sector.start < write.head_end;
+        if write.offset == 0 && sector.start < HEADER_BYTES {
+            return Hit::Node("the header of the first write of a file is damaged, which nothing else repeats");
+        }
+        if is_head && next.number != write.number + 1 {
+            return Hit::Node("both copies of a directory are damaged");
+        }
+        let overlaps = |range: &std::ops::Range<u64>| range.start < sector.end && sector.start < range.end;
+        let mut pieces = Vec::new();
+        for item in &write.items {
+            match item {
+                Item::Entry(entry) | Item::Fill(entry) => {
+                    if log.is_live(entry) && (is_head || overlaps(entry.payload())) && entry.is_intact(self.disks[node])
+                    {
+                        pieces.push(Piece::Entry(entry.clone()));
+                    }
+                }
+                Item::Other { payload, .. } => {
+                    if overlaps(payload) {
+                        return Hit::Node("the payload of a record that is no entry is damaged");
+                    }
+                }
+            }
+        }
+        // The head also holds the directory of the write before: if that one's head is gone, too, nothing names its
+        // records any more.
+        let before = place.checked_sub(1).map(|before| &log.writes[before]);
+        if is_head && before.is_some_and(|before| before.number + 1 != write.number) {
+            return Hit::Node("both copies of a directory are damaged");
+        }
+        if pieces.is_empty() { Hit::Nothing } else { Hit::Pieces(pieces) }
+    }
+
+    /// A byte of the payload of some entry in the log of a node, in a whole unit of it, none in its last write. Most are
+    /// new: what is old is in some checkpoint.
+    pub(crate) fn pick_payload(&self, node: usize, unit_bytes: u64, rng: &mut Rng) -> Option<(FileName, u64)> {
+        self.pick_payload_of(node, unit_bytes, rng, |_| true)
+    }
+
+    /// As [`DurableBytes::pick_payload`], of an entry in whose place another log holds a different one.
+    pub(crate) fn pick_fork(&self, node: usize, unit_bytes: u64, rng: &mut Rng) -> Option<(FileName, u64)> {
+        self.pick_payload_of(node, unit_bytes, rng, |entry| {
+            let mut terms = self.logs.iter().filter_map(|log| log.term(entry.group, entry.index));
+            terms.any(|term| term != entry.term)
+        })
+    }
+
+    /// Where the headers of two writes stand that follow each other in a file, neither of them the last.
+    pub(crate) fn pick_heads(&self, node: usize, rng: &mut Rng) -> Option<(FileName, [u64; 2])> {
+        let writes = &self.logs[node].writes;
+        let proven = &writes[..writes.len().saturating_sub(1)];
+        let new = &proven[proven.len().saturating_sub(NEW_PAYLOADS)..];
+        let pairs: Vec<&[Rc<Write>]> = new.windows(2).filter(|pair| pair[0].file == pair[1].file).collect();
+        let pair = pairs.get(rng.index(pairs.len().max(1)))?;
+        Some((FileName::Wal(pair[0].file), [pair[0].offset, pair[1].offset]))
+    }
+
+    fn pick_payload_of(
+        &self,
+        node: usize,
+        unit_bytes: u64,
+        rng: &mut Rng,
+        is_wanted: impl Fn(&Entry) -> bool,
+    ) -> Option<(FileName, u64)> {
+        let log = &self.logs[node];
+        let proven = log.writes.len().saturating_sub(1);
+        let payloads: Vec<(FileName, std::ops::Range<u64>)> = log.writes[..proven]
+            .iter()
+            .flat_map(|write| write.items.iter().map(|item| (write.file, item)))
+            .filter_map(|(file, item)| match item {
+                Item::Entry(entry) | Item::Fill(entry) if log.is_live(entry) && is_wanted(entry) => {
+                    let start = entry.payload().start.next_multiple_of(unit_bytes);
+                    let end = entry.payload().end / unit_bytes * unit_bytes;
+                    (start < end).then_some((FileName::Wal(file), start..end))
+                }
+                Item::Entry(_) | Item::Fill(_) | Item::Other { .. } => None,
+            })
+            .collect();
+        if payloads.is_empty() {
+            return None;
+        }
+        let from = if rng.below(4) > 0 { payloads.len().saturating_sub(NEW_PAYLOADS) } else { 0 };
+        let (file, payload) = rng.pick(&payloads[from..]);
+        Some((*file, payload.start + rng.below(payload.end - payload.start)))
+    }
+
+    /// Whether the side file of a segment on this node has an entry for the chunk that holds the byte.
+    pub(crate) fn names_chunk(&self, node: usize, file: FileName, at: u64) -> bool {
+        let FileName::Segment { group, base, .. } = file else { return false };
+        let side = FileName::Segment { group, base, kind: SegmentFile::Checksums };
+        let end = SIDE_HEADER_BYTES + (at / CHUNK_BYTES + 1) * SIDE_ENTRY_BYTES;
+        self.disks[node].platter(side, 0, usize::MAX).is_some_and(|side| side.len() as u64 >= end)
+    }
+
+    /// With a sector all bytes of its page are lost.
+    fn widen(&self, node: usize, piece: &mut Piece) {
+        if let Piece::Segment { file, offset, bytes, .. } = piece {
+            let pages = pages(*offset, bytes.len());
+            let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
+            *offset = pages.start;
+            *bytes = self.disks[node].platter(*file, pages.start, length).unwrap_or_default();
+        }
+    }
+
+    /// Replicas repair a chunk batch by batch, so damage costs a batch's whole share of the chunk. Where earlier damage hides
+    /// the batch boundaries, the piece extends to the chunk's edges.
+    fn widen_to_batches(&self, node: usize, piece: &mut Piece) {
+        let Piece::Segment { file, offset, bytes, .. } = piece else { return };
+        let content = self.disks[node].platter(*file, 0, usize::MAX).unwrap_or_default();
+        let hit = *offset..*offset + bytes.len() as u64;
+        let (mut start, mut end) = (hit.start / CHUNK_BYTES * CHUNK_BYTES, hit.end.next_multiple_of(CHUNK_BYTES));
+        let mut boundary = 0;
+        for batch in Batches::new(content).map_while(Result::ok) {
+            boundary += batch.header().batch_bytes as u64;
+            if boundary <= hit.start {
+                start = start.max(boundary);
+            } else if boundary >= hit.end {
+                end = end.min(boundary);
+                break;
+            }
+        }
+        let length = usize::try_from(end - start).expect("simulated files fit into memory");
+        (*offset, *bytes) = (start, self.disks[node].platter(*file, start, length).unwrap_or_default());
+    }
+
+    /// Whether a node has a copy of the group that it could go on from alone.
+    pub(crate) fn has_whole_group(&self, node: usize, group: GroupId) -> bool {
+        self.logs[node].is_whole(group)
+    }
+
+    /// What is lost with a piece by now: a page that cannot be read goes on growing.
+    fn now(&self, node: usize, piece: &Piece) -> Piece {
+        let mut piece = piece.clone();
+        if let Piece::Segment { file, offset, bytes, .. } = &piece {
+            let pages = pages(*offset, bytes.len());
+            let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
+            if self.disks[node].readable(*file, pages.start, length).is_none() {
+                self.widen(node, &mut piece);
+            }
+        }
+        piece
+    }
+
+    /// Whether a node still has the bytes of a segment, and cannot read them.
+    fn is_unreadable(&self, node: usize, piece: &Piece) -> bool {
+        let Piece::Segment { file, offset, bytes, .. } = piece else { return false };
+        !bytes.is_empty() && self.disks[node].readable(*file, *offset, bytes.len()).is_none()
+    }
+
+    /// Up to where a node would still have everything of a group if its power failed now.
+    pub(crate) fn end(&self, node: usize, group: GroupId) -> Option<LogIndex> {
+        self.logs[node].end(group)
+    }
+
+    /// Whether a node holds an intact copy, and will know of it after its next start.
+    fn has(&self, node: usize, piece: &Piece) -> bool {
+        let is_known = match piece {
+            Piece::Entry(_) => true,
+            Piece::Segment { group, .. } | Piece::Compacted { group, .. } => self.keeps_up(node, *group),
+        };
+        is_known && self.holds(node, piece)
+    }
+
+    /// Whether an intact copy lies on a node's disk.
+    fn holds(&self, node: usize, piece: &Piece) -> bool {
+        match piece {
+            Piece::Entry(entry) => {
+                let (disk, log) = (self.disks[node], &self.logs[node]);
+                log.has_intact(disk, entry) || log.begins_behind(entry.group, entry.index)
+            }
+            Piece::Segment { group, file, offset, bytes, next } => {
+                let pages = pages(*offset, bytes.len());
+                let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
+                let is_there = self.disks[node].readable(*file, pages.start, length).is_some()
+                    && self.disks[node].platter(*file, *offset, bytes.len()).is_some_and(|found| found == *bytes);
+                is_there || self.has_compacted(node, *group, *next)
+            }
+            Piece::Compacted { group, until } => self.has_compacted(node, *group, *until),
+        }
+    }
+
+    /// Whether a replica can do without the state of another one. If not, its segments may hold what is being fetched and
+    /// what its next start does not know of.
+    fn keeps_up(&self, node: usize, group: GroupId) -> bool {
+        let newest = self.logs.iter().map(|log| log.covered(group)).max();
+        self.logs[node].end(group) >= newest
+    }
+
+    /// Whether an entry of this node can never be committed: no other has it, and as all others' logs end in later terms,
+    /// none of them votes for this node.
+    fn is_outvoted(&self, node: usize, piece: &Piece) -> bool {
+        let Piece::Entry(Entry { group, .. }) = piece else { return false };
+        let own = self.logs[node].last_term(*group);
+        let mut others = self.holders(*group).filter(|other| *other != node).peekable();
+        others.peek().is_some()
+            && others.all(|other| !self.has(other, piece) && self.logs[other].last_term(*group) > own)
+    }
+
+    /// The entries that all logs name.
+    pub(crate) fn named(&self) -> impl Iterator<Item = Named> + '_ {
+        self.logs.iter().enumerate().flat_map(|(node, log)| {
+            log.entries().map(move |Entry { group, index, term, crc, .. }| Named {
+                node,
+                group: *group,
+                index: *index,
+                term: *term,
+                crc: *crc,
+            })
+        })
+    }
+
+    /// How many nodes hold the entry that most of them hold at this index.
+    pub(crate) fn copies(&self, group: GroupId, index: LogIndex) -> usize {
+        self.copies_among(group, index, |_| true)
+    }
+
+    /// As [`DurableBytes::copies`], of some nodes only.
+    pub(crate) fn copies_among(&self, group: GroupId, index: LogIndex, counts: impl Fn(usize) -> bool) -> usize {
+        let mut behind = 0;
+        let mut held: BTreeMap<_, usize> = BTreeMap::new();
+        for (_, (disk, log)) in self.disks.iter().zip(&self.logs).enumerate().filter(|(node, _)| counts(*node)) {
+            if log.begins_behind(group, index) {
+                behind += 1;
+            } else if let Some(entry) = log.intact(disk, group, index).next() {
+                *held.entry(entry).or_default() += 1;
+            }
+        }
+        behind + held.into_values().max().unwrap_or_default()
+    }
+
+    /// Nodes with a replica of a group, as far as their platters tell.
+    fn holders(&self, group: GroupId) -> impl Iterator<Item = usize> + '_ {
+        (0..self.disks.len()).filter(move |node| {
+            self.logs[*node].holds_group(group) || !self.disks[*node].list(Directory::Group(group)).is_empty()
+        })
+    }
+}
+
+impl Piece {
+    fn is_same_entry(&self, other: &Self) -> bool {
+        matches!((self, other), (Self::Entry(one), Self::Entry(other)) if (one.group, one.index) == (other.group, other.index))
+    }
+
+    fn group(&self) -> GroupId {
+        match self {
+            Self::Entry(entry) => entry.group,
+            Self::Segment { group, .. } | Self::Compacted { group, .. } => *group,
+        }
+    }
+}
+
+impl fmt::Display for Piece {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Entry(entry) => write!(f, "entry {} of group {}", entry.index, entry.group),
+            Self::Compacted { group, until } => write!(f, "what is left of group {group} before offset {until}"),
+            Self::Segment { file, offset, bytes, .. } => {
+                write!(f, "{} from byte {offset} to {}", file.path(), offset + bytes.len() as u64)
+            }
+        }
+    }
+}
+
+impl Copies {
+    pub(crate) fn new(budget: DiskBudget) -> Self {
+        Self { budget, ..Self::default() }
+    }
+
+    /// Asks whether one byte of a file may be damaged; if so, or if the run is over budget, it counts as done.
+    pub(crate) fn deal_place(
+        &mut self,
+        durable_bytes: &DurableBytes<'_>,
+        node: usize,
+        (file, at): (FileName, u64),
+        harm: Harm,
+    ) -> Result<(), Excess> {
+        let mut hit = durable_bytes.hit(node, file, at);
+        if let Hit::Pieces(pieces) = &mut hit {
+            for piece in pieces {
+                if harm == Harm::Unreadable {
+                    durable_bytes.widen(node, piece);
+                }
+                durable_bytes.widen_to_batches(node, piece);
+            }
+        }
+        let is_settled = matches!(hit, Hit::Node(_) | Hit::Traceless(_));
+        if harm == Harm::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
+            // Files of the log are used again: one day the sector may lie behind its end, where another write could stand.
+            self.deal_node(durable_bytes, node, "a sector of its log cannot be read")?;
+        }
+        match hit {
+            Hit::Nothing => Ok(()),
+            Hit::Pieces(pieces) => {
+                self.settle(self.missing(durable_bytes, node, &pieces))?;
+
+                self.hurt.insert(node);
+                self.pieces.extend(pieces.into_iter().map(|piece| (node, piece)));
+                Ok(())
+            }
+            Hit::Traceless(reason) if !self.budget.over => {
+                Err(Excess { groups: BTreeSet::new(), reason: format!("node {node}: {reason}") })
+            }
+            Hit::Traceless(reason) | Hit::Node(reason) => self.deal_node(durable_bytes, node, reason),
+        }
+    }
+
+    /// Asks whether a node may become unknown to itself; as [`Copies::deal_place`].
+    pub(crate) fn deal_node(
+        &mut self,
+        durable_bytes: &DurableBytes<'_>,
+        node: usize,
+        reason: &str,
+    ) -> Result<(), Excess> {
+        // One that counts for nothing may have been refilled since, and hold what others lost.
+        let is_spent = self.spent.contains(&node);
+        let excess = if is_spent {
+            self.last_copies(durable_bytes, node, reason)
+        } else {
+            self.overdrawn(durable_bytes, node, reason)
+        };
+        self.settle(excess)?;
+        self.spent.insert(node);
+        self.hurt.insert(node);
+        Ok(())
+    }
+
+    /// A disk that was dealt to is empty now: what was damaged on it is gone, too, and what will be there is intact.
+    pub(crate) fn wiped(&mut self, node: usize) {
+        assert!(self.spent.contains(&node), "a node that loses its disk counts for nothing any more");
+        self.forget(node);
+    }
+
+    /// The disk of a removed node is empty now.
+    pub(crate) fn forget(&mut self, node: usize) {
+        self.hurt.remove(&node);
+        self.pieces.retain(|(hurt, _)| *hurt != node);
+    }
+
+    pub(crate) fn set_keepers(&mut self, keepers: BTreeSet<(GroupId, usize)>) {
+        self.keepers = Some(keepers);
+    }
+
+    fn is_keeper(&self, node: usize, group: GroupId) -> bool {
+        self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(group, node)))
+    }
+
+    /// The intact copies that stay, without that of `lost`. A move may replace an intact voter by a learner whose entry was
+    /// damaged after it had arrived, so each such copy costs one.
+    fn copies_left(&self, durable_bytes: &DurableBytes<'_>, lost: usize, piece: &Piece) -> usize {
+        let group = piece.group();
+        let is_damaged = |node: usize| {
+            let mut damage = self.pieces.iter().filter(|(hurt, hit)| *hurt == node && hit.is_same_entry(piece));
+            damage.any(|(_, hit)| !durable_bytes.holds(node, hit))
+        };
+        let others = (0..durable_bytes.disks.len()).filter(|node| *node != lost && !self.spent.contains(node));
+        let intact = others.filter(|node| self.is_keeper(*node, group) && durable_bytes.has(*node, piece)).count();
+        let learners = durable_bytes.holders(group).filter(|node| *node != lost && !self.is_keeper(*node, group));
+        intact.saturating_sub(learners.filter(|node| is_damaged(*node)).count())
+    }
+
+    fn settle(&mut self, excess: Option<Excess>) -> Result<(), Excess> {
+        match excess {
+            None => Ok(()),
+            Some(Excess { groups, reason }) if self.budget.over => {
+                for group in groups {
+                    self.forfeited.entry(group).or_insert_with(|| reason.clone());
+                }
+                Ok(())
+            }
+            Some(excess) => Err(excess),
+        }
+    }
+
+    /// Pieces of which no other node is sure to keep an intact copy.
+    fn missing(&self, durable_bytes: &DurableBytes<'_>, node: usize, pieces: &[Piece]) -> Option<Excess> {
+        let is_missing = |piece: &&Piece| {
+            let needed = if self.is_keeper(node, piece.group()) || !matches!(piece, Piece::Entry(_)) { 1 } else { 2 };
+            self.copies_left(durable_bytes, node, piece) < needed && !durable_bytes.is_outvoted(node, piece)
+        };
+        let missing: Vec<&Piece> = pieces.iter().filter(is_missing).collect();
+        let first = missing.first()?;
+        Some(Excess {
+            groups: missing.iter().map(|piece| piece.group()).collect(),
+            reason: format!("no other node keeps an intact copy of {first}"),
+        })
+    }
+
+    fn overdrawn(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<Excess> {
+        let mut groups = BTreeSet::new();
+        let mut why = String::new();
+        let spent = |other: usize| other == node || self.spent.contains(&other);
+        for group in durable_bytes.logs[node].groups() {
+            let holders: Vec<usize> = durable_bytes.holders(group).collect();
+            let left = holders.iter().filter(|holder| !spent(**holder)).count();
+            if left * 2 <= holders.len() {
+                groups.insert(group);
+                why = format!("node {node}: {reason}, and {left} of {} replicas are left", holders.len());
+            }
+        }
+        if let Some(last) = self.last_copies(durable_bytes, node, reason) {
+            groups.extend(last.groups);
+            why = last.reason;
+        }
+        let count = self.spent.len() + 1;
+        if count > self.budget.disks as usize && groups.is_empty() && !self.budget.over {
+            why = format!("node {node}: {reason}, and it would be number {count} of {}", self.budget.disks);
+            return Some(Excess { groups, reason: why });
+        }
+        (!groups.is_empty()).then_some(Excess { groups, reason: why })
+    }
+
+    /// What was damaged elsewhere needs a copy that does not lie here.
+    fn last_copies(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<Excess> {
+        let mut groups = BTreeSet::new();
+        let mut why = String::new();
+        for (hurt, piece) in &self.pieces {
+            let piece = &durable_bytes.now(*hurt, piece);
+            // An unreadable page may have grown beyond this node's segment. The node then has a part of it, and the rest in its WAL.
+            let may_hold = durable_bytes.holds(node, piece)
+                || durable_bytes.is_unreadable(*hurt, piece)
+                    && durable_bytes.holders(piece.group()).any(|holder| holder == node);
+            if *hurt != node && may_hold && self.copies_left(durable_bytes, node, piece) == 0 {
+                groups.insert(piece.group());
+                why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");
+            }
+        }
+        (!groups.is_empty()).then_some(Excess { groups, reason: why })
+    }
+
+    /// Whether this node may have become unknown to itself.
+    pub(crate) fn is_spent(&self, node: usize) -> bool {
+        self.spent.contains(&node)
+    }
+
+    /// Whether a process of this node may find its disk damaged.
+    pub(crate) fn is_hurt(&self, node: usize) -> bool {
+        self.hurt.contains(&node)
+    }
+
+    /// Whether damage was dealt to a node that is more than damage of segments, or more than may be.
+    pub(crate) fn is_hurt_beyond_segments(&self, node: usize) -> bool {
+        let is_entry = |(hurt, piece): &(usize, Piece)| *hurt == node && matches!(piece, Piece::Entry(_));
+        self.budget.over || self.spent.contains(&node) || self.pieces.iter().any(is_entry)
+    }
+
+    /// Whether anything but segments was damaged anywhere.
+    pub(crate) fn is_anyone_hurt_beyond_segments(&self) -> bool {
+        self.hurt.iter().chain(&self.spent).any(|node| self.is_hurt_beyond_segments(*node))
+    }
+
+    pub(crate) fn is_over_budget(&self) -> bool {
+        self.budget.over
+    }
+
+    /// Groups that may stop, and why.
+    pub(crate) fn forfeited(&self) -> &BTreeMap<GroupId, String> {
+        &self.forfeited
+    }
+}

@@ -1,0 +1,292 @@
+//! The budget on the disks of a real cluster.
+
+use std::collections::BTreeSet;
+
+use kauri_core::{
+    ids::{FileSequence, GroupId},
+    io::{DiskAction, FileName},
+    shard::Shard,
+};
+use slog::{Logger, o};
+
+use super::{
+    wal::{Item, Log},
+    *,
+};
+use crate::{
+    plan::{Fault, Place, Plan, Swarm, TimedFault},
+    report::trace::Trace,
+    time::{Instant, Span},
+    workload,
+    world::World,
+};
+
+/// The disks of three nodes with a few seconds of records, and nothing wrong with them.
+fn disks() -> Vec<Disk> {
+    disks_after(Vec::new())
+}
+
+fn disks_after(faults: Vec<TimedFault>) -> Vec<Disk> {
+    disks_of(|plan| plan.faults = faults)
+}
+
+fn disks_of(change: impl FnOnce(&mut Plan)) -> Vec<Disk> {
+    let swarm: Swarm = "none".parse().unwrap();
+    let mut plan = (0..).map(|seed| Plan::draw_with(seed, &swarm)).find(|plan| plan.nodes.len() == 3).unwrap();
+    plan.faults.clear();
+    plan.workload.topics.iter_mut().for_each(|topic| topic.replicas = 3);
+    plan.configuration.wal_file_bytes = 256 << 10;
+    // What the stories damage is in the logs alone: no checkpoint is due, neither after a time nor for want of room.
+    plan.configuration.checkpoint_interval = Span::seconds(60);
+    plan.configuration.wal_budget_bytes = 64 << 20;
+    change(&mut plan);
+    let clients = workload::clients(&plan);
+    let mut world = World::<Shard>::new(plan, clients, Logger::root(slog::Discard, o!()), Trace::default());
+    world.run_until(Instant::default() + Span::seconds(12)).unwrap();
+    (0..3).map(|node| world.disk(node).durable_state()).collect()
+}
+
+fn durable_bytes(disks: &[Disk]) -> DurableBytes<'_> {
+    DurableBytes::read(disks.iter().collect())
+}
+
+/// An entry that all nodes have and that lies apart from records of other kinds, and where it lies on node 0.
+fn common_entry(disks: &[Disk]) -> (Entry, FileName, u64) {
+    let durable_bytes = durable_bytes(disks);
+    let is_apart = |entry: &&Entry| {
+        (0..3).all(|node| {
+            let place = find_place(&durable_bytes.logs[node], entry);
+            // A checkpoint that carries it, or what came of it, is a copy of its own.
+            let log = &durable_bytes.logs[node];
+            let is_alone = log.copies(entry) == 1 && !log.begins_behind(entry.group, entry.index);
+            is_alone && place.is_some_and(|(file, at)| matches!(durable_bytes.hit(node, file, at), Hit::Pieces(_)))
+        })
+    };
+    let entries = durable_bytes.logs[0].writes.iter().rev().flat_map(|write| &write.items);
+    let entry = entries
+        .filter_map(|item| match item {
+            Item::Entry(entry) if entry.payload().end - entry.payload().start > 40 => Some(entry),
+            Item::Entry(_) | Item::Fill(_) | Item::Other { .. } => None,
+        })
+        .find(is_apart)
+        .expect("records were replicated");
+    let (file, at) = find_place(&durable_bytes.logs[0], entry).expect("it comes from there");
+    (entry.clone(), file, at)
+}
+
+fn flip(disk: &mut Disk, file: FileName, at: u64) {
+    let byte = disk.platter(file, at, 1).unwrap()[0];
+    disk.overwrite(file, at, &[!byte]);
+}
+
+/// Where the same entry lies in another log.
+fn find_place(log: &Log, wanted: &Entry) -> Option<(FileName, u64)> {
+    log.writes.iter().flat_map(|write| &write.items).find_map(|item| match item {
+        Item::Entry(entry) if (entry.group, entry.index, entry.crc) == (wanted.group, wanted.index, wanted.crc) => {
+            Some((FileName::Wal(entry.file()), entry.payload().start + 20))
+        }
+        Item::Entry(_) | Item::Fill(_) | Item::Other { .. } => None,
+    })
+}
+
+fn place_of(disks: &[Disk], node: usize, wanted: &Entry) -> (FileName, u64) {
+    find_place(&Log::read(&disks[node], &mut KnownFiles::default()), wanted).expect("it has it")
+}
+
+#[test]
+fn a_log_is_read_as_it_was_written() {
+    let disks = disks();
+    for disk in &disks {
+        let log = Log::read(disk, &mut KnownFiles::default());
+        let numbers: Vec<u64> = log.writes.iter().map(|write| write.number).collect();
+        assert!(numbers.len() > 100 && numbers.is_sorted(), "every write is found");
+        assert_eq!(numbers.len() as u64, numbers.last().unwrap() - numbers[0] + 1);
+        let files: BTreeSet<FileSequence> = log.writes.iter().map(|write| write.file).collect();
+        assert!(files.len() > 1, "over several files");
+        let entries = log.writes.iter().flat_map(|write| &write.items).filter_map(|item| match item {
+            Item::Entry(entry) => Some(entry),
+            Item::Fill(_) | Item::Other { .. } => None,
+        });
+        assert!(entries.clone().count() > 100);
+        assert!(entries.into_iter().all(|entry| entry.is_intact(disk)));
+        assert!(log.groups().count() >= 12);
+    }
+}
+
+#[test]
+fn the_last_intact_copy_of_an_entry_is_not_damaged() {
+    let mut disks = disks();
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    let (entry, file, at) = common_entry(&disks);
+    for node in [0, 1] {
+        let (file, at) = if node == 0 { (file, at) } else { place_of(&disks, node, &entry) };
+        assert_eq!(copies.deal_place(&durable_bytes(&disks), node, (file, at), Harm::Flipped), Ok(()));
+        flip(&mut disks[node], file, at);
+        assert!(!durable_bytes(&disks).has(node, &Piece::Entry(entry.clone())));
+    }
+    let (file, at) = place_of(&disks, 2, &entry);
+    let excess = copies.deal_place(&durable_bytes(&disks), 2, (file, at), Harm::Flipped).unwrap_err();
+    assert!(excess.groups.contains(&entry.group));
+    assert!(excess.reason.contains(&format!("entry {} of group {}", entry.index, entry.group)), "{excess}");
+    // Nor may the node that holds it forget everything, until one of the others is repaired.
+    let excess = copies.deal_node(&durable_bytes(&disks), 2, "gone").unwrap_err();
+    assert!(excess.reason.contains("last intact copy"), "{excess}");
+    let (file, at) = place_of(&disks, 1, &entry);
+    flip(&mut disks[1], file, at);
+    assert_eq!(copies.deal_node(&durable_bytes(&disks), 2, "gone"), Ok(()));
+}
+
+#[test]
+fn a_damaged_learner_counts_against_an_intact_voter() {
+    let mut disks = disks();
+    let (entry, ..) = common_entry(&disks);
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    let (file, at) = place_of(&disks, 2, &entry);
+    let voter = place_of(&disks, 0, &entry);
+    // Node 2 is a learner of this group alone.
+    let keepers = (0..1000).flat_map(|group| (0..3).map(move |node| (GroupId(group), node)));
+    copies.set_keepers(keepers.filter(|keeper| *keeper != (entry.group, 2)).collect());
+    assert_eq!(copies.deal_place(&durable_bytes(&disks), 2, (file, at), Harm::Flipped), Ok(()));
+    flip(&mut disks[2], file, at);
+    let excess = copies.deal_place(&durable_bytes(&disks), 0, voter, Harm::Flipped).unwrap_err();
+    assert!(excess.groups.contains(&entry.group));
+    // The learner is repaired.
+    flip(&mut disks[2], file, at);
+    assert_eq!(copies.deal_place(&durable_bytes(&disks), 0, voter, Harm::Flipped), Ok(()));
+}
+
+#[test]
+fn the_last_intact_copy_of_a_batch_is_not_damaged() {
+    // Records come to lie in segments when a checkpoint is due and shall not carry them.
+    let mut disks = disks_of(|plan| {
+        plan.configuration.checkpoint_interval = Span::seconds(1);
+        plan.configuration.checkpoint_tail_bytes = 16 << 10;
+        plan.workload.topics.iter_mut().for_each(|topic| (topic.partitions, topic.first) = (1, 1));
+        for producer in &mut plan.workload.producers {
+            (producer.pause, producer.records, producer.value_bytes) = (Span::milliseconds(100), 10, 8000);
+        }
+    });
+    let is_long = |(file, _): &(FileName, u64)| {
+        let is_log = matches!(file, FileName::Segment { kind: SegmentFile::Log, .. });
+        is_log && disks.iter().all(|disk| disk.readable(*file, 5_000, 1).is_some_and(|byte| !byte.is_empty()))
+    };
+    let (file, _) = disks[0].durable_files(Place::Log).into_iter().find(is_long).expect("all have the same records");
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    // A sector boundary within the records of one batch.
+    let mut end = 0;
+    let mut batches = Batches::new(disks[0].platter(file, 0, 5_000).unwrap()).map_while(Result::ok);
+    let boundary = batches
+        .find_map(|batch| {
+            let start = end;
+            end += batch.header().batch_bytes as u64;
+            Some((start + 64).next_multiple_of(512)).filter(|boundary| *boundary < end)
+        })
+        .expect("a batch crosses one");
+    for (node, at) in [(0, boundary - 2), (1, boundary - 1)] {
+        assert_eq!(copies.deal_place(&durable_bytes(&disks), node, (file, at), Harm::Flipped), Ok(()));
+        flip(&mut disks[node], file, at);
+    }
+    let excess = copies.deal_place(&durable_bytes(&disks), 2, (file, boundary), Harm::Flipped).unwrap_err();
+    assert!(excess.reason.contains("no other node keeps an intact copy"), "{excess}");
+}
+
+#[test]
+fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter() {
+    // A copy counts only beside a Raft log. This group has one on every node, and no segment of its own.
+    let group = GroupId::METADATA;
+    let file = FileName::Segment { group, base: Offset(0), kind: SegmentFile::Log };
+    let write = |disk: &mut Disk, offset, bytes| {
+        disk.perform(DiskAction::Write { file, offset, slices: vec![vec![7; bytes].into()] }, 0).unwrap();
+        disk.perform(DiskAction::Sync { file }, u64::MAX).unwrap();
+        disk.perform(DiskAction::SyncDirectory { directory: Directory::Group(group) }, u64::MAX).unwrap();
+    };
+    let mut disks = disks();
+    disks.iter_mut().zip([9_000, 9_000, 5_000]).for_each(|(disk, bytes)| write(disk, 0, bytes));
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    assert_eq!(copies.deal_place(&durable_bytes(&disks), 0, (file, 7_000), Harm::Unreadable), Ok(()));
+    disks[0].make_unreadable(file, 7_000);
+    write(&mut disks[0], 9_000, 1_000);
+    let excess = copies.deal_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
+    assert!(excess.reason.contains("last intact copy"), "{excess}");
+    // The third replica catches up.
+    write(&mut disks[2], 5_000, 5_000);
+    assert_eq!(copies.deal_node(&durable_bytes(&disks), 1, "gone"), Ok(()));
+}
+
+#[test]
+fn an_entry_that_can_never_be_committed_needs_no_copy() {
+    let ways = vec![(0, 1), (1, 0), (0, 2), (2, 0)];
+    let cut = Fault::Cut { ways, lasting: Span::seconds(10) };
+    // Whether it is written to between the cut and its end as a leader is up to the clients.
+    let (disks, (file, at)) = (0..10)
+        .find_map(|moment| {
+            let at = Span::seconds(6) + Span::milliseconds(200 * moment);
+            let disks = disks_after(vec![TimedFault { at, fault: cut.clone() }]);
+            let durable_bytes = durable_bytes(&disks);
+            // A sector that the entry shares with a hard state costs the node.
+            let mut forks = (0..20).filter_map(|draw| durable_bytes.pick_fork(0, 1, &mut Rng::new(draw, "test", 0, 0)));
+            let place = forks.find(|(file, at)| matches!(durable_bytes.hit(0, *file, *at), Hit::Pieces(_)));
+            place.map(|place| (disks, place))
+        })
+        .expect("it led some group, and others do now");
+    let durable_bytes = durable_bytes(&disks);
+    let Hit::Pieces(pieces) = durable_bytes.hit(0, file, at) else { panic!("it is the payload of an entry") };
+    assert!(pieces.iter().all(|piece| !durable_bytes.has(1, piece) && !durable_bytes.has(2, piece)));
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    assert_eq!(copies.deal_place(&durable_bytes, 0, (file, at), Harm::Flipped), Ok(()));
+
+    // What it had appended is still wanted while nobody else went on.
+    let alone = DurableBytes::read(vec![&disks[0], &disks[0]]);
+    assert!(pieces.iter().all(|piece| !alone.is_outvoted(0, piece)));
+}
+
+#[test]
+fn both_copies_of_a_directory_cost_the_node() {
+    let mut disks = disks();
+    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    let log = Log::read(&disks[0], &mut KnownFiles::default());
+    let mut pairs = log.writes.windows(2).rev().skip(10);
+    let pair = pairs.find(|pair| pair[0].file == pair[1].file).expect("files hold many writes");
+    for write in pair {
+        let file = FileName::Wal(write.file);
+        assert_eq!(copies.deal_place(&durable_bytes(&disks), 0, (file, write.offset + 50), Harm::Flipped), Ok(()));
+        flip(&mut disks[0], file, write.offset + 50);
+    }
+    let excess = copies.deal_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
+    assert!(excess.reason.contains("left"), "node 0 is spent: {excess}");
+}
+
+#[test]
+fn one_of_three_nodes_may_forget_everything_and_over_budget_groups_are_forfeited() {
+    let disks = disks();
+    let mut within = Copies::new(DiskBudget { disks: 1, over: false });
+    assert_eq!(within.deal_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()));
+    assert!(within.deal_node(&durable_bytes(&disks), 2, "its disk is empty").is_err());
+    assert_eq!(within.deal_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()), "it is spent already");
+    assert!(within.forfeited().is_empty() && within.is_hurt(1) && !within.is_hurt(2));
+
+    let mut over = Copies::new(DiskBudget { disks: 1, over: true });
+    over.deal_node(&durable_bytes(&disks), 1, "its disk is empty").unwrap();
+    assert!(over.forfeited().is_empty(), "a majority is left");
+    over.deal_node(&durable_bytes(&disks), 2, "its disk is empty").unwrap();
+    assert!(over.forfeited().contains_key(&GroupId::METADATA) && over.forfeited().len() >= 12);
+}
+
+/// Among crashes, power losses, damage and files that are used again.
+#[test]
+fn a_log_is_the_same_whether_it_is_read_at_once_or_bit_by_bit() {
+    let plan = (0..).map(Plan::draw).find(|plan| plan.nodes.len() == 3 && plan.faults.len() > 100).unwrap();
+    let clients = workload::clients(&plan);
+    let mut world = World::<Shard>::new(plan, clients, Logger::root(slog::Discard, o!()), Trace::default());
+    let mut known: [KnownFiles; 3] = Default::default();
+    let mut writes = 0;
+    for second in 1..60 {
+        world.run_until(Instant::default() + Span::seconds(second)).unwrap();
+        for (node, known) in known.iter_mut().enumerate() {
+            let log = Log::read(world.disk(node), known);
+            assert!(log == Log::read(world.disk(node), &mut KnownFiles::default()), "node {node} after {second} s");
+            writes += log.writes.len();
+        }
+    }
+    assert!(writes > 1_000, "{writes} writes were there");
+}

@@ -1,0 +1,244 @@
+//! Disasters: most disks are gone for good, and an operator goes on with what is left, as `docs/operations/recover.md` says.
+//!
+//! All machines lose their power at once. `kauri_core::recover` reads the disks that are left and carries out its plan on
+//! them, as the node's command does. Then these nodes start, and the others with empty disks; directories with copies that
+//! were given up are emptied one after the other, when everything else is in sync. Invariant: what may be gone is read off
+//! the platters that were left, by code of the simulator alone. Does not judge what clients see afterwards:
+//! [`crate::check::recovered_keeps_best_copy`] and all other checks do.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kauri_core::{
+    ids::{GroupId, ReplicaId},
+    io::{DiskAction, FileName},
+    log::identity::Identity,
+    recover::{self, Directory, Plan, plan::Verdict},
+};
+
+use crate::{
+    check::{self, refilled},
+    failure::Failure,
+    fault::{budget::DurableBytes, effect::FaultEffect},
+    history::Value,
+    plan::{CrashKind, Fault},
+    time::{Instant, Span},
+    workload,
+    world::{
+        Event, World,
+        core::{Core, Depth, Members, NodeView},
+        disk::Disk,
+        network::Site,
+    },
+};
+
+/// The operator looks again after this, whatever he waits for.
+const LOOK: Span = Span::milliseconds(500);
+/// Nodes whose disks were left are started so long after the disaster, and all others after them.
+const LEFT_UP: Span = Span::seconds(1);
+const OTHERS_UP: Span = Span::seconds(3);
+
+/// What is left to be done after a disaster.
+#[derive(Debug, Default)]
+pub(crate) struct Aftermath {
+    pub(crate) has_come: bool,
+    /// By node: replicas that were given up although they are readable.
+    given_up: BTreeMap<usize, BTreeSet<(GroupId, ReplicaId)>>,
+}
+
+impl<C: Core> World<C> {
+    pub(crate) fn disaster(&mut self, entry: usize) -> Result<(), Failure> {
+        let Fault::Disaster { left } = self.plan.faults[entry].fault.clone() else {
+            unreachable!("only a disaster is one")
+        };
+        let now = self.schedule.now();
+        if let Some(group) = self.group_without_copy(&left) {
+            self.note(None, || format!("the disaster waits: nothing of {group} would be left"));
+            if now + LOOK < Instant::default() + self.plan.chaos {
+                self.schedule.after(LOOK, Event::Disaster { entry });
+            }
+            return Ok(());
+        }
+        self.fault_effects.add(FaultEffect::Disaster);
+        self.aftermath.has_come = true;
+        let survivors = self.lose_disks(&left);
+        // What was seen before is judged by itself: some of it is gone now.
+        check::history(&self.history, false)?;
+        self.history.begin_again(&survivors);
+        self.inside.disaster();
+        self.recover(&left).map_err(|explanation| Failure::new("recover", explanation).at(now))?;
+        for node in 0..self.nodes.len() {
+            let up = now + if left.contains(&node) { LEFT_UP } else { OTHERS_UP };
+            self.nodes[node].off_until = up;
+            self.schedule.at(up, Event::Boot { node });
+        }
+        self.replace_clients();
+        self.schedule.after(LOOK, Event::Aftermath);
+        Ok(())
+    }
+
+    /// A group of which none of these nodes has a replica that votes, or which none knows; its number, or its topic.
+    fn group_without_copy(&self, left: &[usize]) -> Option<String> {
+        let processes = || left.iter().filter_map(|node| self.nodes[*node].process.as_ref());
+        let votes = |found: &Members| found.voters.contains(&found.replica).then_some(found.group);
+        let held: BTreeSet<GroupId> =
+            processes().flat_map(|process| process.core.members()).filter_map(|found| votes(&found)).collect();
+        let known: BTreeMap<_, _> = processes()
+            .flat_map(|process| process.core.partitions())
+            .filter_map(|(topic, index, group)| Some((workload::partition(&self.plan, &topic, index)?, group)))
+            .collect();
+        let unknown = self.plan.partitions() as usize - known.len();
+        if unknown > 0 || processes().count() < left.len() {
+            return Some("some partitions".to_owned());
+        }
+        let disks: Vec<Disk> = left.iter().map(|node| self.nodes[*node].queue.disk().durable_state()).collect();
+        let durable_bytes = DurableBytes::read(disks.iter().collect());
+        let is_left = |group: &GroupId| {
+            held.contains(group) && (0..disks.len()).any(|place| durable_bytes.has_whole_group(place, *group))
+        };
+        let groups = std::iter::once(GroupId::METADATA).chain(known.into_values());
+        groups.into_iter().find(|group| !is_left(group)).map(|group| format!("group {group}"))
+    }
+
+    /// All machines go down, and all disks but these are empty; returns the records that are left.
+    fn lose_disks(&mut self, left: &[usize]) -> BTreeSet<Value> {
+        for node in &mut self.nodes {
+            if let Some(process) = &node.process {
+                process.core.view(Depth::Shallow, &mut node.view);
+            }
+        }
+        // What was not synced may come through the power loss or not: nobody was told that it is there.
+        let disks: Vec<Disk> = self.nodes.iter().map(|node| node.queue.disk().durable_state()).collect();
+        let durable_bytes = DurableBytes::read(disks.iter().collect());
+        let views: Vec<&NodeView> = self.nodes.iter().map(|node| &node.view).collect();
+        let survivors = left.iter().flat_map(|node| durable_bytes.committed_records(*node, &views)).collect();
+        for index in 0..self.nodes.len() {
+            self.crash(index, CrashKind::Power, OTHERS_UP);
+            // The history begins anew here: an answer that came later would tell of what may be gone.
+            self.network.forget_flight(Site(index));
+            if !left.contains(&index) {
+                self.empty_disk(index);
+            }
+        }
+        self.deliver();
+        survivors
+    }
+
+    fn empty_disk(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        node.queue.disk_mut().replace_by(None);
+        self.lost.extend(node.view.groups.iter().map(|group| (group.group, group.replica)));
+    }
+
+    /// What `kauri recover --yes` does with these directories. No disk of them is damaged, so nothing may go wrong.
+    fn recover(&mut self, left: &[usize]) -> Result<(), String> {
+        let logger = self.logger.new(slog::o!("recover" => true));
+        let wall = self.nodes[left[0]].clock.read(self.schedule.now()).wall;
+        let identity = |node: usize| {
+            let bytes = self.nodes[node].queue.disk().content(FileName::Identity).ok_or("it has no identity")?;
+            Identity::decode(&bytes).map_err(|exit| exit.to_string())
+        };
+        let identities = left.iter().map(|node| identity(*node)).collect::<Result<Vec<_>, _>>()?;
+        let nodes = &mut self.nodes;
+        let mut disks = |number: usize, action: DiskAction| {
+            let disk = nodes[left[number]].queue.disk_mut();
+            let through = disk.sequence();
+            disk.perform(action, through)
+        };
+        let directories: Vec<Directory> = (0..)
+            .zip(identities)
+            .map(|(number, identity)| Directory::read(identity, number, &mut disks, &logger))
+            .collect();
+        let plan = Plan::new(&directories).map_err(|unfit| unfit.to_string())?;
+        let done = recover::carry_out(&plan, &directories, &mut disks, wall, &logger)
+            .map_err(|(number, exit)| format!("node {}: {exit}", left[number]))?;
+        for directory in &plan.directories {
+            let damage = directory.cut.as_ref().map(|cut| &cut.reason);
+            if let Some(exit) = directory.unreadable.as_ref().or(damage) {
+                return Err(format!("the directory of node {} cannot be read: {exit}", directory.node));
+            }
+        }
+        for (group, outcome) in &done {
+            outcome.as_ref().map_err(|reason| format!("group {group} is not recovered: {reason}"))?;
+        }
+        // What was carried out is durable.
+        for node in left {
+            self.nodes[*node].end(CrashKind::Power, &mut self.fault_effects);
+        }
+        for group in &plan.groups {
+            self.note(None, || format!("recover: group {}: {:?}", group.group, group.verdict));
+            match &group.verdict {
+                Verdict::Sound => {}
+                Verdict::NoCopy => return Err(format!("nothing is left of group {}", group.group)),
+                Verdict::Alone(alone) => {
+                    for member in &group.members {
+                        if let Some(copy) = &member.copy
+                            && alone.given_up.contains(&copy.directory)
+                        {
+                            let given_up = self.aftermath.given_up.entry(left[copy.directory]).or_default();
+                            given_up.insert((group.group, member.replica));
+                        }
+                    }
+                }
+            }
+        }
+        if !plan.absent.is_empty() {
+            return Err(format!("no copy of groups {:?} is found", plan.absent));
+        }
+        Ok(())
+    }
+
+    /// Empties the next directory that holds copies that were given up, if everything else is in sync.
+    pub(crate) fn aftermath(&mut self) {
+        let Some(node) = self.aftermath.given_up.keys().next().copied() else { return };
+        match self.is_everything_else_in_sync() {
+            Err(why) => self.note(None, || format!("copies on node {node} were given up, and it waits: {why}")),
+            Ok(()) => {
+                self.note(Some(node), || {
+                    "its directory is emptied, because it holds copies that were given up".to_owned()
+                });
+                self.aftermath.given_up.remove(&node);
+                self.crash(node, CrashKind::Power, LOOK);
+                self.empty_disk(node);
+                self.deliver();
+            }
+        }
+        self.schedule.after(LOOK, Event::Aftermath);
+    }
+
+    /// Whether every group has all its replicas, but for those that were given up.
+    fn is_everything_else_in_sync(&self) -> Result<(), String> {
+        let mut missing = BTreeMap::from([(GroupId::METADATA, self.nodes.len())]);
+        for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
+            for (name, _, group) in process.core.partitions() {
+                let topic = self.plan.workload.topics.iter().find(|topic| topic.name == name);
+                missing.insert(group, topic.map_or(0, |topic| topic.replicas as usize));
+            }
+        }
+        let is_given_up = |member: &Members| {
+            self.aftermath.given_up.values().any(|given_up| given_up.contains(&(member.group, member.replica)))
+        };
+        let mut nodes = Vec::new();
+        for node in &self.nodes {
+            let mut members = node.process.as_ref().map(|process| process.core.members()).unwrap_or_default();
+            for member in &members {
+                missing.entry(member.group).and_modify(|missing| *missing = missing.saturating_sub(1));
+            }
+            members.retain(|member| !is_given_up(member));
+            nodes.push(members);
+        }
+        // A group with learners may have only two voters, and would lose its majority with the directory.
+        if let Some(member) =
+            nodes.iter().flatten().find(|member| !member.learners.is_empty() && member.group != GroupId::METADATA)
+        {
+            return Err(format!("group {} has learners", member.group));
+        }
+        let mut wanted = self.partition_replicas();
+        for (group, _) in self.aftermath.given_up.values().flatten() {
+            wanted.entry(*group).and_modify(|replicas| *replicas -= 1);
+        }
+        match missing.into_iter().find(|(_, missing)| *missing > 0) {
+            Some((group, missing)) => Err(format!("group {group} lacks {missing} replicas")),
+            None => refilled::check(&nodes, &self.lost, &wanted).map_err(|failure| failure.explanation),
+        }
+    }
+}

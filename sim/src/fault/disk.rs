@@ -1,0 +1,448 @@
+//! Faults of disks: begins and ends those of a plan, and says what a process must make of an error.
+//!
+//! Invariant: after a failed write or sync (for any reason but a full disk) the process ends in the turn in which it
+//! hears of it, and the next one reads the disk, not the cache of a kernel that gave up. Does not own what an operation
+//! returns: the disk does.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use kauri_core::{
+    io::{DiskError, Exit, FileName},
+    limits::SEGMENT_CHUNK_BYTES,
+};
+
+use crate::{
+    check::{may_stop::Stopped, refilled},
+    failure::Failure,
+    fault::{
+        budget::{DurableBytes, HEADER_BYTES, Harm},
+        effect::FaultEffect,
+    },
+    plan::{CrashKind, DiskFault, Fault, Place},
+    report::trace::{self, Kind},
+    rng::Rng,
+    time::Span,
+    workload,
+    world::{
+        World,
+        core::Core,
+        disk::{Disk, Trap, damage::UNREADABLE_BYTES},
+        node::Node,
+    },
+};
+
+/// Places that are tried before a fault finds nothing to hit.
+const PICKS_MAX: usize = 32;
+/// A process that ended because of its disk is started again after this, as a supervisor would.
+const RESTART: Span = Span::seconds(1);
+const RESTART_DAMAGED: Span = Span::seconds(5);
+
+impl<C: Core> World<C> {
+    /// How long it lasts, if it does not end by itself.
+    pub(crate) fn disk_fault_begins(&mut self, entry: usize, node: usize, fault: DiskFault) -> Option<Span> {
+        let now = self.schedule.now();
+        let name = fault.name();
+        self.update_keepers();
+        let rng = |draw| Rng::new(draw, name, node, 0);
+        let spends = match &fault {
+            DiskFault::LateSyncError { .. } | DiskFault::PhantomWrite { .. } => Some("its disk lies about a sync"),
+            DiskFault::MisdirectedWrite { .. } => Some("a write goes astray"),
+            DiskFault::MisdirectedRead { .. } | DiskFault::StaleRead { .. } => Some("its disk returns other bytes"),
+            DiskFault::Wipe { .. } => Some("its disk is empty"),
+            // When the copy is put in its place.
+            DiskFault::Rollback { .. }
+            | DiskFault::SyncError { .. }
+            | DiskFault::Broken { .. }
+            | DiskFault::Full { .. }
+            | DiskFault::SectorError { .. }
+            | DiskFault::BitRot { .. }
+            | DiskFault::TwinRot { .. }
+            | DiskFault::HeadRot { .. } => None,
+        };
+        if let Some(reason) = spends
+            && !self.may_spend(node, reason)
+        {
+            return None;
+        }
+        let queue = &mut self.nodes[node].queue;
+        match fault {
+            DiskFault::SyncError { within, draw } => queue.arm(Trap::SyncError, now + within, rng(draw)),
+            DiskFault::LateSyncError { within, draw } => queue.arm(Trap::LateSyncError, now + within, rng(draw)),
+            DiskFault::PhantomWrite { place, within, draw } => {
+                queue.arm(Trap::PhantomWrite(place), now + within, rng(draw));
+            }
+            DiskFault::MisdirectedWrite { place, within, draw } => {
+                queue.arm(Trap::MisdirectedWrite(place), now + within, rng(draw));
+            }
+            DiskFault::MisdirectedRead { place, within, draw } => {
+                queue.arm(Trap::MisdirectedRead(place), now + within, rng(draw));
+            }
+            DiskFault::StaleRead { place, within, draw } => {
+                let before = Box::new(queue.disk().durable_state());
+                queue.arm(Trap::StaleRead(place, before), now + within, rng(draw));
+            }
+            DiskFault::Broken { read_only, lasting } => {
+                queue.set_broken(Some(read_only));
+                return Some(lasting);
+            }
+            DiskFault::Full { room, lasting } => {
+                queue.set_room(Some(room));
+                return Some(lasting);
+            }
+            DiskFault::SectorError { place, sectors, draw } => {
+                let mut rng = rng(draw);
+                for _ in 0..sectors {
+                    if let Some((file, at)) = self.deal_place(node, place, Harm::Unreadable, &mut rng) {
+                        self.nodes[node].queue.disk_mut().make_unreadable(file, at);
+                    }
+                }
+            }
+            DiskFault::BitRot { place, bits, draw } => {
+                let mut rng = rng(draw);
+                for _ in 0..bits {
+                    if let Some((file, at)) = self.deal_place(node, place, Harm::Flipped, &mut rng) {
+                        self.flip(node, file, at, rng.below(8));
+                        self.fault_effects.add(FaultEffect::BitRot);
+                    }
+                }
+            }
+            DiskFault::HeadRot { draw } => {
+                let mut rng = rng(draw);
+                let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
+                if let Some((file, heads)) = durable_bytes.pick_heads(node, &mut rng)
+                    && self.may_spend(node, "two headers of its log in a row are damaged")
+                {
+                    self.note(Some(node), || format!("the headers at {heads:?} of {} are damaged", file.path()));
+                    for at in heads {
+                        self.flip(node, file, at + rng.below(HEADER_BYTES), rng.below(8));
+                    }
+                    self.fault_effects.add(FaultEffect::HeadRot);
+                }
+            }
+            DiskFault::TwinRot { bits, draw } => {
+                let mut rng = rng(draw);
+                for _ in 0..bits {
+                    if let Some((file, at)) = self.deal_place(node, Place::Log, Harm::Flipped, &mut rng) {
+                        let bit = rng.below(8);
+                        self.flip(node, file, at, bit);
+                        self.fault_effects.add(FaultEffect::TwinRot);
+                        self.damage_twin(node, file, at, bit, &mut rng);
+                    }
+                }
+            }
+            DiskFault::Wipe { down } => {
+                self.fault_effects.add(FaultEffect::Wipe);
+                self.crash(node, CrashKind::Power, down);
+                self.nodes[node].queue.disk_mut().replace_by(None);
+                self.copies.wiped(node);
+                self.directory_lost(node);
+                self.nodes[node].copies.clear();
+                let lost = self.nodes[node].view.groups.iter().map(|group| (group.group, group.replica));
+                self.lost.extend(lost);
+                self.deliver();
+            }
+            DiskFault::Rollback { age, .. } => {
+                let copy = queue.disk().durable_state();
+                self.nodes[node].copies.insert(entry, copy);
+                return Some(age);
+            }
+        }
+        None
+    }
+
+    pub(crate) fn disk_fault_ends(&mut self, entry: usize, node: usize, fault: &DiskFault) {
+        let others = self.faults_in_force().filter_map(|fault| match fault {
+            Fault::Disk { node: of, fault } if *of == node => Some(fault),
+            _ => None,
+        });
+        let (mut broken, mut is_full) = (None, false);
+        for other in others {
+            match other {
+                DiskFault::Broken { read_only, .. } => broken = Some(*read_only),
+                DiskFault::Full { .. } => is_full = true,
+                _ => {}
+            }
+        }
+        let queue = &mut self.nodes[node].queue;
+        match fault {
+            DiskFault::Broken { .. } => queue.set_broken(broken),
+            DiskFault::Full { .. } if is_full => {}
+            DiskFault::Full { .. } => queue.set_room(None),
+            DiskFault::Rollback { down, .. } => {
+                // A copy of a previous incarnation is not taken for this node any more: who puts that back is told
+                // to remove it.
+                let Some(copy) = self.nodes[node].copies.remove(&entry) else { return };
+                if self.may_spend(node, "its disk is an older one") {
+                    self.fault_effects.add(FaultEffect::Rollback);
+                    self.crash(node, CrashKind::Power, *down);
+                    self.nodes[node].queue.disk_mut().replace_by(Some(copy));
+                    self.deliver();
+                }
+            }
+            DiskFault::SyncError { .. }
+            | DiskFault::LateSyncError { .. }
+            | DiskFault::SectorError { .. }
+            | DiskFault::BitRot { .. }
+            | DiskFault::TwinRot { .. }
+            | DiskFault::HeadRot { .. }
+            | DiskFault::MisdirectedWrite { .. }
+            | DiskFault::MisdirectedRead { .. }
+            | DiskFault::PhantomWrite { .. }
+            | DiskFault::StaleRead { .. }
+            | DiskFault::Wipe { .. } => unreachable!("these end by themselves"),
+        }
+    }
+
+    /// Whether a node may become unknown to itself, by the budget.
+    fn may_spend(&mut self, node: usize, reason: &str) -> bool {
+        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
+        match self.copies.deal_node(&durable_bytes, node, reason) {
+            Ok(()) => true,
+            Err(excess) => {
+                self.note(Some(node), || format!("held back: {excess}"));
+                false
+            }
+        }
+    }
+
+    /// A place in the files of a node that may be damaged, with everything in the same unit. None if there is none, or
+    /// none was found.
+    fn deal_place(&mut self, node: usize, place: Place, harm: Harm, rng: &mut Rng) -> Option<(FileName, u64)> {
+        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
+        let unit_bytes = match harm {
+            Harm::Flipped => 1,
+            Harm::Unreadable => UNREADABLE_BYTES,
+        };
+        for _ in 0..PICKS_MAX {
+            let (file, at) = match place {
+                Place::Entries => durable_bytes.pick_payload(node, unit_bytes, rng)?,
+                Place::Forks => durable_bytes.pick_fork(node, unit_bytes, rng)?,
+                Place::LastChunk => pick_last_chunk(self.nodes[node].queue.disk(), rng)?,
+                Place::Any | Place::Identity | Place::Wal | Place::Log | Place::Checksums | Place::Compacted => {
+                    pick_place(self.nodes[node].queue.disk(), place, rng)?
+                }
+            };
+            match self.copies.deal_place(&durable_bytes, node, (file, at), harm) {
+                Ok(()) => {
+                    self.note(Some(node), || format!("byte {at} of {} is damaged", file.path()));
+                    return Some((file, at));
+                }
+                Err(excess) => {
+                    let text = || trace::Event::Note { node: Some(node), text: format!("held back: {excess}") };
+                    self.trace.event(self.schedule.now(), Kind::Fault, text);
+                }
+            }
+        }
+        None
+    }
+
+    fn flip(&mut self, node: usize, file: FileName, at: u64, bit: u64) {
+        let disk = self.nodes[node].queue.disk_mut();
+        let byte = disk.platter(file, at, 1).expect("it has a durable name")[0];
+        disk.overwrite(file, at, &[byte ^ (1 << bit)]);
+    }
+
+    /// Damages a byte of a segment on another node as well, if there is one that has it and may lose it. The other bit
+    /// that flips makes three different copies of it.
+    fn damage_twin(&mut self, node: usize, file: FileName, at: u64, bit: u64, rng: &mut Rng) {
+        let mut others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
+        rng.shuffle(&mut others);
+        let other_bit = (bit + rng.range(1, 7)) % 8;
+        for other in others {
+            let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
+            let is_there = self.nodes[other].queue.disk().platter(file, at, 1).is_some_and(|byte| !byte.is_empty());
+            // Of the one copy that is left, a start must not drop what its side file does not name.
+            let is_kept = (0..self.nodes.len())
+                .filter(|third| ![node, other].contains(third) && !self.copies.is_spent(*third))
+                .any(|third| durable_bytes.names_chunk(third, file, at));
+            if is_there && is_kept && self.copies.deal_place(&durable_bytes, other, (file, at), Harm::Flipped).is_ok() {
+                self.note(Some(other), || format!("byte {at} of {} is damaged, too", file.path()));
+                return self.flip(other, file, at, other_bit);
+            }
+        }
+    }
+
+    /// Whether a process may end like this: its disk failed, as it was told, or is damaged, as it found.
+    pub(crate) fn may_end(&self, index: usize, exit: &Exit) -> bool {
+        let process = self.nodes[index].process.as_ref().expect("it ends now");
+        let is_hurt = self.copies.is_hurt(index);
+        match exit {
+            Exit::DiskFailed { error: DiskError::Io { .. }, .. } => process.told_errors.io,
+            Exit::DiskFailed { error: DiskError::Full, .. } => process.told_errors.full,
+            Exit::DiskFailed { error: DiskError::NotFound, .. } | Exit::Damaged { .. } | Exit::Refused(_) => is_hurt,
+            Exit::Restart(_) => is_hurt || self.aftermath.has_come || self.copies.is_over_budget(),
+            Exit::Stopped => false,
+        }
+    }
+
+    /// A node gave its directory up, and its replicas with it: only one may that cannot know any more what it promised.
+    pub(crate) fn incarnation_began(&mut self, index: usize) -> Result<(), Failure> {
+        if !self.copies.is_spent(index) {
+            let explanation =
+                format!("node {index} gives its replicas up, but nothing is lost that others cannot repair");
+            return Err(Failure::new("given_up_only_if_lost", explanation).at(self.schedule.now()));
+        }
+        self.fault_effects.add(FaultEffect::IncarnationBegan);
+        self.copies.wiped(index);
+        self.directory_lost(index);
+        self.nodes[index].copies.clear();
+        let lost = self.nodes[index].view.groups.iter().map(|group| (group.group, group.replica));
+        self.lost.extend(lost);
+        Ok(())
+    }
+
+    /// After a turn in which a process heard that a write or sync had failed.
+    pub(crate) fn must_have_ended(&mut self, index: usize, start: u32) -> Result<(), Failure> {
+        if self.nodes[index].starts == start && self.nodes[index].process.is_some() {
+            let explanation = format!("node {index} goes on although a write or sync of it failed");
+            return Err(Failure::new("disk_failure_ends_process", explanation).at(self.schedule.now()));
+        }
+        Ok(())
+    }
+
+    /// The process of a node ended because of its disk; returns after which time it starts again.
+    pub(crate) fn disk_failed(&mut self, index: usize, exit: &Exit) -> Span {
+        let node = &mut self.nodes[index];
+        node.queue.disk_mut().forget_false_pages();
+        node.loud = Some(exit.to_string());
+        match exit {
+            Exit::DiskFailed { .. } | Exit::Restart(_) | Exit::Stopped => RESTART,
+            // A supervisor gives up more and more; what is damaged stays so until someone else repairs it.
+            Exit::Damaged { .. } | Exit::Refused(_) => RESTART_DAMAGED,
+        }
+    }
+
+    /// What there is to judge when the chaos is over, besides what clients saw.
+    pub(crate) fn stopped(&self) -> Stopped<'_> {
+        let partitions =
+            self.nodes.iter().filter_map(|node| node.process.as_ref()).map(|process| process.core.partitions());
+        let mut groups = BTreeMap::new();
+        for (topic, index, group) in partitions.flatten() {
+            if let Some(partition) = workload::partition(&self.plan, &topic, index) {
+                groups.insert(partition, group);
+            }
+        }
+        Stopped {
+            forfeited: self.copies.forfeited().clone(),
+            groups,
+            said: self.nodes.iter().flat_map(|node| node.view.lost.iter().copied()).collect(),
+            damaged: self.nodes.iter().any(|node| node.view.damaged > 0),
+            stuck: self.clients_are_stuck_at(),
+            loud: self.nodes.iter().filter_map(|node| Some((node.index, node.loud.as_deref()?))).collect(),
+        }
+    }
+
+    /// Whether every node that lost its disk has its replicas again.
+    pub(crate) fn is_refilled(&self) -> Result<(), Failure> {
+        if self.restore.has_come() {
+            self.have_one_history()?;
+        } else if self.lost.is_empty() {
+            return Ok(());
+        }
+        let members = |node: &Node<C>| node.process.as_ref().map(|process| process.core.members()).unwrap_or_default();
+        let nodes: Vec<_> = self.nodes.iter().map(members).collect();
+        refilled::check(&nodes, &self.lost, &self.partition_replicas())
+    }
+
+    /// Nodes whose disks were never damaged, or only where it was repaired.
+    pub(crate) fn unhurt(&self) -> impl Iterator<Item = usize> + '_ {
+        (0..self.nodes.len()).filter(|node| !self.copies.is_hurt_beyond_segments(*node))
+    }
+
+    /// Nodes that run, and whose segments are to be whole whatever was damaged.
+    pub(crate) fn repairable(&self) -> impl Iterator<Item = usize> + '_ {
+        let runs = |node: &usize| self.nodes[*node].process.is_some();
+        (0..self.nodes.len()).filter(runs).filter(|node| !self.copies.is_hurt_beyond_segments(*node))
+    }
+
+    pub(crate) fn is_over_budget(&self) -> bool {
+        self.copies.is_over_budget()
+    }
+}
+
+/// A place in the files of a disk where something is written.
+fn pick_place(disk: &Disk, place: Place, rng: &mut Rng) -> Option<(FileName, u64)> {
+    let files: Vec<(FileName, u64)> = disk.durable_files(place).into_iter().filter(|(_, size)| *size > 0).collect();
+    if files.is_empty() {
+        return None;
+    }
+    (0..PICKS_MAX).find_map(|_| {
+        let (file, size) = *rng.pick(&files);
+        let at = rng.below(size);
+        // Most of a WAL file is zeros that nobody wrote over yet: damage there changes nothing.
+        let sector = disk.platter(file, at / UNREADABLE_BYTES * UNREADABLE_BYTES, UNREADABLE_BYTES as usize)?;
+        sector.iter().any(|byte| *byte != 0).then_some((file, at))
+    })
+}
+
+/// A place in the last chunk of some segment that nothing will be added to.
+fn pick_last_chunk(disk: &Disk, rng: &mut Rng) -> Option<(FileName, u64)> {
+    let files: Vec<FileName> = disk.durable_files(Place::LastChunk).into_iter().map(|(file, _)| file).collect();
+    let chunk_bytes = SEGMENT_CHUNK_BYTES as u64;
+    let chunks: Vec<(FileName, Range<u64>)> = files
+        .iter()
+        .filter_map(|file| {
+            let content = disk.platter(*file, 0, usize::MAX)?;
+            // Behind what was written lies what was allocated.
+            let end = content.iter().rposition(|byte| *byte != 0)? as u64 + 1;
+            let is_closed = files.iter().any(|later| is_behind(*later, *file));
+            let end = if is_closed { end } else { end / chunk_bytes * chunk_bytes };
+            let start = end.checked_sub(1)? / chunk_bytes * chunk_bytes;
+            Some((*file, start..end))
+        })
+        .collect();
+    if chunks.is_empty() {
+        return None;
+    }
+    let (file, chunk) = rng.pick(&chunks);
+    Some((*file, rng.range(chunk.start, chunk.end - 1)))
+}
+
+/// Whether a segment follows another one of the same partition.
+fn is_behind(later: FileName, file: FileName) -> bool {
+    let FileName::Segment { group: of, base: next, .. } = later else { return false };
+    let FileName::Segment { group, base, .. } = file else { return false };
+    of == group && next > base
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use bytes::Bytes;
+    use kauri_core::{
+        ids::{GroupId, Offset},
+        io::{Directory, DiskAction, SegmentFile},
+    };
+
+    use super::*;
+
+    fn log(base: i64) -> FileName {
+        FileName::Segment { group: GroupId(4), base: Offset(base), kind: SegmentFile::Log }
+    }
+
+    /// Bytes of a segment on the platter, with room behind them that was allocated.
+    fn write(disk: &mut Disk, file: FileName, bytes: usize) {
+        let slices = vec![Bytes::from(vec![7; bytes]), Bytes::from(vec![0; 3 * SEGMENT_CHUNK_BYTES])];
+        disk.perform(DiskAction::Write { file, offset: 0, slices }, 0).unwrap();
+        disk.perform(DiskAction::Sync { file }, u64::MAX).unwrap();
+        disk.perform(DiskAction::SyncDirectory { directory: Directory::Group(GroupId(4)) }, u64::MAX).unwrap();
+    }
+
+    fn picked(disk: &Disk) -> BTreeSet<(FileName, u64)> {
+        let mut rng = Rng::new(1, "test", 0, 0);
+        let picks = (0..200).filter_map(|_| pick_last_chunk(disk, &mut rng));
+        picks.map(|(file, at)| (file, at / SEGMENT_CHUNK_BYTES as u64)).collect()
+    }
+
+    #[test]
+    fn the_last_chunk_that_is_finished_is_full_or_ends_a_closed_segment() {
+        let mut disk = Disk::default();
+        write(&mut disk, log(0), SEGMENT_CHUNK_BYTES / 2);
+        assert_eq!(picked(&disk), [].into());
+        write(&mut disk, log(0), SEGMENT_CHUNK_BYTES * 5 / 2);
+        assert_eq!(picked(&disk), [(log(0), 1)].into());
+        write(&mut disk, log(900), SEGMENT_CHUNK_BYTES);
+        assert_eq!(picked(&disk), [(log(0), 2), (log(900), 0)].into());
+    }
+}

@@ -1,0 +1,225 @@
+//! Carries out the faults of a plan when their time comes, and undoes them when it is over.
+//!
+//! Invariant: what an entry did is undone by the same entry, and by nothing else: of several that are in force at one place
+//! the worst holds. Whatever is still in force when the chaos ends is over by then, because plans let no fault last longer.
+
+use kauri_core::{config::NodeConfig, io::Input};
+
+use crate::{
+    fault::effect::FaultEffect,
+    plan::{CrashKind, Fault},
+    report::trace::{self, Kind},
+    rng::Chance,
+    time::Span,
+    world::{Event, World, core::Core, network::Site, node::Aim},
+};
+
+/// A process is replaced by one of another build in this time.
+const UPGRADE: Span = Span::milliseconds(300);
+
+/// The build of nodes that an entry of the plan poisons.
+fn poisoned(entry: usize) -> String {
+    format!("poisoned by {entry}")
+}
+
+impl<C: Core> World<C> {
+    pub(crate) fn fault_begins(&mut self, entry: usize) {
+        let fault = self.plan.faults[entry].fault.clone();
+        self.trace.event(self.schedule.now(), Kind::Fault, || trace::Event::FaultBegan { entry, fault: fault.clone() });
+        self.digest.numbers([4, entry as u64]);
+        let lasting = match fault {
+            Fault::Crash { nodes, kind, down } => {
+                let running = nodes.iter().filter(|node| self.nodes[**node].process.is_some()).count();
+                let effect = match kind {
+                    CrashKind::Process => FaultEffect::Kill,
+                    CrashKind::Power => FaultEffect::PowerOff,
+                };
+                self.fault_effects.add_if(running > 0, effect);
+                self.fault_effects.add_if(running > 1 && running == self.nodes.len(), FaultEffect::CrashAll);
+                for node in nodes {
+                    self.crash(node, kind, down);
+                }
+                self.deliver();
+                None
+            }
+            Fault::Aimed { node, moment, count, kind, down, within } => {
+                let until = self.schedule.now() + within;
+                let terms = self.terms(node);
+                self.nodes[node].aim =
+                    Some(Aim { moment, left: count, kind, down, until, terms, vote_in_flight: false });
+                None
+            }
+            Fault::Shutdown { node, down } => {
+                if self.nodes[node].process.is_some() {
+                    self.nodes[node].stopping = Some(down);
+                    self.input(node, Input::Shutdown);
+                }
+                None
+            }
+            Fault::Pause { node, lasting } => {
+                self.nodes[node].paused_until = self.nodes[node].paused_until.max(self.schedule.now() + lasting);
+                None
+            }
+            Fault::SlowNode { node, factor, lasting } => {
+                self.nodes[node].slow_factor = self.nodes[node].slow_factor.max(factor);
+                Some(lasting)
+            }
+            Fault::SlowDisk { node, factor, lasting } => {
+                let factor = factor.max(self.slowness_of_disk(node));
+                self.nodes[node].queue.slow_down(factor);
+                Some(lasting)
+            }
+            Fault::DiskStall { node, lasting } => {
+                self.nodes[node].queue.stall(self.schedule.now() + lasting);
+                None
+            }
+            Fault::Disk { node, fault } => self.disk_fault_begins(entry, node, fault),
+            Fault::Cut { ways, lasting } => {
+                for (from, to) in ways {
+                    self.network.cut(Site(from), Site(to));
+                }
+                Some(lasting)
+            }
+            Fault::Clog { ways, lasting } => {
+                // Undone one after the other, which is what stirs up the order of everything that waited.
+                let step = Span(lasting.0 / (ways.len() as u64 + 1));
+                for (way, (from, to)) in ways.into_iter().enumerate() {
+                    self.network.clog(Site(from), Site(to));
+                    self.schedule.after(step * (way as u64 + 1), Event::Unclog { entry, way });
+                }
+                None
+            }
+            Fault::Loss { ways, loss, lasting } => {
+                for (from, to) in ways {
+                    let loss = loss.max(self.loss_between(from, to));
+                    self.network.lose(Site(from), Site(to), loss);
+                }
+                Some(lasting)
+            }
+            Fault::Reset { a, b } => {
+                self.network.reset(Site(a), Site(b), &mut self.schedule, &mut self.fault_effects);
+                None
+            }
+            Fault::Poison { nodes, number, lasting } => {
+                for node in nodes {
+                    let configuration = &mut self.nodes[node].configuration;
+                    configuration.build = poisoned(entry);
+                    configuration.poison = Some(number.to_be_bytes().to_vec().into());
+                    self.crash(node, CrashKind::Process, UPGRADE);
+                }
+                self.deliver();
+                Some(lasting)
+            }
+            // Each report of the disk's space looks for it.
+            Fault::LowDisk { lasting, .. } => Some(lasting),
+            // The operator is a client, and reads the plan itself.
+            Fault::Operator(_) => None,
+            Fault::Restore { .. } => {
+                self.schedule.after(Span::ZERO, Event::Restore { entry });
+                None
+            }
+            Fault::Disaster { .. } => {
+                self.schedule.after(Span::ZERO, Event::Disaster { entry });
+                None
+            }
+            Fault::ClockJump { node, milliseconds } => {
+                self.nodes[node].clock.jump(milliseconds);
+                self.fault_effects.add(FaultEffect::ClockJump);
+                None
+            }
+        };
+        if let Some(lasting) = lasting {
+            self.in_force.insert(entry);
+            self.schedule.after(lasting, Event::FaultEnds { entry });
+        }
+    }
+
+    /// Faults that have begun and will end.
+    pub(crate) fn faults_in_force(&self) -> impl Iterator<Item = &Fault> {
+        self.in_force.iter().map(|entry| &self.plan.faults[*entry].fault)
+    }
+
+    fn slowness_of_node(&self, of: usize) -> u64 {
+        let factor = |fault: &Fault| match fault {
+            Fault::SlowNode { node, factor, .. } if *node == of => Some(*factor),
+            _ => None,
+        };
+        self.faults_in_force().filter_map(factor).max().unwrap_or(1)
+    }
+
+    fn slowness_of_disk(&self, of: usize) -> u64 {
+        let factor = |fault: &Fault| match fault {
+            Fault::SlowDisk { node, factor, .. } if *node == of => Some(*factor),
+            _ => None,
+        };
+        self.faults_in_force().filter_map(factor).max().unwrap_or(1)
+    }
+
+    fn loss_between(&self, from: usize, to: usize) -> Chance {
+        let loss = |fault: &Fault| match fault {
+            Fault::Loss { ways, loss, .. } if ways.contains(&(from, to)) => Some(*loss),
+            _ => None,
+        };
+        self.faults_in_force().filter_map(loss).max().unwrap_or(self.plan.network.quality.loss)
+    }
+
+    pub(crate) fn fault_ends(&mut self, entry: usize) {
+        let fault = self.plan.faults[entry].fault.clone();
+        self.trace.event(self.schedule.now(), Kind::Fault, || trace::Event::FaultOver { entry, fault: fault.clone() });
+        self.in_force.remove(&entry);
+        match fault {
+            Fault::SlowNode { node, .. } => self.nodes[node].slow_factor = self.slowness_of_node(node),
+            Fault::SlowDisk { node, .. } => {
+                let factor = self.slowness_of_disk(node);
+                self.nodes[node].queue.slow_down(factor);
+            }
+            Fault::Disk { node, fault } => self.disk_fault_ends(entry, node, &fault),
+            Fault::Cut { ways, .. } => {
+                for (from, to) in ways {
+                    self.network.mend(Site(from), Site(to), &mut self.schedule, &mut self.fault_effects);
+                }
+                self.deliver();
+            }
+            Fault::Loss { ways, .. } => {
+                for (from, to) in ways {
+                    let loss = self.loss_between(from, to);
+                    self.network.lose(Site(from), Site(to), loss);
+                }
+            }
+            Fault::Poison { nodes, .. } => {
+                for node in nodes {
+                    let configuration = &mut self.nodes[node].configuration;
+                    // Another one may have taken its place.
+                    if configuration.build != poisoned(entry) {
+                        continue;
+                    }
+                    configuration.build = NodeConfig::BUILD.to_owned();
+                    configuration.poison = None;
+                    self.crash(node, CrashKind::Process, UPGRADE);
+                }
+                self.deliver();
+            }
+            Fault::LowDisk { .. } => {}
+            Fault::Crash { .. }
+            | Fault::Operator(_)
+            | Fault::Aimed { .. }
+            | Fault::Shutdown { .. }
+            | Fault::Pause { .. }
+            | Fault::DiskStall { .. }
+            | Fault::Clog { .. }
+            | Fault::Reset { .. }
+            | Fault::Disaster { .. }
+            | Fault::Restore { .. }
+            | Fault::ClockJump { .. } => unreachable!("these end by themselves"),
+        }
+    }
+
+    pub(crate) fn unclog(&mut self, entry: usize, way: usize) {
+        let Fault::Clog { ways, .. } = &self.plan.faults[entry].fault else {
+            unreachable!("only a clog has ways to open one after the other")
+        };
+        let (from, to) = ways[way];
+        self.network.unclog(Site(from), Site(to), &mut self.schedule, &mut self.fault_effects);
+        self.deliver();
+    }
+}

@@ -1,0 +1,11 @@
+//! Injects the faults of a plan into the world and counts their effects.
+//!
+//! Invariant: only the plan decides which fault happens when. The budget may hold back damage, but never adds any.
+
+pub(crate) mod budget;
+pub(crate) mod disaster;
+pub(crate) mod disk;
+pub mod effect;
+pub(crate) mod inject;
+pub mod mutant;
+pub(crate) mod restore;

@@ -1,0 +1,133 @@
+//! A restore from backup: disks are copied one after the other while the cluster runs. Then all machines stop, the copies
+//! replace the disks, and the nodes start one after the other. Nobody runs `kauri recover`.
+//!
+//! Invariant: only what was acknowledged between the first copy and the stop may be lost. All checks of clients judge the rest.
+//! A restored replica may hold a history that loses, so it is compared with others once it has gone on, and at the end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kauri_core::ids::{GroupId, LogIndex, ReplicaId};
+
+use crate::{
+    check::{self, inside::Inside},
+    failure::Failure,
+    fault::effect::FaultEffect,
+    history::Value,
+    plan::{CrashKind, Fault},
+    time::Span,
+    world::{
+        Event, World,
+        core::{Core, Depth, GroupView, NodeView},
+        disk::Disk,
+        network::Site,
+    },
+};
+
+/// From the stop to the first start.
+pub(crate) const DOWN: Span = Span::seconds(3);
+
+#[derive(Debug, Default)]
+pub(crate) struct Restore {
+    copies: Vec<Disk>,
+    /// What was acknowledged when the first copy was taken.
+    survivors: BTreeSet<Value>,
+    has_come: bool,
+    /// Groups in which a leader has served since the restore. Until then no history has won.
+    decided: BTreeSet<GroupId>,
+    /// Where the log of each replica ended when it was first seen after that.
+    ends: BTreeMap<(GroupId, ReplicaId), LogIndex>,
+}
+
+impl Restore {
+    pub(crate) fn has_come(&self) -> bool {
+        self.has_come
+    }
+
+    /// After the restore: the view without the replicas that have only applied what they were restored with.
+    pub(crate) fn without_restored(&mut self, view: &NodeView) -> Option<NodeView> {
+        let mut view = self.has_come.then(|| view.clone())?;
+        self.decided.extend(view.groups.iter().filter(|replica| replica.serves).map(|leader| leader.group));
+        for replica in view.groups.iter().filter(|replica| self.decided.contains(&replica.group)) {
+            self.ends.entry((replica.group, replica.replica)).or_insert(replica.last);
+        }
+        view.groups.retain(|replica| self.has_gone_on(replica));
+        Some(view)
+    }
+
+    fn has_gone_on(&self, replica: &GroupView) -> bool {
+        replica.serves || self.ends.get(&(replica.group, replica.replica)).is_some_and(|end| replica.applied > *end)
+    }
+}
+
+impl<C: Core> World<C> {
+    /// Takes the next copy, or restores them all.
+    pub(crate) fn advance_restore(&mut self, entry: usize) -> Result<(), Failure> {
+        let Fault::Restore { copied, apart, started, late } = self.plan.faults[entry].fault.clone() else {
+            unreachable!("only a restore schedules this")
+        };
+        if self.restore.copies.is_empty() {
+            self.restore.survivors = self.history.acknowledged().map(|(send, _)| send.value).collect();
+        }
+        if let Some(&node) = copied.get(self.restore.copies.len()) {
+            self.note(Some(node), || "its disk is copied".to_owned());
+            self.restore.copies.push(self.nodes[node].queue.disk().durable_state());
+            self.schedule.after(apart, Event::Restore { entry });
+            return Ok(());
+        }
+        self.note(None, || "all machines stop, and the copies replace their disks".to_owned());
+        self.fault_effects.add(FaultEffect::Restore);
+        for node in 0..self.nodes.len() {
+            let place = started.iter().position(|started| *started == node).unwrap_or_default();
+            let up = self.schedule.now() + DOWN + late * place as u64;
+            self.crash(node, CrashKind::Power, DOWN);
+            // A response that came later would tell of what may be gone.
+            self.network.forget_flight(Site(node));
+            self.nodes[node].off_until = up;
+            self.schedule.at(up, Event::Boot { node });
+        }
+        for (node, copy) in copied.into_iter().zip(std::mem::take(&mut self.restore.copies)) {
+            self.nodes[node].queue.disk_mut().replace_by(Some(copy));
+        }
+        self.deliver();
+        check::history(&self.history, false)?;
+        self.history.begin_again(&self.restore.survivors);
+        // Terms and indexes come again.
+        self.inside = Inside::new(self.nodes.len());
+        (self.restore.has_come, self.aftermath.has_come) = (true, true);
+        self.replace_clients();
+        Ok(())
+    }
+
+    /// When all is quiet after a restore, every replica has gone on with its group or is in the state of its leader.
+    pub(crate) fn have_one_history(&self) -> Result<(), Failure> {
+        let mut replicas = Vec::new();
+        for (node, process) in self.nodes.iter().filter_map(|node| Some((node.index, node.process.as_ref()?))) {
+            let mut view = NodeView::default();
+            process.core.view(Depth::Deep, &mut view);
+            replicas.extend(view.groups.into_iter().map(|replica| (node, replica)));
+        }
+        let state = |replica: &GroupView| (replica.group, replica.applied, replica.state_hash);
+        let led: BTreeSet<_> = replicas.iter().filter(|(_, it)| it.serves).map(|(_, leader)| state(leader)).collect();
+        match replicas.iter().find(|(_, it)| !self.restore.has_gone_on(it) && !led.contains(&state(it))) {
+            None => Ok(()),
+            Some((node, GroupView { group, applied, .. })) => Err(Failure::new(
+                "one_history",
+                format!(
+                    "group {group} stays at index {applied} on node {node}, in a state that its leader does not have"
+                ),
+            )),
+        }
+    }
+
+    /// Histories differ only if more was lost than Raft tolerates. Anything else is a false alarm, or a broken Raft.
+    pub(crate) fn check_given_up(&self, node: usize) -> Result<(), Failure> {
+        match self.nodes[node].view.diverged.first() {
+            Some(group) if !self.aftermath.has_come && !self.copies.is_over_budget() => {
+                let explanation =
+                    format!("node {node} has found two histories of group {group}, and no disk was restored");
+                Err(Failure::new("one_history", explanation).at(self.schedule.now()))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}

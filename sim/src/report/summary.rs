@@ -1,0 +1,166 @@
+//! What many runs add up to.
+
+use std::{collections::BTreeMap, fmt::Write as _};
+
+use kauri_core::marks::Mark;
+
+use crate::{
+    failure::Failure,
+    fault::effect::{FaultEffect, FaultEffects},
+    json,
+    run::Outcome,
+};
+
+/// Totals over seeds.
+#[derive(Clone, Debug, Default)]
+pub struct Summary {
+    pub seeds: u64,
+    pub failures: u64,
+    pub simulated_seconds: u64,
+    pub acknowledged: u64,
+    pub failed: u64,
+    pub unknown: u64,
+    pub healed: u64,
+    /// Seeds that ran more than once and ended with the same hash.
+    pub repeated: u64,
+    pub events: u64,
+    pub turns: u64,
+    pub fault_effects: FaultEffects,
+    /// How many runs came to each of these.
+    pub marks: BTreeMap<Mark, u64>,
+}
+
+impl Summary {
+    pub fn add(&mut self, outcome: &Outcome) {
+        self.seeds += 1;
+        self.failures += u64::from(outcome.failure.is_some());
+        self.simulated_seconds += outcome.simulated.0 / 1_000_000_000;
+        self.acknowledged += outcome.acknowledged;
+        self.failed += outcome.failed;
+        self.unknown += outcome.unknown;
+        self.healed += u64::from(outcome.healed);
+        self.events += outcome.events;
+        self.turns += outcome.turns;
+        self.fault_effects.merge(&outcome.fault_effects);
+        for mark in outcome.marks.iter() {
+            *self.marks.entry(mark).or_default() += 1;
+        }
+    }
+
+    /// For people, several lines.
+    pub fn text(&self) -> String {
+        let mut text = String::new();
+        let Self { seeds, failures, simulated_seconds, acknowledged, failed, unknown, healed, repeated, .. } = self;
+        let mut line = |line: std::fmt::Arguments<'_>| writeln!(text, "{line}").expect("a string takes everything");
+        line(format_args!(
+            "{seeds} seeds, {failures} failures, {healed} healed, {repeated} repeated with the same hash"
+        ));
+        line(format_args!("{simulated_seconds} simulated seconds, {} events, {} turns", self.events, self.turns));
+        line(format_args!("records: {acknowledged} acknowledged, {failed} failed, {unknown} unknown"));
+        let fault_effects: Vec<String> = FaultEffect::ALL
+            .iter()
+            .map(|effect| format!("{} {}", effect.name(), self.fault_effects.of(*effect)))
+            .collect();
+        line(format_args!("bites: {}", fault_effects.join(", ")));
+        let unreached: Vec<&str> = self.unreached().into_iter().map(Mark::name).collect();
+        let missing = if unreached.is_empty() { String::new() } else { format!("; not: {}", unreached.join(", ")) };
+        line(format_args!("marks: {} of {} reached{missing}", self.marks.len(), Mark::ALL.len()));
+        text
+    }
+
+    /// States that no run came to although some should.
+    pub fn unreached(&self) -> Vec<Mark> {
+        Mark::ALL.iter().copied().filter(|mark| !self.marks.contains_key(mark)).collect()
+    }
+
+    /// For programs, one object.
+    pub fn json(&self) -> String {
+        let fault_effects = FaultEffect::ALL.iter().fold(json::Object::nested(), |object, effect| {
+            object.number(effect.name(), self.fault_effects.of(*effect)) //
+        });
+        let marks = Mark::ALL.iter().fold(json::Object::nested(), |object, mark| {
+            object.number(mark.name(), self.marks.get(mark).copied().unwrap_or_default())
+        });
+        json::Object::printed()
+            .number("seeds", self.seeds)
+            .number("failures", self.failures)
+            .number("simulated_seconds", self.simulated_seconds)
+            .number("acknowledged", self.acknowledged)
+            .number("failed", self.failed)
+            .number("unknown", self.unknown)
+            .number("healed", self.healed)
+            .number("repeated", self.repeated)
+            .raw("bites", fault_effects.end())
+            .raw("marks", marks.end())
+            .end()
+    }
+}
+
+/// A failure as an object, or null.
+pub fn failure_json(failure: Option<&Failure>) -> String {
+    let object = |failure: &Failure| {
+        let at = failure.at.map(|at| at.0);
+        let object = json::Object::nested().text("checker", failure.checker).text("explanation", &failure.explanation);
+        object.maybe("at", at).end()
+    };
+    failure.map_or_else(|| "null".to_owned(), object)
+}
+
+/// One outcome as an object, for programs.
+pub fn outcome_json(outcome: &Outcome) -> String {
+    json::Object::printed()
+        .number("seed", outcome.seed)
+        .text("hash", &format!("{:016x}", outcome.digest))
+        .number("simulated_seconds", outcome.simulated.0 / 1_000_000_000)
+        .number("acknowledged", outcome.acknowledged)
+        .number("failed", outcome.failed)
+        .number("unknown", outcome.unknown)
+        .flag("healed", outcome.healed)
+        .list("idle", outcome.idle.iter().map(|timed| json::string(&timed.to_string())))
+        .raw("failure", failure_json(outcome.failure.as_ref()))
+        .end()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Span;
+
+    fn outcome(failure: Option<Failure>) -> Outcome {
+        Outcome {
+            seed: 7,
+            digest: 0xab,
+            failure,
+            simulated: Span::seconds(120),
+            acknowledged: 600,
+            failed: 1,
+            unknown: 2,
+            fault_effects: FaultEffects::default(),
+            idle: Vec::new(),
+            healed: true,
+            events: 10,
+            turns: 5,
+            marks: kauri_core::marks::Marks::default().with(Mark::DiskFull),
+        }
+    }
+
+    #[test]
+    fn a_summary_adds_up() {
+        let mut summary = Summary::default();
+        summary.add(&outcome(None));
+        summary.add(&outcome(Some(Failure::new("order", "x"))));
+        assert!(summary.json().starts_with(
+            "{\"schema\":1,\"seeds\":2,\"failures\":1,\"simulated_seconds\":240,\"acknowledged\":1200,\"failed\":2,\"unknown\":4,\
+             \"healed\":2,\"repeated\":0,\"bites\":{\"partition\":0,"
+        ));
+        assert!(summary.json().contains("\"disk-full\":2"));
+        assert!(summary.text().starts_with("2 seeds, 1 failures, 2 healed"));
+        assert!(!summary.unreached().contains(&Mark::DiskFull) && summary.unreached().contains(&Mark::EntryRepaired));
+    }
+
+    #[test]
+    fn an_explanation_is_quoted() {
+        let object = outcome_json(&outcome(Some(Failure::new("panic", "said \"no\"\n\\"))));
+        assert!(object.contains(r#""explanation":"said \"no\"\u000a\\""#), "{object}");
+    }
+}

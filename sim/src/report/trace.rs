@@ -1,0 +1,405 @@
+//! What happens in a run, as data: for traces, for the page of a run, for the story of one record.
+//!
+//! Invariant: looking changes nothing, and what nobody wants is not made.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt::{self, Write as _},
+    rc::Rc,
+};
+
+use kauri_core::{
+    ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
+    replication::peer::Spoken,
+};
+use slog::{Drain, KV, Key, Logger, OwnedKVList, Record, Serializer, o};
+
+use crate::{
+    history::{Found, Partition, Sought, Source, Value},
+    plan::{CrashKind, Fault},
+    report::trace_groups::GroupEvent,
+    time::{Instant, Span},
+};
+
+/// What an event is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// Processes begin, get on and end.
+    Process,
+    /// Faults of the plan begin and end, and what damage did.
+    Fault,
+    /// Clients send, are answered, read.
+    Client,
+    /// Replicas get other roles and terms, commit and apply.
+    Replica,
+    /// Raft messages arrive.
+    Message,
+    /// Entries become durable.
+    Disk,
+}
+
+/// Something that happened.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Event {
+    /// A process began: the how manieth of its node.
+    Started {
+        node: usize,
+        start: u32,
+    },
+    /// It "recovered", is "serving" or "begins a new incarnation".
+    Reached {
+        node: usize,
+        what: &'static str,
+    },
+    Crashed {
+        node: usize,
+        kind: CrashKind,
+        down: Span,
+    },
+    /// It ended by itself.
+    Exited {
+        node: usize,
+        why: String,
+    },
+    FaultBegan {
+        entry: usize,
+        fault: Fault,
+    },
+    FaultOver {
+        entry: usize,
+        fault: Fault,
+    },
+    /// The chaos is over.
+    Healed,
+    /// What a fault did, or why it did not.
+    Note {
+        node: Option<usize>,
+        text: String,
+    },
+    Sent {
+        partition: Partition,
+        value: Value,
+    },
+    Acknowledged {
+        partition: Partition,
+        value: Value,
+        offset: Offset,
+    },
+    Failed {
+        partition: Partition,
+        value: Value,
+    },
+    Read {
+        consumer: u32,
+        partition: Partition,
+        records: Vec<(Offset, Value)>,
+        high_watermark: Option<Offset>,
+        source: Source,
+    },
+    /// An answer to the question where a partition ends.
+    EndTold {
+        partition: Partition,
+        asked: Instant,
+        end: Offset,
+    },
+    /// An answer to the question which record is the first of a time, or the latest.
+    RecordTold {
+        partition: Partition,
+        asked: Instant,
+        sought: Sought,
+        found: Option<Found>,
+    },
+    /// A member of a group did or heard something.
+    Group(GroupEvent),
+    /// A client was told something that no correct client should be told.
+    Refused {
+        what: String,
+    },
+    /// After a disaster. Of what was acknowledged or read before, these records must still be where they were; all others count
+    /// as sent, and as if nobody had heard of them since.
+    BeganAgain {
+        kept: Vec<(Partition, Offset, Value)>,
+    },
+    /// Something else that a client has to say. No check judges it.
+    Said {
+        text: String,
+    },
+    Replica {
+        node: usize,
+        replica: Replica,
+    },
+    /// `sent`: when the sender gave it to the network.
+    Message {
+        from: usize,
+        to: usize,
+        sent: Option<Instant>,
+        spoken: Spoken,
+    },
+    Durable {
+        node: usize,
+        entries: Vec<Durable>,
+    },
+}
+
+/// Where a replica is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Replica {
+    pub group: GroupId,
+    pub replica: ReplicaId,
+    pub term: Term,
+    pub is_leader: bool,
+    pub commit: LogIndex,
+    pub applied: LogIndex,
+}
+
+/// An entry of a Raft log, and the records of the workload that it holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Durable {
+    pub group: GroupId,
+    pub index: LogIndex,
+    pub term: Term,
+    pub values: Vec<Value>,
+}
+
+impl Kind {
+    pub const ALL: [Self; 6] = [Self::Process, Self::Fault, Self::Client, Self::Replica, Self::Message, Self::Disk];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Process => "process",
+            Self::Fault => "fault",
+            Self::Client => "client",
+            Self::Replica => "replica",
+            Self::Message => "message",
+            Self::Disk => "disk",
+        }
+    }
+}
+
+impl Event {
+    pub fn kind(&self) -> Kind {
+        match self {
+            Self::Started { .. } | Self::Reached { .. } | Self::Crashed { .. } | Self::Exited { .. } => Kind::Process,
+            Self::FaultBegan { .. } | Self::FaultOver { .. } | Self::Healed | Self::Note { .. } => Kind::Fault,
+            Self::Sent { .. }
+            | Self::Acknowledged { .. }
+            | Self::Failed { .. }
+            | Self::Read { .. }
+            | Self::EndTold { .. }
+            | Self::RecordTold { .. }
+            | Self::Group(_)
+            | Self::Refused { .. }
+            | Self::BeganAgain { .. }
+            | Self::Said { .. } => Kind::Client,
+            Self::Replica { .. } => Kind::Replica,
+            Self::Message { .. } => Kind::Message,
+            Self::Durable { .. } => Kind::Disk,
+        }
+    }
+
+    /// Whether it happened on a node, or between it and another one.
+    pub fn is_of_node(&self, wanted: usize) -> bool {
+        match self {
+            Self::Started { node, .. }
+            | Self::Reached { node, .. }
+            | Self::Crashed { node, .. }
+            | Self::Exited { node, .. }
+            | Self::Replica { node, .. }
+            | Self::Durable { node, .. } => *node == wanted,
+            Self::Note { node, .. } => *node == Some(wanted),
+            Self::FaultBegan { fault: Fault::Disaster { .. } | Fault::Restore { .. }, .. } => true,
+            Self::FaultBegan { fault, .. } | Self::FaultOver { fault, .. } => fault.sites().contains(&wanted),
+            Self::Message { from, to, .. } => *from == wanted || *to == wanted,
+            Self::Healed => true,
+            Self::Sent { .. }
+            | Self::Acknowledged { .. }
+            | Self::Failed { .. }
+            | Self::Read { .. }
+            | Self::EndTold { .. }
+            | Self::RecordTold { .. }
+            | Self::Group(_)
+            | Self::Refused { .. }
+            | Self::BeganAgain { .. }
+            | Self::Said { .. } => false,
+        }
+    }
+
+    /// Whether it is about a Raft group; what is about none in particular is about all.
+    pub fn is_of_group(&self, wanted: GroupId) -> bool {
+        match self {
+            Self::Replica { replica, .. } => replica.group == wanted,
+            Self::Message { spoken, .. } => spoken.envelope.group == wanted,
+            Self::Durable { entries, .. } => entries.iter().any(|entry| entry.group == wanted),
+            Self::Started { .. }
+            | Self::Reached { .. }
+            | Self::Crashed { .. }
+            | Self::Exited { .. }
+            | Self::FaultBegan { .. }
+            | Self::FaultOver { .. }
+            | Self::Healed
+            | Self::Note { .. }
+            | Self::Sent { .. }
+            | Self::Acknowledged { .. }
+            | Self::Failed { .. }
+            | Self::Read { .. }
+            | Self::EndTold { .. }
+            | Self::RecordTold { .. }
+            | Self::Group(_)
+            | Self::Refused { .. }
+            | Self::BeganAgain { .. }
+            | Self::Said { .. } => true,
+        }
+    }
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Started { node, start } => write!(f, "node {node}: start {start}"),
+            Self::Reached { node, what } => write!(f, "node {node}: {what}"),
+            Self::Crashed { node, kind: CrashKind::Process, down } => write!(f, "node {node}: killed, down for {down}"),
+            Self::Crashed { node, kind: CrashKind::Power, down } => {
+                write!(f, "node {node}: power lost, down for {down}")
+            }
+            Self::Exited { node, why } => write!(f, "node {node}: exit: {why}"),
+            Self::FaultBegan { fault, .. } => write!(f, "fault: {fault}"),
+            Self::FaultOver { fault, .. } => write!(f, "over: {fault}"),
+            Self::Healed => f.write_str("the chaos is over"),
+            Self::Note { node: Some(node), text } => write!(f, "node {node}: {text}"),
+            Self::Note { node: None, text } | Self::Said { text } => f.write_str(text),
+            Self::Sent { partition, value } => write!(f, "{value} is sent to {partition}"),
+            Self::Acknowledged { partition, value, offset } => {
+                write!(f, "{value} is at offset {offset} of {partition}")
+            }
+            Self::Failed { partition, value } => write!(f, "{value} is not in {partition}, its producer was told"),
+            Self::Read { consumer, partition, records, .. } if records.is_empty() => {
+                write!(f, "consumer {consumer} reads nothing of {partition}")
+            }
+            Self::Read { consumer, partition, records, .. } => {
+                let at = |record: Option<&(Offset, Value)>| record.map(|(offset, _)| *offset).unwrap_or_default();
+                write!(f, "consumer {consumer} reads {} to {} of {partition}", at(records.first()), at(records.last()))
+            }
+            Self::EndTold { partition, asked, end } => write!(f, "asked at {asked}, {partition} ends at {end}"),
+            Self::RecordTold { partition, asked, sought, found } => {
+                let wanted = match sought {
+                    Sought::Since(time) => format!("the first record of {partition} since {time} ms"),
+                    Sought::Latest => format!("the latest record of {partition}"),
+                };
+                match found {
+                    Some(Found { offset, timestamp, .. }) => {
+                        write!(f, "asked at {asked}, {wanted} is at offset {offset}, of {timestamp} ms")
+                    }
+                    None => write!(f, "asked at {asked}, {wanted} is not there"),
+                }
+            }
+            Self::Group(event) => event.fmt(f),
+            Self::Refused { what } => write!(f, "refused: {what}"),
+            Self::BeganAgain { kept } => {
+                write!(f, "clients begin again; {} records that they knew are left", kept.len())
+            }
+            Self::Replica { node, replica: Replica { group, replica, term, is_leader, commit, applied } } => {
+                let role = if *is_leader { "leads" } else { "follows" };
+                write!(
+                    f,
+                    "node {node}: replica {replica} of group {group} {role} in term {term}, committed {commit}, applied {applied}"
+                )
+            }
+            Self::Message { from, to, spoken, .. } => write!(f, "node {from} to node {to}: {spoken}"),
+            Self::Durable { node, entries } => {
+                write!(f, "node {node}: on disk:")?;
+                for Durable { group, index, term, values } in entries {
+                    write!(f, " group {group} index {index} term {term}")?;
+                    if !values.is_empty() {
+                        let values: Vec<String> = values.iter().map(ToString::to_string).collect();
+                        write!(f, " ({})", values.join(" "))?;
+                    }
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+type Sink = Box<dyn FnMut(Instant, Event)>;
+
+/// What happened, in order.
+pub type Events = Vec<(Instant, Event)>;
+
+thread_local! {
+    /// The time of the world that this thread drives, for lines that nodes log.
+    static NOW: Cell<Instant> = const { Cell::new(Instant(0)) };
+}
+
+/// Where events go, if anywhere.
+#[derive(Default)]
+pub struct Trace(Option<(Vec<Kind>, Sink)>);
+
+impl Trace {
+    /// Events of these kinds go to `sink`.
+    pub fn to(kinds: &[Kind], sink: impl FnMut(Instant, Event) + 'static) -> Self {
+        Self(Some((kinds.to_vec(), Box::new(sink))))
+    }
+
+    /// Events of these kinds are kept.
+    pub fn recording(kinds: &[Kind]) -> (Self, Rc<RefCell<Events>>) {
+        let events = Rc::<RefCell<Vec<_>>>::default();
+        let sink = Rc::clone(&events);
+        (Self::to(kinds, move |at, event| sink.borrow_mut().push((at, event))), events)
+    }
+
+    pub fn wants(&self, kind: Kind) -> bool {
+        self.0.as_ref().is_some_and(|(kinds, _)| kinds.contains(&kind))
+    }
+
+    /// The event is made only if somebody wants its kind.
+    pub(crate) fn event(&mut self, at: Instant, kind: Kind, event: impl FnOnce() -> Event) {
+        if let Some((kinds, sink)) = &mut self.0
+            && kinds.contains(&kind)
+        {
+            let event = event();
+            debug_assert_eq!(event.kind(), kind);
+            sink(at, event);
+        }
+    }
+}
+
+impl fmt::Debug for Trace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Some((kinds, _)) => write!(f, "Trace({kinds:?})"),
+            None => f.write_str("Trace(off)"),
+        }
+    }
+}
+
+pub(crate) fn set_now(now: Instant) {
+    NOW.set(now);
+}
+
+/// A logger that prints every line with the world's time.
+pub fn printing_logger() -> Logger {
+    Logger::root(Printing.fuse(), o!())
+}
+
+struct Printing;
+
+struct Pairs<'a>(&'a mut String);
+
+impl Serializer for Pairs<'_> {
+    fn emit_arguments(&mut self, key: Key, value: &fmt::Arguments<'_>) -> slog::Result {
+        Ok(write!(self.0, " {key}={value}")?)
+    }
+}
+
+impl Drain for Printing {
+    type Ok = ();
+    type Err = slog::Error;
+
+    fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), slog::Error> {
+        let mut line = format!("{} {} {}", NOW.get(), record.level().as_short_str(), record.msg());
+        values.serialize(record, &mut Pairs(&mut line))?;
+        record.kv().serialize(record, &mut Pairs(&mut line))?;
+        println!("{line}");
+        Ok(())
+    }
+}

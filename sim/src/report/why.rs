@@ -1,0 +1,157 @@
+//! The story of one record: how it got where it is, or how far it got.
+//!
+//! A record is known by what its producer made of it, so every step of it is found again in what a run did: batches on
+//! their way through Raft logs, messages that carry them, disks that hold them. Invariant: every line of a story is an
+//! event of the run, and each node and client says each thing once.
+
+use std::collections::BTreeSet;
+
+use kauri_core::ids::{GroupId, LogIndex, Offset, Term};
+
+use crate::{
+    history::{Partition, Value},
+    report::trace::{Durable, Event, Kind, Replica},
+    time::Instant,
+};
+
+/// What a run must be asked for.
+pub const KINDS: &[Kind] = &Kind::ALL;
+
+/// One step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    pub at: Instant,
+    pub text: String,
+}
+
+/// The records that somebody was told to be at a place: one, unless something went wrong, or a disaster made room.
+pub fn values_at(events: &[(Instant, Event)], wanted: Partition, at: Offset) -> Vec<Value> {
+    let mut values = Vec::new();
+    for (_, event) in events {
+        let told = match event {
+            Event::Acknowledged { partition, value, offset } if (*partition, *offset) == (wanted, at) => Some(*value),
+            Event::Read { partition, records, .. } if *partition == wanted => {
+                records.iter().find(|(offset, _)| *offset == at).map(|(_, value)| *value)
+            }
+            _ => None,
+        };
+        values.extend(told.filter(|value| !values.contains(value)));
+    }
+    values
+}
+
+/// The steps of a record, in order; none if nobody sent it.
+pub fn story(events: &[(Instant, Event)], value: Value) -> Vec<Step> {
+    let entries = entries_of(events, value);
+    let groups: BTreeSet<GroupId> = entries.iter().map(|(group, ..)| *group).collect();
+    // Without those in whose place another entry stands by now.
+    let mut standing = entries.clone();
+    let mut told = BTreeSet::new();
+    let mut steps = Vec::new();
+    let begins =
+        events.iter().position(|(_, event)| matches!(event, Event::Sent { value: sent, .. } if *sent == value));
+    for (at, event) in events.iter().skip(begins.unwrap_or(events.len())) {
+        if let Event::Durable { entries, .. } = event {
+            for written in entries {
+                standing.retain(|(group, index, term)| {
+                    (*group, *index) != (written.group, written.index) || written.term <= *term
+                });
+            }
+        }
+        for text in about(event, value, (&entries, &standing), &groups) {
+            if told.insert(text.clone()) {
+                steps.push(Step { at: *at, text });
+            }
+        }
+    }
+    // What happened to nodes behind the last step of the record itself is another story.
+    let last = steps.iter().rposition(|step| !is_context(&step.text)).map_or(0, |last| last + 1);
+    steps.truncate(last);
+    steps
+}
+
+type Entries = BTreeSet<(GroupId, LogIndex, Term)>;
+
+/// Where the record was in Raft logs: more than once if its producer tried again.
+fn entries_of(events: &[(Instant, Event)], value: Value) -> Entries {
+    let durable = events.iter().filter_map(|(_, event)| match event {
+        Event::Durable { entries, .. } => Some(entries),
+        _ => None,
+    });
+    let holding = durable.flatten().filter(|entry| entry.values.contains(&value));
+    holding.map(|Durable { group, index, term, .. }| (*group, *index, *term)).collect()
+}
+
+/// What an event says about the record.
+fn about(
+    event: &Event,
+    value: Value,
+    (entries, standing): (&Entries, &Entries),
+    groups: &BTreeSet<GroupId>,
+) -> Vec<String> {
+    let one = |text: String| vec![text];
+    match event {
+        Event::Sent { value: of, partition } if *of == value => {
+            one(format!("its producer sends {value} to {partition}"))
+        }
+        Event::Acknowledged { value: of, offset, .. } if *of == value => {
+            one(format!("its producer hears that it is at offset {offset}"))
+        }
+        Event::Failed { value: of, .. } if *of == value => one("its producer hears that it is not there".to_owned()),
+        Event::Read { consumer, records, .. } => match records.iter().find(|(_, of)| *of == value) {
+            Some((offset, _)) => one(format!("consumer {consumer} reads it at offset {offset}")),
+            None => Vec::new(),
+        },
+        Event::Durable { node, entries: durable } => {
+            let of_group = durable.iter().flat_map(|entry| {
+                let same =
+                    entries.iter().filter(move |(group, index, _)| (*group, *index) == (entry.group, entry.index));
+                same.map(move |known| (entry, known))
+            });
+            let tell = |(entry, (_, index, term)): (&Durable, &(GroupId, LogIndex, Term))| {
+                let Durable { group, term: written, .. } = entry;
+                if written == term {
+                    format!("node {node} has it on disk: entry {index} of group {group} in term {term}")
+                } else {
+                    format!(
+                        "node {node} writes another entry {index} of group {group}, of term {written}, not of {term}"
+                    )
+                }
+            };
+            of_group.map(tell).collect()
+        }
+        Event::Message { from, to, spoken, .. } => {
+            let carried = spoken.entries.is_some_and(|(first, last)| {
+                let here = |(group, index, _): &&(GroupId, LogIndex, Term)| {
+                    *group == spoken.envelope.group && (first..=last).contains(index)
+                };
+                standing.iter().any(|entry| here(&entry))
+            });
+            if carried { one(format!("node {to} gets it from node {from}")) } else { Vec::new() }
+        }
+        Event::Replica { node, replica: Replica { group, term, is_leader, commit, applied, .. } } => {
+            let mut texts = Vec::new();
+            for (_, index, of) in standing.iter().filter(|entry| entry.0 == *group) {
+                if commit >= index && term >= of {
+                    texts.push(format!("node {node} knows that entry {index} of group {group} is committed"));
+                }
+                if applied >= index && term >= of {
+                    texts.push(format!("node {node} has applied entry {index} of group {group}"));
+                }
+            }
+            if *is_leader && groups.contains(group) {
+                texts.push(format!("{CONTEXT}node {node} leads group {group} in term {term}"));
+            }
+            texts
+        }
+        Event::Started { .. } | Event::Crashed { .. } | Event::Exited { .. } => one(format!("{CONTEXT}{event}")),
+        _ => Vec::new(),
+    }
+}
+
+/// In front of what is not about the record itself.
+const CONTEXT: &str = "  ";
+
+fn is_context(text: &str) -> bool {
+    text.starts_with(CONTEXT)
+}

@@ -1,0 +1,281 @@
+//! The operations that a node has given to its disk: their order, how long they take, and what a crash cuts short.
+//!
+//! Invariant: operations on the WAL are carried out one after the other; all others overtake each other freely. An
+//! operation changes the disk at the moment it completes, and its result reaches the core after that.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kauri_core::{
+    ids::OperationId,
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput},
+};
+
+use super::{Disk, PowerMode, Trap, file::Sequence, trouble::Troubles};
+use crate::{
+    fault::effect::{FaultEffect, FaultEffects},
+    rng::Rng,
+    time::{Instant, Span},
+};
+
+/// How fast a disk is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskSpeed {
+    /// Mean of a write, a read, and any operation on names.
+    pub operation: Span,
+    /// Mean of a sync of a file or directory.
+    pub sync: Span,
+    pub bytes_per_microsecond: u64,
+    /// Operations besides those on the WAL that are carried out at once.
+    pub depth: usize,
+    /// The unit of atomicity: 512 or 4096.
+    pub sector_bytes: u64,
+}
+
+/// Names an operation that was started, for [`Queue::complete`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Slot(pub u32);
+
+/// A moment around an operation of the disk, at which a crash is worth aiming.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Boundary {
+    /// A write to a WAL file was done, and its sync was not.
+    WalWritten,
+    /// The sync of a WAL file was done, and the core does not know yet.
+    WalSynced,
+    /// Any other operation that changes the disk was done.
+    OtherDone,
+    /// An operation that changes the disk is under way.
+    Begun,
+}
+
+/// A disk and its operations in flight.
+#[derive(Debug)]
+pub struct Queue {
+    disk: Disk,
+    changes: u64,
+    speed: DiskSpeed,
+    rng: Rng,
+    wal_waiting: VecDeque<DiskOperation>,
+    wal_busy: bool,
+    waiting: VecDeque<DiskOperation>,
+    busy: usize,
+    in_flight: BTreeMap<Slot, InFlight>,
+    next_slot: u32,
+    slow_factor: u64,
+    stalled_until: Instant,
+    troubles: Troubles,
+}
+
+/// Operating systems take a device for dead that needs much longer. What began in the chaos must end early enough in the peace behind
+/// it: a sync that took longer than all of that made a cluster look stuck (seed 41223).
+const OPERATION_MAX: Span = Span::seconds(20);
+
+#[derive(Debug)]
+struct InFlight {
+    operation: DiskOperation,
+    through: Sequence,
+    wal: bool,
+}
+
+/// An operation that ended.
+#[derive(Debug)]
+pub struct Completion {
+    pub operation: OperationId,
+    pub result: Result<DiskOutput, DiskError>,
+    /// None if the operation cannot change the disk.
+    pub boundary: Option<Boundary>,
+    /// After this the process must end: what is on the disk is unknown.
+    pub must_end: bool,
+}
+
+impl Queue {
+    pub fn new(speed: DiskSpeed, rng: Rng) -> Self {
+        assert!(speed.depth > 0 && speed.bytes_per_microsecond > 0, "a disk gets on");
+        Self {
+            disk: Disk::default(),
+            changes: 0,
+            speed,
+            rng,
+            wal_waiting: VecDeque::new(),
+            wal_busy: false,
+            waiting: VecDeque::new(),
+            busy: 0,
+            in_flight: BTreeMap::new(),
+            next_slot: 0,
+            slow_factor: 1,
+            stalled_until: Instant::default(),
+            troubles: Troubles::default(),
+        }
+    }
+
+    pub fn disk(&self) -> &Disk {
+        &self.disk
+    }
+
+    /// Another number whenever the disk may have changed.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Takes operations from the core.
+    pub fn submit(
+        &mut self,
+        wal: impl IntoIterator<Item = DiskOperation>,
+        other: impl IntoIterator<Item = DiskOperation>,
+    ) {
+        self.wal_waiting.extend(wal);
+        self.waiting.extend(other);
+    }
+
+    /// Starts what can start; `started` is told when each will be done. To be called after [`Queue::submit`] and
+    /// [`Queue::complete`].
+    pub fn start(&mut self, now: Instant, fault_effects: &mut FaultEffects, mut started: impl FnMut(Instant, Slot)) {
+        while !self.wal_busy
+            && let Some(operation) = self.wal_waiting.pop_front()
+        {
+            self.wal_busy = true;
+            let (done, slot) = self.launch(now, operation, true, fault_effects);
+            started(done, slot);
+        }
+        while self.busy < self.speed.depth
+            && let Some(operation) = self.waiting.pop_front()
+        {
+            self.busy += 1;
+            let (done, slot) = self.launch(now, operation, false, fault_effects);
+            started(done, slot);
+        }
+    }
+
+    fn launch(
+        &mut self,
+        now: Instant,
+        operation: DiskOperation,
+        wal: bool,
+        fault_effects: &mut FaultEffects,
+    ) -> (Instant, Slot) {
+        let (mean, bytes) = match &operation.action {
+            DiskAction::Create { size, .. } => (self.speed.operation, *size),
+            DiskAction::Write { slices, .. } => {
+                (self.speed.operation, slices.iter().map(|slice| slice.len() as u64).sum())
+            }
+            DiskAction::Read { length, .. } => (self.speed.operation, *length as u64),
+            DiskAction::Sync { .. } | DiskAction::SyncDirectory { .. } => (self.speed.sync, 0),
+            DiskAction::Truncate { .. }
+            | DiskAction::Rename { .. }
+            | DiskAction::Previous(_)
+            | DiskAction::Remove { .. }
+            | DiskAction::List { .. } => (self.speed.operation, 0),
+        };
+        let transfer = Span::microseconds(bytes / self.speed.bytes_per_microsecond);
+        if self.slow_factor > 1 {
+            fault_effects.add(FaultEffect::SlowDisk);
+        }
+        let mut done = now + ((self.rng.exponential(mean) + transfer) * self.slow_factor).min(OPERATION_MAX);
+        if done < self.stalled_until {
+            fault_effects.add(FaultEffect::DiskStall);
+            done = self.stalled_until;
+        }
+        let slot = Slot(self.next_slot);
+        self.next_slot += 1;
+        let through = self.disk.sequence();
+        self.in_flight.insert(slot, InFlight { operation, through, wal });
+        (done, slot)
+    }
+
+    /// An operation is done.
+    pub fn complete(&mut self, now: Instant, slot: Slot, fault_effects: &mut FaultEffects) -> Completion {
+        let InFlight { operation, through, wal } = self.in_flight.remove(&slot).expect("started and not yet completed");
+        if wal {
+            self.wal_busy = false;
+        } else {
+            self.busy -= 1;
+        }
+        let boundary = boundary(&operation.action, wal);
+        self.changes += u64::from(boundary.is_some());
+        let result = self.troubles.perform(now, &mut self.disk, operation.action, through, fault_effects);
+        let must_end = boundary.is_some() && matches!(result, Err(DiskError::Io { .. }));
+        Completion { operation: operation.id, result, boundary, must_end }
+    }
+
+    /// Whether an operation that was started changes the disk.
+    pub fn is_change(&self, slot: Slot) -> bool {
+        self.in_flight.get(&slot).is_some_and(|started| boundary(&started.operation.action, started.wal).is_some())
+    }
+
+    /// The process is gone: what was in flight is carried out in part, what waited never.
+    pub fn kill(&mut self, rng: &mut Rng, fault_effects: &mut FaultEffects) {
+        self.wal_waiting.clear();
+        self.waiting.clear();
+        self.wal_busy = false;
+        self.busy = 0;
+        self.troubles.process_ended();
+        self.changes += 1;
+        for InFlight { operation, through, .. } in std::mem::take(&mut self.in_flight).into_values() {
+            if self.troubles.is_broken() {
+                continue;
+            }
+            self.disk.perform_cut(rng, operation.action, through, fault_effects);
+        }
+    }
+
+    /// The power is gone, after the process.
+    pub fn lose_power(&mut self, rng: &mut Rng, mode: PowerMode, fault_effects: &mut FaultEffects) {
+        self.changes += 1;
+        self.disk.lose_power(rng, mode, self.speed.sector_bytes, fault_effects);
+        self.stalled_until = Instant::default();
+    }
+
+    /// Every operation takes `factor` times as long from now on.
+    pub fn slow_down(&mut self, factor: u64) {
+        self.slow_factor = factor;
+    }
+
+    /// No operation that starts before `until` is done before.
+    pub fn stall(&mut self, until: Instant) {
+        self.stalled_until = self.stalled_until.max(until);
+    }
+
+    pub(crate) fn disk_mut(&mut self) -> &mut Disk {
+        self.changes += 1;
+        &mut self.disk
+    }
+
+    /// Something goes wrong at the next operation that it can hit, until then.
+    pub fn arm(&mut self, trap: Trap, until: Instant, rng: Rng) {
+        self.troubles.arm(trap, until, rng);
+    }
+
+    /// Nothing can be written from now on (with EROFS if `Some(true)`, else EIO), or everything again (`None`).
+    pub fn set_broken(&mut self, read_only: Option<bool>) {
+        self.troubles.set_broken(read_only);
+    }
+
+    /// All files together can grow by so many bytes from now on, and by no more than was said before; or without bound.
+    pub fn set_room(&mut self, room: Option<u64>) {
+        let used = self.disk.room_used();
+        self.troubles.set_capacity(room.map(|room| used + room));
+    }
+
+    /// The bytes of all files, and by how many they may grow if that is limited.
+    pub(crate) fn space(&self) -> (u64, Option<u64>) {
+        let used = self.disk.room_used();
+        (used, self.troubles.capacity().map(|capacity| capacity.saturating_sub(used)))
+    }
+}
+
+/// The moment at which the operation is done; None if it cannot change the disk.
+fn boundary(action: &DiskAction, wal: bool) -> Option<Boundary> {
+    match action {
+        DiskAction::Read { .. } | DiskAction::List { .. } => None,
+        DiskAction::Write { .. } if wal => Some(Boundary::WalWritten),
+        DiskAction::Sync { .. } if wal => Some(Boundary::WalSynced),
+        DiskAction::Create { .. }
+        | DiskAction::Write { .. }
+        | DiskAction::Sync { .. }
+        | DiskAction::SyncDirectory { .. }
+        | DiskAction::Truncate { .. }
+        | DiskAction::Rename { .. }
+        | DiskAction::Previous(_)
+        | DiskAction::Remove { .. } => Some(Boundary::OtherDone),
+    }
+}

@@ -1,0 +1,74 @@
+//! Processes listen and end, machines lose their power, and what becomes of their connections.
+//!
+//! Invariant: a machine without power says nothing: the other ends learn of it by their own patience, or when it answers
+//! again.
+
+use super::{Machine, Network, RETRANSMISSION_MAX, Site, Wake, connection::End};
+use crate::{fault::effect::FaultEffects, time::Span, world::schedule::Schedule};
+
+impl Network {
+    /// A process begins to listen.
+    pub fn listen<E: From<Wake>>(&mut self, site: Site, schedule: &mut Schedule<E>) {
+        if self.machines[site.0] == Machine::Off {
+            self.power_on(site, schedule);
+        }
+        self.machines[site.0] = Machine::Listening;
+    }
+
+    /// A process ends; its machine closes its connections.
+    pub fn kill_process<E: From<Wake>>(
+        &mut self,
+        site: Site,
+        schedule: &mut Schedule<E>,
+        fault_effects: &mut FaultEffects,
+    ) {
+        self.machines[site.0] = Machine::Refusing;
+        for socket in self.sockets_of(site) {
+            let ending = self.endings[site.0].below(3);
+            self.end(socket, ending, schedule, fault_effects);
+        }
+    }
+
+    /// A machine goes silent.
+    pub fn power_off(&mut self, site: Site) {
+        self.machines[site.0] = Machine::Off;
+        for socket in self.sockets_of(site) {
+            let Some(connection) = self.connections[socket.connection as usize].as_deref_mut() else { continue };
+            let index = socket.index();
+            if connection.ends[index] == End::Closed {
+                continue;
+            }
+            connection.ends[index] = End::Silent;
+            // What had left the machine still arrives, cut anywhere.
+            let stream = &mut connection.streams[index];
+            let kept = self.endings[site.0].index(stream.bytes_in_flight() + 1);
+            stream.cut_after(kept);
+            self.forget_if_over(socket);
+        }
+    }
+
+    /// Nothing that a machine sent before it lost its power arrives any more.
+    pub fn forget_flight(&mut self, site: Site) {
+        for socket in self.sockets_of(site) {
+            if let Some(connection) = self.connections[socket.connection as usize].as_deref_mut() {
+                connection.streams[socket.index()].cut_after(0);
+            }
+        }
+    }
+
+    /// A machine answers again: with resets to whatever it does not know.
+    fn power_on<E: From<Wake>>(&mut self, site: Site, schedule: &mut Schedule<E>) {
+        self.machines[site.0] = Machine::Refusing;
+        for socket in self.sockets_of(site) {
+            let Some(connection) = self.connections[socket.connection as usize].as_deref_mut() else { continue };
+            if connection.ends[socket.index()] == End::Silent {
+                connection.ends[socket.index()] = End::Closed;
+                let sender = socket.other();
+                if connection.streams[sender.index()].is_waiting() {
+                    let wait = self.endings[site.0].span(Span::ZERO, RETRANSMISSION_MAX);
+                    schedule.after(wait, Wake::Arrive(sender).into());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! The network between all sites: nodes and the machines of clients.
+//!
+//! What crosses it are connections as TCP would keep them: ordered streams of encoded bytes. A lost segment therefore
+//! shows as a wait and never as a gap; what a fault can do to a stream is to hold it, to end it (also in the middle of
+//! a frame), and to deliver the rest of an old connection after a new one was opened. Frames are cut out of the
+//! streams by the same splitter that the real drivers use. Invariant: every byte handed over was sent, in order, on
+//! that connection, while the path was open. Does not own who listens and what a frame means: the world does.
+
+mod connection;
+mod delay;
+mod dial;
+mod flow;
+mod machines;
+mod path;
+#[cfg(test)]
+mod tests;
+mod trouble;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kauri_core::io::CreditReport;
+
+use self::connection::{Connection, End};
+pub(crate) use self::path::Path;
+pub use self::{
+    delay::{Delay, DelayError},
+    path::PathQuality,
+};
+use crate::{
+    fault::effect::{FaultEffect, FaultEffects},
+    rng::Rng,
+    time::Span,
+    world::schedule::Schedule,
+};
+
+/// A machine on the network: nodes first, then the machines of clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Site(pub usize);
+
+/// One end of one connection. The end that dialled has `end` 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Socket {
+    connection: u32,
+    end: u8,
+}
+
+/// The port of a node that is dialled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    Clients,
+    Peers,
+}
+
+/// What the network wants to be woken for.
+#[derive(Clone, Copy, Debug)]
+pub enum Wake {
+    /// Bytes of the stream from this end may have arrived at the other.
+    Arrive(Socket),
+    /// The dial of this end reaches the other machine.
+    Dial { socket: Socket, port: Port, attempt: u8 },
+    /// The dial of this end failed if it was not answered.
+    DialTimeout(Socket),
+    /// This end gives up if its bytes are still not acknowledged.
+    GiveUp(Socket),
+}
+
+/// What happened to a socket, for the process that owns it.
+#[derive(Debug)]
+pub enum Arrival {
+    Connected {
+        site: Site,
+        socket: Socket,
+    },
+    Accepted {
+        site: Site,
+        from: Site,
+        socket: Socket,
+        port: Port,
+    },
+    Frame {
+        site: Site,
+        socket: Socket,
+        frame: Bytes,
+    },
+    Credit {
+        site: Site,
+        socket: Socket,
+        report: CreditReport,
+    },
+    /// The socket took bytes of what was sent.
+    Written {
+        site: Site,
+        socket: Socket,
+        bytes: usize,
+    },
+    /// The connection is gone, or the dial failed.
+    Down {
+        site: Site,
+        socket: Socket,
+    },
+}
+
+/// Whether a machine answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Machine {
+    /// A process listens.
+    Listening,
+    /// The machine runs, its process does not: dials are refused.
+    Refusing,
+    /// Nobody answers.
+    Off,
+}
+
+/// Buffers and patience of all connections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SocketLimits {
+    /// Bytes that both ends of one direction of a connection hold together.
+    pub buffer_bytes: usize,
+    /// An end gives up when its bytes were not acknowledged for a time between these.
+    pub give_up: (Span, Span),
+    /// A dial without an answer fails after this.
+    pub dial_timeout: Span,
+}
+
+#[derive(Debug)]
+pub struct Network {
+    sites: usize,
+    paths: Vec<Path>,
+    machines: Vec<Machine>,
+    connections: Vec<Option<Box<Connection>>>,
+    live: BTreeSet<u32>,
+    limits: SocketLimits,
+    /// One stream for each site: how its connections end, and how patient it is.
+    endings: Vec<Rng>,
+    arrivals: Vec<Arrival>,
+}
+
+/// After a cut is mended, retransmissions arrive within this.
+const RETRANSMISSION_MAX: Span = Span::milliseconds(1500);
+
+impl Socket {
+    fn other(self) -> Self {
+        Self { connection: self.connection, end: 1 - self.end }
+    }
+
+    fn index(self) -> usize {
+        usize::from(self.end)
+    }
+
+    /// A number that names this socket in the digest and in traces.
+    pub fn number(self) -> u64 {
+        u64::from(self.connection) << 1 | u64::from(self.end)
+    }
+}
+
+impl Network {
+    pub fn new(seed: u64, sites: usize, limits: SocketLimits, quality: impl Fn(Site, Site) -> PathQuality) -> Self {
+        let pairs = (0..sites).flat_map(|from| (0..sites).map(move |to| (from, to)));
+        Self {
+            sites,
+            paths: pairs.map(|(from, to)| Path::new(seed, from, to, quality(Site(from), Site(to)))).collect(),
+            machines: vec![Machine::Refusing; sites],
+            connections: Vec::new(),
+            live: BTreeSet::new(),
+            limits,
+            endings: (0..sites).map(|site| Rng::new(seed, "network endings", site, 0)).collect(),
+            arrivals: Vec::new(),
+        }
+    }
+
+    /// The owner of a socket closes it. Nothing arrives at it any more, and nothing is reported.
+    pub fn close<E: From<Wake>>(
+        &mut self,
+        socket: Socket,
+        schedule: &mut Schedule<E>,
+        fault_effects: &mut FaultEffects,
+    ) {
+        let Some(connection) = self.connection(socket) else { return };
+        let site = connection.sites[socket.index()];
+        // What was sent still arrives, or a part of it, or nothing: all happen to real connections.
+        let ending = self.endings[site.0].below(4);
+        self.end(socket, ending, schedule, fault_effects);
+    }
+
+    /// Like [`Network::close`], but everything sent so far arrives first if the path allows it.
+    pub fn finish<E: From<Wake>>(
+        &mut self,
+        socket: Socket,
+        schedule: &mut Schedule<E>,
+        fault_effects: &mut FaultEffects,
+    ) {
+        let Some(connection) = self.connection(socket) else { return };
+        let unsent = std::mem::take(&mut connection.streams[socket.index()].unsent);
+        self.push_segments(socket, unsent, schedule, fault_effects);
+        self.end(socket, 0, schedule, fault_effects);
+    }
+
+    fn end<E: From<Wake>>(
+        &mut self,
+        socket: Socket,
+        ending: u64,
+        schedule: &mut Schedule<E>,
+        fault_effects: &mut FaultEffects,
+    ) {
+        let Some(connection) = self.connections[socket.connection as usize].as_deref_mut() else { return };
+        let index = socket.index();
+        if matches!(connection.ends[index], End::Closed | End::Silent) {
+            return;
+        }
+        connection.ends[index] = End::Closed;
+        let site = connection.sites[index];
+        let stream = &mut connection.streams[index];
+        let in_flight = stream.bytes_in_flight();
+        if in_flight > 0 && ending <= 1 {
+            fault_effects.add(FaultEffect::LateBytes);
+        }
+        match ending {
+            0 => stream.unsent.clear(),
+            1 => {
+                let kept = self.endings[site.0].index(in_flight + 1);
+                stream.cut_after(kept);
+            }
+            _ => stream.cut_after(0),
+        }
+        self.push_end(socket, schedule);
+        self.forget_if_over(socket);
+    }
+
+    /// Something that was scheduled is due.
+    pub fn wake<E: From<Wake>>(&mut self, wake: Wake, schedule: &mut Schedule<E>, fault_effects: &mut FaultEffects) {
+        match wake {
+            Wake::Arrive(socket) => self.arrive(socket, schedule, fault_effects),
+            Wake::Dial { socket, port, attempt } => self.dialled(socket, port, attempt, schedule),
+            Wake::DialTimeout(socket) => self.dial_timeout(socket, fault_effects),
+            Wake::GiveUp(socket) => self.give_up(socket, schedule, fault_effects),
+        }
+    }
+
+    /// Exchanges what happened since the last call for an empty vector.
+    pub fn take_arrivals(&mut self, empty: &mut Vec<Arrival>) {
+        debug_assert!(empty.is_empty(), "nothing may get lost");
+        std::mem::swap(&mut self.arrivals, empty);
+    }
+
+    /// A connection without an open end is forgotten when nothing of it is on its way to anyone.
+    fn forget_if_over(&mut self, socket: Socket) {
+        let slot = &mut self.connections[socket.connection as usize];
+        if slot.as_ref().is_some_and(|connection| connection.is_over()) {
+            *slot = None;
+            self.live.remove(&socket.connection);
+        }
+    }
+
+    fn sockets_of(&self, site: Site) -> Vec<Socket> {
+        let mut sockets = Vec::new();
+        for number in &self.live {
+            let connection = self.connections[*number as usize].as_deref().expect("live");
+            for end in 0..2u8 {
+                if connection.sites[usize::from(end)] == site {
+                    sockets.push(Socket { connection: *number, end });
+                }
+            }
+        }
+        sockets
+    }
+
+    fn path(&mut self, from: Site, to: Site) -> &mut Path {
+        &mut self.paths[from.0 * self.sites + to.0]
+    }
+
+    fn connection(&mut self, socket: Socket) -> Option<&mut Connection> {
+        self.connections[socket.connection as usize].as_deref_mut()
+    }
+}

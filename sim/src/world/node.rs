@@ -1,0 +1,362 @@
+//! One simulated node: its machine with disk and clocks, and the process that runs on it or does not.
+//!
+//! Invariant: a process is started, takes turns, and ends by an exit, a crash or a panic; what survives it is the disk.
+//! Does not own the network nor when things happen: the world does.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kauri_core::{
+    config::{BalanceMode, Endpoint, NodeConfig, PeerConfig},
+    ids::{ConnectionId, LinkId, NodeId, OperationId, RequestId},
+    io::Input,
+    security::Verified,
+    time::Monotonic,
+};
+
+use crate::{
+    client,
+    fault::budget::KnownLog,
+    plan::{Configuration, CrashKind, Moment, NodePlan, Plan, TurnCost},
+    rng::Rng,
+    time::{Instant, Span},
+    world::{
+        clock::Clock,
+        core::NodeView,
+        disk::{Disk, PowerMode, queue::Queue},
+        network::Socket,
+        security,
+    },
+};
+
+/// The ports that all nodes listen at.
+const CLIENT_PORT: u16 = 9092;
+const PEER_PORT: u16 = 9192;
+
+/// Accepted links are numbered from here; dialled ones have the top bit set by the core, so the two never meet.
+const FIRST_ACCEPTED_LINK: u64 = 1;
+
+/// A socket of a node, as its core names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    Client(ConnectionId),
+    Link(LinkId),
+}
+
+/// A crash that waits for its moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Aim {
+    pub(crate) moment: Moment,
+    pub(crate) left: u32,
+    pub(crate) kind: CrashKind,
+    pub(crate) down: Span,
+    pub(crate) until: Instant,
+    /// The sum of all terms of the node when the aim was taken: a write that follows a higher one holds a vote.
+    pub(crate) terms: u64,
+    pub(crate) vote_in_flight: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Node<C> {
+    pub(crate) index: usize,
+    seed: u64,
+    /// Of the next start, but for its seed.
+    pub(crate) configuration: NodeConfig,
+    pub(crate) clock: Clock,
+    pub(crate) queue: Queue,
+    known_log: KnownLog,
+    pub(crate) power: PowerMode,
+    turns: TurnCost,
+    pub(crate) slow_factor: u64,
+    pub(crate) paused_until: Instant,
+    /// Nobody starts it before; whoever says so has it started then.
+    pub(crate) off_until: Instant,
+    pub(crate) aim: Option<Aim>,
+    /// Copies of the disk that some entries of the plan took.
+    pub(crate) copies: BTreeMap<usize, Disk>,
+    /// What its process said when it ended because of its disk, until one serves again.
+    pub(crate) loud: Option<String>,
+    /// Asked to stop: how long it then stays down.
+    pub(crate) stopping: Option<Span>,
+    rng: Rng,
+    crashes: Rng,
+    verifications: Rng,
+    jobs: Rng,
+    pub(crate) process: Option<Process<C>>,
+    /// Processes started so far.
+    pub(crate) starts: u32,
+    pub(crate) view: NodeView,
+    pub(crate) viewed_at: Instant,
+    /// Replicas of the process that switched to a transferred state, as of its last turn.
+    pub(crate) switches: u64,
+}
+
+/// A running process.
+#[derive(Debug)]
+pub(crate) struct Process<C> {
+    pub(crate) core: C,
+    pub(crate) inbox: VecDeque<Input>,
+    pub(crate) busy_until: Instant,
+    /// When the core wants to be polled though nothing happens. Right after its start at once.
+    pub(crate) deadline: Option<Monotonic>,
+    pub(crate) owners: BTreeMap<Socket, Owner>,
+    pub(crate) links: BTreeMap<LinkId, Socket>,
+    pub(crate) connections: BTreeMap<ConnectionId, Socket>,
+    /// Results of verifications that have not ended yet.
+    pub(crate) verified: BTreeMap<RequestId, Verified>,
+    pub(crate) jobs: BTreeMap<OperationId, kauri_core::io::Job>,
+    pub(crate) told_errors: ToldErrors,
+    /// The operation whose failure ends it.
+    pub(crate) fatal: Option<OperationId>,
+    next_accepted_link: u64,
+    next_connection: u64,
+}
+
+/// Errors of its disk that a process was told.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ToldErrors {
+    pub(crate) io: bool,
+    pub(crate) full: bool,
+}
+
+impl<C> Node<C> {
+    pub(crate) fn new(plan: &Plan, index: usize) -> Self {
+        let NodePlan { disk, power, wall_offset_milliseconds, wall_drift_ppm, monotonic_rate_ppm, turns, .. } =
+            &plan.nodes[index];
+        Self {
+            index,
+            seed: plan.seed,
+            configuration: configuration(plan, index),
+            clock: Clock::new(*wall_offset_milliseconds, *wall_drift_ppm, *monotonic_rate_ppm),
+            queue: Queue::new(disk.clone(), Rng::new(plan.seed, "disk latency", index, 0)),
+            known_log: KnownLog::default(),
+            power: *power,
+            turns: turns.clone(),
+            slow_factor: 1,
+            paused_until: Instant::default(),
+            off_until: Instant::default() + plan.nodes[index].joins.unwrap_or_default(),
+            aim: None,
+            copies: BTreeMap::new(),
+            loud: None,
+            stopping: None,
+            rng: Rng::new(plan.seed, "turns", index, 0),
+            crashes: Rng::new(plan.seed, "crashes", index, 0),
+            verifications: Rng::new(plan.seed, "verifications", index, 0),
+            jobs: Rng::new(plan.seed, "jobs", index, 0),
+            process: None,
+            starts: 0,
+            view: NodeView::default(),
+            viewed_at: Instant::default(),
+            switches: 0,
+        }
+    }
+
+    /// For [`DurableBytes::of`](crate::fault::budget::DurableBytes::of).
+    pub(crate) fn platter(&self) -> (&Queue, &KnownLog) {
+        (&self.queue, &self.known_log)
+    }
+
+    /// What the process about to start is configured with: each start has a seed of its own.
+    pub(crate) fn configure(&mut self, now: Instant) -> NodeConfig {
+        let mut starts = Rng::new(self.seed, "start", self.index, self.starts as usize);
+        self.starts += 1;
+        // After a reboot a monotonic clock starts anew; where, nobody may rely on.
+        self.clock.restart(now, if starts.coin() { 0 } else { starts.below(1 << 50) });
+        NodeConfig { seed: starts.next_u64(), ..self.configuration.clone() }
+    }
+
+    pub(crate) fn start(&mut self, core: C, now: Instant) {
+        assert!(self.process.is_none(), "a node runs one process");
+        self.process = Some(Process {
+            core,
+            inbox: VecDeque::new(),
+            busy_until: now,
+            deadline: Some(Monotonic::default()),
+            owners: BTreeMap::new(),
+            links: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            verified: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            told_errors: ToldErrors::default(),
+            fatal: None,
+            next_accepted_link: FIRST_ACCEPTED_LINK,
+            next_connection: 1,
+        });
+    }
+
+    /// The process is gone; with `power` the page cache too.
+    pub(crate) fn end(&mut self, kind: CrashKind, fault_effects: &mut crate::fault::effect::FaultEffects) {
+        self.process = None;
+        self.aim = None;
+        self.stopping = None;
+        self.paused_until = Instant::default();
+        self.queue.kill(&mut self.crashes, fault_effects);
+        match kind {
+            CrashKind::Process => {}
+            CrashKind::Power => self.queue.lose_power(&mut self.crashes, self.power, fault_effects),
+        }
+    }
+
+    /// How many of the waiting inputs the next turn takes.
+    pub(crate) fn turn_inputs(&mut self, waiting: usize) -> usize {
+        let most = if self.rng.below(8) == 0 { 1 + self.rng.below(16) } else { self.turns.inputs_max };
+        waiting.min(usize::try_from(most).unwrap_or(usize::MAX))
+    }
+
+    /// How long the next verification of a password takes.
+    pub(crate) fn verification_time(&mut self) -> Span {
+        self.verifications.heavy_tail(Span::milliseconds(1), Span::seconds(1)) * self.slow_factor
+    }
+
+    /// How long the next job of the core takes.
+    pub(crate) fn job_time(&mut self) -> Span {
+        self.jobs.heavy_tail(Span::microseconds(100), Span::milliseconds(500)) * self.slow_factor
+    }
+
+    /// What a turn with that many inputs costs.
+    pub(crate) fn turn_cost(&self, inputs: usize) -> Span {
+        (self.turns.turn + self.turns.input * inputs as u64) * self.slow_factor
+    }
+}
+
+impl<C> Process<C> {
+    pub(crate) fn accept_link(&mut self, socket: Socket) -> LinkId {
+        let link = LinkId(self.next_accepted_link);
+        self.next_accepted_link += 1;
+        self.add_link(link, socket);
+        link
+    }
+
+    pub(crate) fn add_link(&mut self, link: LinkId, socket: Socket) {
+        self.links.insert(link, socket);
+        self.owners.insert(socket, Owner::Link(link));
+    }
+
+    pub(crate) fn accept_client(&mut self, socket: Socket) -> ConnectionId {
+        let connection = ConnectionId(self.next_connection);
+        self.next_connection += 1;
+        self.connections.insert(connection, socket);
+        self.owners.insert(socket, Owner::Client(connection));
+        connection
+    }
+
+    /// The socket is gone: whoever owned it is told once, by the input that this returns.
+    pub(crate) fn forget(&mut self, socket: Socket) -> Option<Input> {
+        match self.owners.remove(&socket)? {
+            Owner::Client(connection) => {
+                self.connections.remove(&connection);
+                Some(Input::ClientClosed { connection })
+            }
+            Owner::Link(link) => {
+                self.links.remove(&link);
+                Some(Input::LinkDown { link })
+            }
+        }
+    }
+}
+
+/// Nodes look for damage this often, so that a run sees it found and repaired.
+const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Of the topics of coordinators.
+const COORDINATOR_PARTITIONS: i32 = 2;
+
+/// Node ids as the cluster sees them: counted from 1, for a zero that was forgotten should show.
+pub(crate) fn node_id(index: usize) -> NodeId {
+    NodeId(i32::try_from(index + 1).expect("clusters are small"))
+}
+
+fn peer_address(node: usize) -> String {
+    format!("{}:{PEER_PORT}", client::host(node))
+}
+
+/// From its next start on the node forms no cluster: it asks all of the plan's machines to be taken in.
+pub(crate) fn configure_join(configuration: &mut NodeConfig, machines: usize) {
+    let own = configuration.node;
+    configuration.peers.retain(|peer| peer.node == own);
+    configuration.peers[0].voter = false;
+    configuration.cluster_nodes = 1;
+    configuration.join = (0..machines).map(peer_address).collect();
+}
+
+fn configuration(plan: &Plan, index: usize) -> NodeConfig {
+    let peers = plan
+        .nodes
+        .iter()
+        .enumerate()
+        .filter(|(node, NodePlan { joins, .. })| joins.is_none() || *node == index)
+        .map(|(node, NodePlan { voter, .. })| PeerConfig {
+            node: node_id(node),
+            address: peer_address(node),
+            voter: *voter,
+        })
+        .collect();
+    let advertised = Endpoint { host: client::host(index), port: CLIENT_PORT };
+    let Configuration {
+        request_bytes,
+        wal_file_bytes,
+        wal_budget_bytes,
+        checkpoint_interval,
+        checkpoint_tail_bytes,
+        segment_bytes,
+        preferred_leader_after,
+        producers_expire,
+        offsets_expire,
+        security,
+        racks: _,
+        default_timeouts,
+    } = plan.configuration;
+    let mut configuration = NodeConfig::new(node_id(index), peers, advertised, 0);
+    configuration.newest_level = kauri_core::ids::FeatureLevel::ARTIFICIAL;
+    configuration.rack = plan.configuration.rack_of(index);
+    configuration.auto_create_topics = false;
+    configuration.security = security.then(security::configuration);
+    configuration.resources.request_bytes = request_bytes.unwrap_or(configuration.resources.request_bytes);
+    configuration.wal_file_bytes = wal_file_bytes;
+    configuration.wal_budget_bytes = wal_budget_bytes;
+    configuration.checkpoint_interval = std::time::Duration::from_nanos(checkpoint_interval.0);
+    configuration.checkpoint_tail_bytes = checkpoint_tail_bytes;
+    configuration.segment_bytes = segment_bytes;
+    configuration.preferred_leader_after = std::time::Duration::from_nanos(preferred_leader_after.0);
+    configuration.scrub_interval = SCRUB_INTERVAL;
+    configuration.balance = plan.elastic.map_or(BalanceMode::Off, |elastic| elastic.balance);
+    if let Some(elastic) = plan.elastic {
+        configuration.replace_down_after = std::time::Duration::from_nanos(elastic.replace_down_after.0);
+        if elastic.traffic_window.0 > 0 {
+            configuration.traffic_window = std::time::Duration::from_nanos(elastic.traffic_window.0);
+            configuration.traffic_floor = 1000;
+            configuration.capacity = std::num::NonZeroU32::new(50).filter(|_| index % 3 == 2);
+        }
+    }
+    if plan.nodes[index].joins.is_some() {
+        configure_join(&mut configuration, plan.nodes.len());
+    }
+    // Idle groups of Raft cost time, and find nothing.
+    configuration.coordinator_partitions = COORDINATOR_PARTITIONS;
+    if let Some(after) = offsets_expire {
+        configuration.offsets_retention = std::time::Duration::from_nanos(after.0);
+    }
+    if !default_timeouts {
+        configuration.group_initial_delay = std::time::Duration::from_millis(500);
+        configuration.producer_id_expiration_check = std::time::Duration::from_secs(1);
+        // Otherwise no run lasts as long as offsets are kept. Clocks that jump must not make any difference.
+        configuration.offsets_retention_check = std::time::Duration::from_secs(2);
+    }
+    configuration.retention_check = std::time::Duration::from_secs(1);
+    configuration.compaction_check = std::time::Duration::from_secs(1);
+    // The nodes of a run differ, so that passes with and without a scratch file must leave the same bytes.
+    let mut rng = Rng::new(plan.seed, "background", index, 0);
+    configuration.resources.compaction_threads = 1 + rng.below(2) as usize;
+    if rng.below(3) == 0 {
+        configuration.resources.compaction_key_bytes = 512 << rng.below(3);
+    }
+    if rng.below(2) == 0 {
+        configuration.resources.segment_index_bytes = 0;
+    }
+    if let Some(after) = producers_expire {
+        configuration.producer_id_expiration = std::time::Duration::from_nanos(after.0);
+    } else if plan.agreed_time().may_leap(configuration.producer_id_expiration) {
+        // Most clocks leap so far, and what a producer repeats would rightly be stored again.
+        configuration.producer_id_expiration = std::time::Duration::MAX;
+    }
+    configuration
+}

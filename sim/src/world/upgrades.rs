@@ -1,0 +1,109 @@
+//! Two builds in one cluster: which one each machine runs, and what must hold while the feature level rises.
+//!
+//! The old build is this one with `newest_level` at the first level, and the new build knows the artificial level.
+//! The properties:
+//!
+//! - `level_known_by_all`: every member's last registration knows the cluster's feature level.
+//! - `level_saved_first`: the identity file names a level before the node writes its WAL at that level.
+//! - An old build ends only after the level was raised; any other end is an `unexpected_exit`.
+
+use kauri_core::{
+    ids::FeatureLevel,
+    io::{Exit, FileName},
+    log::identity::Identity,
+    metadata::MetadataImage,
+};
+
+use crate::{
+    failure::Failure,
+    fault::effect::FaultEffect,
+    plan::Operation,
+    time::{Instant, Span},
+    world::{World, core::Core},
+};
+
+/// The operator needs this long to install the new build on a node that was refused.
+const REINSTALL: Span = Span::seconds(1);
+
+#[derive(Debug)]
+pub(crate) struct Builds {
+    /// The highest level that any node has reached.
+    level: FeatureLevel,
+    machines: Vec<Machine>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Machine {
+    /// When its old build was last refused. That undoes all earlier entries of the plan.
+    refused_at: Option<Instant>,
+    /// The level of its process, and the one that its identity file was seen to have.
+    level: FeatureLevel,
+    saved_level: FeatureLevel,
+}
+
+impl Builds {
+    pub(crate) fn new(nodes: usize) -> Self {
+        Self { level: FeatureLevel::FIRST, machines: vec![Machine::default(); nodes] }
+    }
+
+    /// Takes a node's level after a turn, and the newest image of any node.
+    pub(crate) fn follow(&mut self, node: usize, level: FeatureLevel, image: &MetadataImage) -> Result<(), Failure> {
+        (self.machines[node].level, self.level) = (level, self.level.max(level));
+        match image.nodes().find(|node| node.newest_level() < image.level()) {
+            Some(old) => {
+                let explanation =
+                    format!("the cluster has level {}, which node {} does not know", image.level(), old.id);
+                Err(Failure::new("level_known_by_all", explanation))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl<C: Core> World<C> {
+    /// Chooses the build of a node that is about to start.
+    pub(crate) fn install_build(&mut self, index: usize) {
+        let (now, machine) = (self.now(), &mut self.builds.machines[index]);
+        let installs = self.plan.operations().filter_map(|(at, operation)| match operation {
+            Operation::Install { nodes, is_old } if nodes.contains(&index) => Some((Instant::default() + at, *is_old)),
+            _ => None,
+        });
+        let last = installs.filter(|(at, _)| *at <= now && Some(*at) > machine.refused_at).last();
+        let level = if last.is_some_and(|(_, is_old)| is_old) { FeatureLevel::FIRST } else { FeatureLevel::ARTIFICIAL };
+        let before = std::mem::replace(&mut self.nodes[index].configuration.newest_level, level);
+        self.fault_effects.add_if(before != level, FaultEffect::BuildChanged);
+        (machine.level, machine.saved_level) = Default::default();
+    }
+
+    /// Whether a process ends because the cluster has a level that its build does not know. Then it gets the new build.
+    pub(crate) fn ends_outdated(&mut self, index: usize, exit: &Exit) -> bool {
+        // A node that went back and has not registered yet may be the first to apply a finalization.
+        let is_asked =
+            self.plan.operations().any(|(at, it)| *it == Operation::Finalize && Instant::default() + at <= self.now());
+        let possible = if is_asked { self.elasticity.moves.image().common_level() } else { FeatureLevel::FIRST };
+        let is_outdated = self.nodes[index].configuration.newest_level < self.builds.level.max(possible);
+        if !is_outdated || !matches!(exit, Exit::Refused(why) if why.ends_with("start a newer build")) {
+            return false;
+        }
+        self.builds.machines[index].refused_at = Some(self.now());
+        self.kill_exited(index, REINSTALL);
+        true
+    }
+
+    /// To be called when a node writes its WAL. Damage to the identity file would look like a late write.
+    pub(crate) fn check_level_saved(&mut self, index: usize) -> Result<(), Failure> {
+        let machine = &mut self.builds.machines[index];
+        if machine.level <= machine.saved_level || self.plan.budget.disks > 0 {
+            return Ok(());
+        }
+        let identity = self.nodes[index].queue.disk().content(FileName::Identity);
+        machine.saved_level =
+            identity.and_then(|bytes| Identity::decode(&bytes).ok()).map(|it| it.level).unwrap_or_default();
+        if machine.saved_level < machine.level {
+            let explanation =
+                format!("node {index} writes at level {}, which its identity file does not name", machine.level);
+            return Err(Failure::new("level_saved_first", explanation).at(self.now()));
+        }
+        Ok(())
+    }
+}
