@@ -9,7 +9,7 @@ mod ends;
 mod kept_segments;
 mod log;
 mod places;
-mod sent_frames;
+pub(crate) mod sent_frames;
 
 pub mod inside;
 

@@ -5,10 +5,24 @@
 //! Some are Kauri's SDK, the very state machines that applications run; some speak the protocol directly. All write down
 //! what they did and saw. Invariant: no client looks into a node.
 
+mod admin;
+mod auditor;
+mod committer;
+mod consumer;
+mod hostile;
+mod keeper;
+mod member;
+mod operator;
 mod partitions;
+mod pipelined;
 mod plain;
+mod probe;
+mod producer;
 mod racks;
 pub mod sdk;
+mod transactor;
+mod trimmer;
+mod updater;
 
 use self::plain::errands::Errands;
 use crate::{
@@ -60,62 +74,62 @@ fn makes_up(plan: &Plan, number: usize) -> bool {
 
 /// Clients with the same number are the same to whoever judges them.
 fn numbered_from(plan: &Plan, first: usize, suffix: &str) -> Vec<Box<dyn Client>> {
-    let mut clients: Vec<Box<dyn Client>> = vec![Box::new(plain::admin::Admin::new(plan))];
+    let mut clients: Vec<Box<dyn Client>> = vec![Box::new(admin::Admin::new(plan))];
     for (number, producer) in (first..).zip(&plan.workload.producers) {
         clients.push(match producer.client {
-            ClientKind::Sdk => Box::new(sdk::producer::Writer::new(plan, number, producer)),
-            ClientKind::Plain => Box::new(plain::producer::Writer::new(plan, number, producer)),
+            ClientKind::Sdk => Box::new(producer::sdk::Writer::new(plan, number, producer)),
+            ClientKind::Plain => Box::new(producer::plain::Writer::new(plan, number, producer)),
         });
     }
     for (number, consumer) in (first..).zip(&plan.workload.consumers) {
         clients.push(match consumer.client {
-            ClientKind::Sdk => Box::new(sdk::consumer::Reader::new(plan, number, consumer)),
-            ClientKind::Plain => Box::new(plain::consumer::Reader::new(plan, number, consumer)),
+            ClientKind::Sdk => Box::new(consumer::sdk::Reader::new(plan, number, consumer)),
+            ClientKind::Plain => Box::new(consumer::plain::Reader::new(plan, number, consumer)),
         });
     }
     for (number, probe) in (first..).zip(&plan.workload.probes) {
-        clients.push(Box::new(plain::probe::Prober::new(plan, number, probe)));
+        clients.push(Box::new(probe::Prober::new(plan, number, probe)));
     }
     for (number, keeper) in (first..).zip(&plan.workload.keepers) {
-        clients.push(Box::new(plain::keeper::Keeper::new(plan, number, keeper)));
+        clients.push(Box::new(keeper::Keeper::new(plan, number, keeper)));
     }
     for (number, trimmer) in (first..).zip(&plan.workload.trimmers) {
-        let errand = plain::trimmer::Trimmer::new(plan, number, trimmer, suffix);
+        let errand = trimmer::Trimmer::new(plan, number, trimmer, suffix);
         clients.push(Box::new(Errands::new(errand, trimmer.pause)));
     }
     for (number, updater) in (first..).zip(&plan.workload.updaters) {
-        let errand = plain::updater::Updater::new(plan, number, updater, suffix);
+        let errand = updater::Updater::new(plan, number, updater, suffix);
         clients.push(Box::new(Errands::new(errand, updater.pause)));
     }
     for (number, member) in (first..).zip(&plan.workload.members) {
         clients.push(match member.client {
-            ClientKind::Sdk => Box::new(sdk::member::Processor::new(plan, number, member, suffix)),
-            ClientKind::Plain => Box::new(plain::member::Member::new(plan, number, member, suffix)),
+            ClientKind::Sdk => Box::new(member::sdk::Processor::new(plan, number, member, suffix)),
+            ClientKind::Plain => Box::new(member::plain::Member::new(plan, number, member, suffix)),
         });
     }
     for (number, committer) in (first..).zip(&plan.workload.committers) {
-        let errand = plain::committer::Committer::new(plan, number, suffix);
+        let errand = committer::Committer::new(plan, number, suffix);
         clients.push(Box::new(Errands::new(errand, committer.pause)));
     }
     for (number, producer) in (first..).zip(&plan.workload.pipelined) {
-        clients.push(Box::new(plain::pipelined::PipelinedProducer::new(plan, number, producer, suffix)));
+        clients.push(Box::new(pipelined::PipelinedProducer::new(plan, number, producer, suffix)));
     }
     for (number, transactor) in (first..).zip(&plan.workload.transactors) {
         clients.push(match transactor.client {
-            ClientKind::Sdk => Box::new(sdk::services::Services::new(plan, number, transactor.pause, suffix)),
+            ClientKind::Sdk => Box::new(transactor::sdk::Services::new(plan, number, transactor.pause, suffix)),
             ClientKind::Plain => {
-                Box::new(Errands::new(plain::transactor::Transactor::new(plan, number, suffix), transactor.pause))
+                Box::new(Errands::new(transactor::plain::Transactor::new(plan, number, suffix), transactor.pause))
             }
         });
     }
     for (number, hostile) in (first..).zip(&plan.workload.hostiles) {
-        clients.push(Box::new(plain::hostile::Hostile::new(plan, number, hostile)));
+        clients.push(Box::new(hostile::Hostile::new(plan, number, hostile)));
     }
     if let Some(auditor) = &plan.workload.auditor {
-        clients.push(Box::new(plain::auditor::Auditor::new(plan, auditor)));
+        clients.push(Box::new(auditor::Auditor::new(plan, auditor)));
     }
     if plan.elastic.is_some() {
-        clients.push(Box::new(plain::operator::Operator::new(plan)));
+        clients.push(Box::new(operator::Operator::new(plan)));
     }
     clients
 }

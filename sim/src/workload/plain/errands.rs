@@ -18,7 +18,7 @@ use crate::{
 const HEAL_PAUSE: Span = Span::milliseconds(50);
 
 /// See the module head.
-pub(in crate::workload) trait Errand {
+pub(crate) trait Errand {
     type Step: Copy + fmt::Debug;
     /// Pause before a question whose answer did not help.
     const RETRY: Span;
@@ -53,7 +53,7 @@ pub(in crate::workload) trait Errand {
     fn last_error(&self) -> Option<ErrorCode>;
 }
 
-pub(in crate::workload) struct Errands<E: Errand> {
+pub(crate) struct Errands<E: Errand> {
     errand: E,
     name: String,
     pause: Span,
@@ -65,7 +65,7 @@ pub(in crate::workload) struct Errands<E: Errand> {
 
 impl<E: Errand> Errands<E> {
     /// `pause`: between two questions on average.
-    pub(in crate::workload) fn new(errand: E, pause: Span) -> Self {
+    pub(crate) fn new(errand: E, pause: Span) -> Self {
         let name = errand.kafka().name.clone();
         Self { errand, name, pause, step: None, asked: false, act_at: Instant::default() + Span::seconds(3) }
     }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The last version of Produce that has the names of topics.
-pub(super) const PRODUCE_BY_NAME: i16 = 12;
+pub(crate) const PRODUCE_BY_NAME: i16 = 12;
 
 /// What a request was for.
 #[derive(Debug)]
@@ -30,16 +30,16 @@ enum What<T> {
 
 /// What became of a request of the client itself.
 #[derive(Debug)]
-pub(super) enum Told<T> {
+pub(crate) enum Told<T> {
     Answer { what: T, version: i16, body: Reader },
     Lost { what: T },
 }
 
 #[derive(Debug)]
-pub(in crate::workload) struct Kafka<T> {
-    pub(super) name: String,
-    pub(super) partitions: Partitions,
-    pub(super) rng: Rng,
+pub(crate) struct Kafka<T> {
+    pub(crate) name: String,
+    pub(crate) partitions: Partitions,
+    pub(crate) rng: Rng,
     nodes: usize,
     routes: Routes,
     wire: Wire<What<T>>,
@@ -48,7 +48,7 @@ pub(in crate::workload) struct Kafka<T> {
 }
 
 impl<T> Kafka<T> {
-    pub(super) fn new(name: String, nodes: usize, partitions: Partitions, mut rng: Rng) -> Self {
+    pub(crate) fn new(name: String, nodes: usize, partitions: Partitions, mut rng: Rng) -> Self {
         let patience = *rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(15)]);
         // Older versions would create topics.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
@@ -65,60 +65,60 @@ impl<T> Kafka<T> {
     }
 
     /// Waits for answers at least so long.
-    pub(super) fn with_patience(mut self, least: Span) -> Self {
+    pub(crate) fn with_patience(mut self, least: Span) -> Self {
         self.wire.patience = self.wire.patience.max(least);
         self
     }
 
-    pub(super) fn leader(&self, partition: Partition) -> Option<Leader> {
+    pub(crate) fn leader(&self, partition: Partition) -> Option<Leader> {
         self.routes.leader(partition)
     }
 
     /// See [`Routes::id`].
-    pub(super) fn id(&self, topic: &Str) -> Option<Uuid> {
+    pub(crate) fn id(&self, topic: &Str) -> Option<Uuid> {
         self.routes.id(topic)
     }
 
     /// The name of a topic that an answer names by name or by id.
-    pub(super) fn topic<'a>(&'a self, name: &'a Str, id: Uuid) -> Option<&'a Str> {
+    pub(crate) fn topic<'a>(&'a self, name: &'a Str, id: Uuid) -> Option<&'a Str> {
         if id == Uuid::ZERO { Some(name) } else { self.routes.topic(id) }
     }
 
     /// What is known of leaders turned out to be wrong.
-    pub(super) fn doubt(&mut self, now: Instant) {
+    pub(crate) fn doubt(&mut self, now: Instant) {
         self.routes.doubt(now);
     }
 
-    pub(super) fn any_node(&mut self) -> usize {
+    pub(crate) fn any_node(&mut self) -> usize {
         self.rng.index(self.nodes)
     }
 
-    pub(super) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
+    pub(crate) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
         self.wire.request(now, node, request, version, What::Own(what));
     }
 
     /// See [`Wire::use_lone_connection`].
-    pub(super) fn use_lone_connection(&mut self, correlation: i32) {
+    pub(crate) fn use_lone_connection(&mut self, correlation: i32) {
         self.wire.use_lone_connection(correlation);
     }
 
-    pub(super) fn last_correlation(&self) -> i32 {
+    pub(crate) fn last_correlation(&self) -> i32 {
         self.wire.last_correlation()
     }
 
-    pub(super) fn handle(&mut self, input: ClientInput, history: &mut History) {
+    pub(crate) fn handle(&mut self, input: ClientInput, history: &mut History) {
         if let Err(error) = self.wire.handle(input, &mut self.heard) {
             history.refuse(format!("{}: {error}", self.name));
         }
     }
 
     /// Closes all connections, as a process that ends does.
-    pub(super) fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         self.wire.close_all(&mut self.heard);
     }
 
     /// The next thing that became of a request.
-    pub(super) fn next(&mut self, now: Instant, history: &mut History) -> Option<Told<T>> {
+    pub(crate) fn next(&mut self, now: Instant, history: &mut History) -> Option<Told<T>> {
         self.wire.give_up(now, &mut self.heard);
         while !self.heard.is_empty() {
             match self.heard.remove(0) {
@@ -149,7 +149,7 @@ impl<T> Kafka<T> {
     }
 
     /// To be called last in a poll.
-    pub(super) fn poll(&mut self, now: Instant, effects: &mut ClientEffects) {
+    pub(crate) fn poll(&mut self, now: Instant, effects: &mut ClientEffects) {
         if self.routes.ask(now) {
             let node = self.any_node();
             let request = Routes::request(&self.partitions);
@@ -158,7 +158,7 @@ impl<T> Kafka<T> {
         self.wire.poll(effects);
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         match (self.wire.next_deadline(), self.routes.next_deadline()) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
@@ -167,7 +167,7 @@ impl<T> Kafka<T> {
 }
 
 /// A version of an API that a client may use.
-pub(super) fn version(rng: &mut Rng, api: &Api) -> i16 {
+pub(crate) fn version(rng: &mut Rng, api: &Api) -> i16 {
     let (low, high) = (api.supported.min.max(0), api.supported.max);
     let drawn = rng.range(u64::from(low.unsigned_abs()), u64::from(high.unsigned_abs()));
     i16::try_from(drawn).expect("between two versions")

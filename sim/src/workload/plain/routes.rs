@@ -25,13 +25,13 @@ const REFRESH: Span = Span::seconds(20);
 const BACKOFF: Span = Span::milliseconds(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Leader {
-    pub(super) node: usize,
-    pub(super) epoch: i32,
+pub(crate) struct Leader {
+    pub(crate) node: usize,
+    pub(crate) epoch: i32,
 }
 
 #[derive(Debug)]
-pub(super) struct Routes {
+pub(crate) struct Routes {
     leaders: Vec<Option<Leader>>,
     /// The newest epoch that was heard of, also while there was no leader.
     epochs: Vec<i32>,
@@ -44,7 +44,7 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn new(partitions: &Partitions) -> Self {
+    pub(crate) fn new(partitions: &Partitions) -> Self {
         let count = partitions.count() as usize;
         Self {
             leaders: vec![None; count],
@@ -56,27 +56,27 @@ impl Routes {
         }
     }
 
-    pub(super) fn leader(&self, partition: Partition) -> Option<Leader> {
+    pub(crate) fn leader(&self, partition: Partition) -> Option<Leader> {
         self.leaders[partition.0 as usize]
     }
 
     /// The topic's id, if answers are of a version that tells it.
-    pub(super) fn id(&self, topic: &Str) -> Option<Uuid> {
+    pub(crate) fn id(&self, topic: &Str) -> Option<Uuid> {
         self.ids.get(topic).copied()
     }
 
     /// What an id that an answer names stands for.
-    pub(super) fn topic(&self, id: Uuid) -> Option<&Str> {
+    pub(crate) fn topic(&self, id: Uuid) -> Option<&Str> {
         self.ids.iter().find(|(_, known)| **known == id).map(|(topic, _)| topic)
     }
 
     /// What is known turned out to be wrong.
-    pub(super) fn doubt(&mut self, now: Instant) {
+    pub(crate) fn doubt(&mut self, now: Instant) {
         self.refresh_at = self.refresh_at.min(now + BACKOFF);
     }
 
     /// Whether to ask now; then the answer, or its loss, must be told.
-    pub(super) fn ask(&mut self, now: Instant) -> bool {
+    pub(crate) fn ask(&mut self, now: Instant) -> bool {
         let due = self.asked.is_none() && now >= self.refresh_at;
         if due {
             self.asked = Some(now);
@@ -84,23 +84,23 @@ impl Routes {
         due
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.asked.is_none().then_some(self.refresh_at)
     }
 
-    pub(super) fn lost(&mut self, now: Instant) {
+    pub(crate) fn lost(&mut self, now: Instant) {
         self.asked = None;
         self.refresh_at = now + BACKOFF;
     }
 
-    pub(super) fn request(partitions: &Partitions) -> MetadataRequest {
+    pub(crate) fn request(partitions: &Partitions) -> MetadataRequest {
         let topics =
             partitions.topics().map(|name| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() });
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
     }
 
     /// Takes an answer. A topic that it denies although it exists is an error: clients give up what they have for it.
-    pub(super) fn learn(
+    pub(crate) fn learn(
         &mut self,
         now: Instant,
         partitions: &Partitions,

@@ -16,7 +16,7 @@ const LONE: usize = 1 << 20;
 
 /// What became of a request, which the client remembers as `what`.
 #[derive(Debug)]
-pub(super) enum Heard<T> {
+pub(crate) enum Heard<T> {
     /// The body of the answer.
     Answer { what: T, version: i16, body: Reader },
     /// The connection ended first.
@@ -24,9 +24,9 @@ pub(super) enum Heard<T> {
 }
 
 #[derive(Debug)]
-pub(super) struct Wire<T> {
+pub(crate) struct Wire<T> {
     name: Str,
-    pub(super) patience: Span,
+    pub(crate) patience: Span,
     next_socket: u64,
     next_correlation: i32,
     /// By node. Lone connections have keys above all nodes.
@@ -56,7 +56,7 @@ struct Pending<T> {
 }
 
 impl<T> Wire<T> {
-    pub(super) fn new(name: &str, patience: Span) -> Self {
+    pub(crate) fn new(name: &str, patience: Span) -> Self {
         Self {
             name: Str::from(name.to_owned()),
             patience,
@@ -71,22 +71,22 @@ impl<T> Wire<T> {
     }
 
     /// For a client with other connections beside these: the sockets are numbered from here on.
-    pub(super) fn with_sockets_from(mut self, first: ClientSocket) -> Self {
+    pub(crate) fn with_sockets_from(mut self, first: ClientSocket) -> Self {
         self.next_socket = first.0;
         self
     }
 
     /// The next request gets a connection of its own, which is closed after the response.
-    pub(super) fn use_lone_connection(&mut self, correlation: i32) {
+    pub(crate) fn use_lone_connection(&mut self, correlation: i32) {
         self.next_lone = Some(correlation);
     }
 
-    pub(super) fn last_correlation(&self) -> i32 {
+    pub(crate) fn last_correlation(&self) -> i32 {
         self.next_correlation - 1
     }
 
     /// Sends a request to a node, over a new connection if there is none.
-    pub(super) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
+    pub(crate) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
         let key = if self.next_lone.is_some() { LONE + self.next_socket as usize } else { node };
         let connection = self.connections.entry(key).or_insert_with(|| {
             let socket = ClientSocket(self.next_socket);
@@ -108,7 +108,7 @@ impl<T> Wire<T> {
     }
 
     /// Takes an input; what it ends goes to `heard`. An answer that breaks the protocol is an error.
-    pub(super) fn handle(&mut self, input: ClientInput, heard: &mut Vec<Heard<T>>) -> Result<(), String> {
+    pub(crate) fn handle(&mut self, input: ClientInput, heard: &mut Vec<Heard<T>>) -> Result<(), String> {
         match input {
             ClientInput::Connected { socket } => {
                 if let Some((_, connection)) = self.find(socket) {
@@ -145,7 +145,7 @@ impl<T> Wire<T> {
     }
 
     /// Closes connections on which an answer is overdue.
-    pub(super) fn give_up(&mut self, now: Instant, heard: &mut Vec<Heard<T>>) {
+    pub(crate) fn give_up(&mut self, now: Instant, heard: &mut Vec<Heard<T>>) {
         let overdue: Vec<usize> = self
             .connections
             .iter()
@@ -159,7 +159,7 @@ impl<T> Wire<T> {
     }
 
     /// Closes every connection, as a process that ends does.
-    pub(super) fn close_all(&mut self, heard: &mut Vec<Heard<T>>) {
+    pub(crate) fn close_all(&mut self, heard: &mut Vec<Heard<T>>) {
         let nodes: Vec<usize> = self.connections.keys().copied().collect();
         for node in nodes {
             self.closes.push(self.connections[&node].socket);
@@ -167,11 +167,11 @@ impl<T> Wire<T> {
         }
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.connections.values().filter_map(|connection| Some(connection.pending.front()?.deadline)).min()
     }
 
-    pub(super) fn poll(&mut self, effects: &mut ClientEffects) {
+    pub(crate) fn poll(&mut self, effects: &mut ClientEffects) {
         effects.dials.append(&mut self.dials);
         effects.sends.append(&mut self.sends);
         effects.closes.append(&mut self.closes);
@@ -191,7 +191,7 @@ impl<T> Wire<T> {
 }
 
 /// Reads the whole body of an answer.
-pub(super) fn read<M: Message>(body: &mut Reader, version: i16) -> Result<M, String> {
+pub(crate) fn read<M: Message>(body: &mut Reader, version: i16) -> Result<M, String> {
     let answer =
         M::decode(body, version).map_err(|error| format!("an answer to {} is malformed: {error}", M::API.name))?;
     body.finish().map_err(|error| format!("an answer to {} is malformed: {error}", M::API.name))?;

@@ -3,12 +3,7 @@
 //! The SDK's effects and inputs become those of the simulated machine. Invariant: nothing is decided here that the
 //! SDK's own driver does not decide as well.
 
-pub(super) mod consumer;
-mod ledger;
-pub(super) mod member;
-mod process;
-pub(super) mod producer;
-pub(super) mod services;
+pub(super) mod process;
 
 use std::time::Duration;
 
@@ -32,12 +27,12 @@ const PORT: u16 = 9092;
 /// have the SDK polled by [`Sockets::poll`].
 #[derive(Debug, Default)]
 pub struct Sockets {
-    process: u32,
+    pub(super) process: u32,
     open: Vec<ConnectionId>,
     effects: Effects,
 }
 
-fn duration(span: Span) -> Duration {
+pub(super) fn duration(span: Span) -> Duration {
     Duration::from_nanos(span.0)
 }
 
@@ -54,17 +49,17 @@ pub fn now(at: Instant) -> Now {
 
 /// How the clients of a plan find the cluster, and how patient they are.
 #[derive(Clone, Copy)]
-struct ClusterConfigs {
+pub(super) struct ClusterConfigs {
     nodes: usize,
     default_timeouts: bool,
 }
 
 impl ClusterConfigs {
-    fn of(plan: &Plan) -> Self {
+    pub(super) fn of(plan: &Plan) -> Self {
         Self { nodes: plan.nodes.len(), default_timeouts: plan.configuration.default_timeouts }
     }
 
-    fn draw(self, rng: &mut Rng, name: &str) -> ClusterConfig {
+    pub(super) fn draw(self, rng: &mut Rng, name: &str) -> ClusterConfig {
         let mut nodes: Vec<usize> = (0..self.nodes).collect();
         rng.shuffle(&mut nodes);
         let defaults = ClusterConfig::new(nodes.into_iter().map(|node| (host(node), PORT)).collect(), name);
@@ -144,7 +139,7 @@ impl Sockets {
     }
 
     /// The process ends: its machine closes its connections.
-    fn restart(&mut self, out: &mut ClientEffects) {
+    pub(super) fn restart(&mut self, out: &mut ClientEffects) {
         for connection in std::mem::take(&mut self.open) {
             out.closes.push(self.socket(connection));
         }

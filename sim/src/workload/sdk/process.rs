@@ -31,7 +31,7 @@ type Main = Pin<Box<dyn Future<Output = ()>>>;
 
 /// What a program has instead of tokio.
 #[derive(Clone, Default)]
-pub(super) struct Runtime(Arc<Mutex<Requests>>);
+pub(crate) struct Runtime(Arc<Mutex<Requests>>);
 
 #[derive(Default)]
 struct Requests {
@@ -44,7 +44,7 @@ struct Requests {
 }
 
 impl Runtime {
-    pub(super) async fn sleep(&self, span: Span) {
+    pub(crate) async fn sleep(&self, span: Span) {
         let until = self.requests().now + span;
         poll_fn(|_| {
             let mut requests = self.requests();
@@ -58,7 +58,7 @@ impl Runtime {
     }
 
     /// Polls the future at least once, and drops it if it takes longer than `span`.
-    pub(super) async fn within<F: IntoFuture>(&self, span: Span, future: F) -> Option<F::Output> {
+    pub(crate) async fn within<F: IntoFuture>(&self, span: Span, future: F) -> Option<F::Output> {
         let (mut future, mut sleep) = (pin!(future.into_future()), pin!(self.sleep(span)));
         poll_fn(|context| match future.as_mut().poll(context) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
@@ -68,14 +68,14 @@ impl Runtime {
     }
 
     /// Stops the program and its drivers, as SIGSTOP does. Inputs wait for them.
-    pub(super) async fn pause(&self, span: Span) {
+    pub(crate) async fn pause(&self, span: Span) {
         let until = self.requests().now + span;
         self.requests().paused_until = Some(until);
         self.sleep(span).await;
     }
 
     /// Ends the process, as SIGKILL does. The program starts again.
-    pub(super) async fn crash<T>(&self) -> T {
+    pub(crate) async fn crash<T>(&self) -> T {
         self.requests().has_crashed = true;
         pending().await
     }
@@ -120,7 +120,7 @@ struct Running {
     woken: Arc<Woken>,
 }
 
-pub(super) struct Process {
+pub(crate) struct Process {
     runtime: Runtime,
     program: Box<dyn Fn(Runtime) -> Main>,
     main: Option<Main>,
@@ -133,7 +133,7 @@ pub(super) struct Process {
 
 impl Process {
     /// `number` differs among the processes of one client.
-    pub(super) fn new<F: Future<Output = ()> + 'static>(number: u32, program: impl Fn(Runtime) -> F + 'static) -> Self {
+    pub(crate) fn new<F: Future<Output = ()> + 'static>(number: u32, program: impl Fn(Runtime) -> F + 'static) -> Self {
         let runtime = Runtime::default();
         Self {
             main: Some(Box::pin(program(runtime.clone()))),
@@ -146,16 +146,16 @@ impl Process {
         }
     }
 
-    pub(super) fn has(&self, input: &ClientInput) -> bool {
+    pub(crate) fn has(&self, input: &ClientInput) -> bool {
         self.drivers.iter().any(|running| running.sockets.has(input))
     }
 
-    pub(super) fn handle(&mut self, input: ClientInput) {
+    pub(crate) fn handle(&mut self, input: ClientInput) {
         self.inputs.push(input);
     }
 
     /// Runs until nothing more can happen at this instant.
-    pub(super) fn poll(&mut self, at: Instant, effects: &mut ClientEffects) {
+    pub(crate) fn poll(&mut self, at: Instant, effects: &mut ClientEffects) {
         self.runtime.requests().now = at;
         self.runtime.requests().paused_until.take_if(|until| *until <= at);
         for _ in 0..TURNS_MAX {
@@ -170,7 +170,7 @@ impl Process {
         panic!("the SDK is in a busy loop at {at}");
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let requests = self.runtime.requests();
         let drivers = self.drivers.iter().filter_map(|running| running.driver.next_deadline().map(instant));
         requests.paused_until.or_else(|| drivers.chain(requests.alarm).min())

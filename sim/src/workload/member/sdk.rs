@@ -12,7 +12,12 @@ use kauri_client::{
 use kauri_core::ids::Offset;
 use kauri_protocol::Str;
 
-use super::{super::partitions::Partitions, ClusterConfigs, Sockets, duration, instant, now};
+use crate::workload::partitions::Partitions;
+use crate::workload::sdk::ClusterConfigs;
+use crate::workload::sdk::Sockets;
+use crate::workload::sdk::duration;
+use crate::workload::sdk::instant;
+use crate::workload::sdk::now;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, Value},
@@ -27,7 +32,7 @@ const RESPONSE_MAX: Span = Span::seconds(40);
 /// Longer than any commit needs when nothing is wrong.
 const COMMIT_MAX: Duration = Duration::from_secs(5);
 
-pub(in crate::workload) struct Processor {
+pub(crate) struct Processor {
     name: String,
     clusters: ClusterConfigs,
     partitions: Partitions,
@@ -49,7 +54,7 @@ pub(in crate::workload) struct Processor {
 }
 
 impl Processor {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, member: &MemberPlan, suffix: &str) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, member: &MemberPlan, suffix: &str) -> Self {
         let partitions = Partitions::of(&plan.workload);
         let topics: Vec<Str> = partitions.topics().cloned().collect();
         // What all members of the group have in common.

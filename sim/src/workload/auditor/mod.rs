@@ -21,7 +21,7 @@ use self::{
     model::{Change, Fact, Model},
     probes::{Probe, TOPICS},
 };
-use super::wire::Heard;
+use super::plain::wire::Heard;
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
     history::{History, Partition},
@@ -37,7 +37,7 @@ const MECHANISMS: [Mechanism; 3] = [Mechanism::Scram(Hash::Sha256), Mechanism::S
 /// Between two steps at most, on average, once the chaos is over.
 const HEAL_PAUSE: Span = Span::milliseconds(500);
 
-pub(in crate::workload) struct Auditor {
+pub(super) struct Auditor {
     seed: u64,
     /// Of the monotonic clock of each node.
     rates_ppm: Vec<i64>,
@@ -62,7 +62,7 @@ pub(in crate::workload) struct Auditor {
 }
 
 impl Auditor {
-    pub(in crate::workload) fn new(plan: &Plan, auditor: &AuditorPlan) -> Self {
+    pub(super) fn new(plan: &Plan, auditor: &AuditorPlan) -> Self {
         Self {
             seed: plan.seed,
             rates_ppm: plan.nodes.iter().map(|node| node.monotonic_rate_ppm).collect(),

@@ -19,7 +19,7 @@ use kauri_protocol::{
     records::{BatchBuilder, Compression, Producer},
 };
 
-use super::{super::partitions::Partitions, kafka::version};
+use super::{partitions::Partitions, plain::kafka::version};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket, host},
     history::{History, Partition, Value},
@@ -35,7 +35,7 @@ const COVERED_FROM: usize = 21;
 /// Values of hostile clients, beside those of producers.
 const FIRST_ID: u32 = 900_000_000;
 
-pub(in crate::workload) struct Hostile {
+pub(super) struct Hostile {
     name: String,
     id: u32,
     next_number: u32,
@@ -57,7 +57,7 @@ pub(in crate::workload) struct Hostile {
 }
 
 impl Hostile {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, hostile: &HostilePlan) -> Self {
+    pub(super) fn new(plan: &Plan, number: usize, hostile: &HostilePlan) -> Self {
         Self {
             name: format!("hostile-{number}"),
             id: FIRST_ID + u32::try_from(number).expect("few clients"),

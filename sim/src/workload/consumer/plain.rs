@@ -14,15 +14,15 @@ use kauri_protocol::{
     records::Batches,
 };
 
-use super::{
-    super::{
-        AGAIN_BYTES_MIN, is_first,
-        partitions::Partitions,
-        racks::{RACK_VERSION, Racks},
-    },
-    kafka::{Kafka, Told, version},
-    wire,
-};
+use crate::workload::AGAIN_BYTES_MIN;
+use crate::workload::is_first;
+use crate::workload::partitions::Partitions;
+use crate::workload::plain::kafka::Kafka;
+use crate::workload::plain::kafka::Told;
+use crate::workload::plain::kafka::version;
+use crate::workload::plain::wire;
+use crate::workload::racks::RACK_VERSION;
+use crate::workload::racks::Racks;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
@@ -37,7 +37,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Nodes are asked for at least so much of each partition, unless the plan says less.
 const BYTES_MIN: u32 = 16 << 10;
 /// The last version of Fetch that names topics by their names.
-pub(super) const BY_NAME_MAX: i16 = 12;
+pub(crate) const BY_NAME_MAX: i16 = 12;
 
 /// The partitions that one request asked for.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ struct Asked {
     followed: BTreeSet<Partition>,
 }
 
-pub(in crate::workload) struct Reader {
+pub(crate) struct Reader {
     kafka: Kafka<Asked>,
     number: u32,
     /// Whether another one takes its place when the chaos is over, and reads everything again.
@@ -75,7 +75,7 @@ pub(in crate::workload) struct Reader {
 }
 
 impl Reader {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, consumer: &ConsumerPlan) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, consumer: &ConsumerPlan) -> Self {
         let mut rng = Rng::new(plan.seed, "consumer", number, 0);
         let version = version(&mut rng, FetchRequest::API);
         let checks_epochs = rng.coin();

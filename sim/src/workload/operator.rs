@@ -20,9 +20,11 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::partitions::Partitions,
-    kafka::{Kafka, Told, version},
-    wire,
+    partitions::Partitions,
+    plain::{
+        kafka::{Kafka, Told, version},
+        wire,
+    },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
@@ -57,7 +59,7 @@ struct Intent {
     successor: Option<usize>,
 }
 
-pub(in crate::workload) struct Operator {
+pub(super) struct Operator {
     kafka: Kafka<What>,
     /// In the order of their times.
     intents: VecDeque<Intent>,
@@ -77,7 +79,7 @@ pub(in crate::workload) struct Operator {
 }
 
 impl Operator {
-    pub(in crate::workload) fn new(plan: &Plan) -> Self {
+    pub(super) fn new(plan: &Plan) -> Self {
         let (mut intents, mut moves) = (Vec::new(), VecDeque::new());
         for (at, operation) in plan.operations() {
             let at = Instant::default() + at;

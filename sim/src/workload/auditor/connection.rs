@@ -11,10 +11,6 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::{
-        kafka::version,
-        wire::{self, Wire},
-    },
     changes::{self, QUOTA_BYTES},
     model::{Asked, Change, Fact, Model, Truth},
     probes::{Decision, PRODUCED, Probe},
@@ -23,6 +19,10 @@ use crate::{
     client::ClientSocket,
     rng::Rng,
     time::{Instant, Span},
+    workload::plain::{
+        kafka::version,
+        wire::{self, Wire},
+    },
     world::security::{self, SESSION_LIFETIME},
 };
 

@@ -5,6 +5,8 @@
 //! refused although nothing before it is to be deleted. Some of its topics keep only so many bytes; then the last of them
 //! are what must be there. Others keep records for a year: new ones stay, and old ones go by themselves.
 
+mod ages;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -25,13 +27,15 @@ use kauri_protocol::{
     records::{BatchBuilder, Batches, Compression, Producer},
 };
 
+use self::ages::Ages;
 use super::{
-    super::partitions::Partitions,
-    ages::Ages,
-    consumer::BY_NAME_MAX,
-    errands::Errand,
-    kafka::{Kafka, PRODUCE_BY_NAME, version},
-    wire,
+    consumer::plain::BY_NAME_MAX,
+    partitions::Partitions,
+    plain::{
+        errands::Errand,
+        kafka::{Kafka, PRODUCE_BY_NAME, version},
+        wire,
+    },
 };
 use crate::{
     client::node_of,
@@ -49,7 +53,7 @@ const SEGMENT_MILLISECONDS: [i64; 2] = [1, 7 * 86_400_000];
 
 /// What is to be done next, or was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::workload) enum Step {
+pub(super) enum Step {
     Create,
     /// Who leads the partition?
     Find,
@@ -77,7 +81,7 @@ struct Reading {
     until: i64,
 }
 
-pub(in crate::workload) struct Trimmer {
+pub(super) struct Trimmer {
     kafka: Kafka<Step>,
     value_bytes: usize,
     replicas: i16,
@@ -113,7 +117,7 @@ pub(in crate::workload) struct Trimmer {
 }
 
 impl Trimmer {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, trimmer: &TrimmerPlan, suffix: &str) -> Self {
+    pub(super) fn new(plan: &Plan, number: usize, trimmer: &TrimmerPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "trimmer", number, 0);
         let TrimmerPlan { pause: _, value_bytes, keeps_little, dated } = *trimmer;
         let create_version = version(&mut rng, CreateTopicsRequest::API);

@@ -21,11 +21,11 @@ use kauri_protocol::{
     },
 };
 
-use super::{
-    super::partitions::Partitions,
-    kafka::{Kafka, Told, version},
-    wire,
-};
+use crate::workload::partitions::Partitions;
+use crate::workload::plain::kafka::Kafka;
+use crate::workload::plain::kafka::Told;
+use crate::workload::plain::kafka::version;
+use crate::workload::plain::wire;
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
     history::{CommitNumber, History, Partition},
@@ -69,7 +69,7 @@ struct Versions {
     leave: i16,
 }
 
-pub(in crate::workload) struct Member {
+pub(crate) struct Member {
     kafka: Kafka<Step>,
     group: Str,
     versions: Versions,
@@ -98,7 +98,7 @@ pub(in crate::workload) struct Member {
 }
 
 impl Member {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, member: &MemberPlan, suffix: &str) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, member: &MemberPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "member", number, 0);
         let versions = Versions {
             find: version(&mut rng, FindCoordinatorRequest::API),

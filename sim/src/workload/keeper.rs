@@ -20,9 +20,11 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::partitions::Partitions,
-    kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
-    wire,
+    partitions::Partitions,
+    plain::{
+        kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
+        wire,
+    },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
@@ -48,7 +50,7 @@ enum Step {
     Delete,
 }
 
-pub(in crate::workload) struct Keeper {
+pub(super) struct Keeper {
     kafka: Kafka<Step>,
     pause: Span,
     replicas: i16,
@@ -76,7 +78,7 @@ pub(in crate::workload) struct Keeper {
 }
 
 impl Keeper {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, keeper: &KeeperPlan) -> Self {
+    pub(super) fn new(plan: &Plan, number: usize, keeper: &KeeperPlan) -> Self {
         let mut rng = Rng::new(plan.seed, "keeper", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         let delete_version = version(&mut rng, DeleteTopicsRequest::API);

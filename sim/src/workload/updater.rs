@@ -26,11 +26,14 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::{partitions::Partitions, racks::Racks},
-    consumer::BY_NAME_MAX,
-    errands::Errand,
-    kafka::{Kafka, PRODUCE_BY_NAME, version},
-    wire,
+    consumer::plain::BY_NAME_MAX,
+    partitions::Partitions,
+    plain::{
+        errands::Errand,
+        kafka::{Kafka, PRODUCE_BY_NAME, version},
+        wire,
+    },
+    racks::Racks,
 };
 use crate::{
     client::node_of,
@@ -47,7 +50,7 @@ const DELETED_RETENTION: Duration = Duration::from_secs(86_400);
 type Value = Option<u64>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::workload) enum Step {
+pub(super) enum Step {
     Create,
     /// Who leads the partition?
     Find,
@@ -65,7 +68,7 @@ struct Reading {
     seen: BTreeMap<u8, (i64, Value)>,
 }
 
-pub(in crate::workload) struct Updater {
+pub(super) struct Updater {
     kafka: Kafka<Step>,
     racks: Racks,
     keys: u64,
@@ -99,7 +102,7 @@ pub(in crate::workload) struct Updater {
 }
 
 impl Updater {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, updater: &UpdaterPlan, suffix: &str) -> Self {
+    pub(super) fn new(plan: &Plan, number: usize, updater: &UpdaterPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "updater", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         // Older versions would create the topic.

@@ -12,10 +12,13 @@ use kauri_client::producer::{
 use kauri_core::ids::Offset;
 use kauri_protocol::records::Compression;
 
-use super::{
-    super::{makes_up, partitions::Partitions},
-    ClusterConfigs, Sockets, duration, instant, now,
-};
+use crate::workload::makes_up;
+use crate::workload::partitions::Partitions;
+use crate::workload::sdk::ClusterConfigs;
+use crate::workload::sdk::Sockets;
+use crate::workload::sdk::duration;
+use crate::workload::sdk::instant;
+use crate::workload::sdk::now;
 use crate::{
     check::floor,
     client::{Client, ClientEffects, ClientInput},
@@ -33,7 +36,7 @@ const HEAL_RETRY: Span = Span::milliseconds(200);
 const BURST: Chance = Chance::percent(2);
 const BURST_MAX: u64 = 30;
 
-pub(in crate::workload) struct Writer {
+pub(crate) struct Writer {
     name: String,
     clusters: ClusterConfigs,
     partitions: Partitions,
@@ -59,7 +62,7 @@ pub(in crate::workload) struct Writer {
 }
 
 impl Writer {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, producer: &ProducerPlan) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, producer: &ProducerPlan) -> Self {
         let mut rng = Rng::new(plan.seed, "sdk producer", number, 0);
         let compressions = [
             Compression::None,

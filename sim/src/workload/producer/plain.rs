@@ -19,11 +19,13 @@ use kauri_protocol::{
     records::{BatchBuilder, Compression, Producer as Identity},
 };
 
-use super::{
-    super::{makes_up, partitions::Partitions},
-    kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
-    wire,
-};
+use crate::workload::makes_up;
+use crate::workload::partitions::Partitions;
+use crate::workload::plain::kafka::Kafka;
+use crate::workload::plain::kafka::PRODUCE_BY_NAME;
+use crate::workload::plain::kafka::Told;
+use crate::workload::plain::kafka::version;
+use crate::workload::plain::wire;
 use crate::{
     check::floor,
     client::{Client, ClientEffects, ClientInput},
@@ -78,7 +80,7 @@ impl Queue {
     }
 }
 
-pub(in crate::workload) struct Writer {
+pub(crate) struct Writer {
     kafka: Kafka<What>,
     number: u32,
     process: u32,
@@ -109,7 +111,7 @@ pub(in crate::workload) struct Writer {
 }
 
 impl Writer {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, producer: &ProducerPlan) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, producer: &ProducerPlan) -> Self {
         let mut rng = Rng::new(plan.seed, "producer", number, 0);
         let ProducerPlan { pause, records, value_bytes, .. } = *producer;
         let compressions = [

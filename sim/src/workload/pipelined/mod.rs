@@ -38,9 +38,11 @@ use self::{
     topics::{Leader, News, Topics},
 };
 use super::{
-    consumer::BY_NAME_MAX,
-    kafka::{PRODUCE_BY_NAME, version},
-    wire::{self, Heard, Wire},
+    consumer::plain::BY_NAME_MAX,
+    plain::{
+        kafka::{PRODUCE_BY_NAME, version},
+        wire::{self, Heard, Wire},
+    },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
@@ -91,7 +93,7 @@ enum Phase {
     Done,
 }
 
-pub(in crate::workload) struct PipelinedProducer {
+pub(super) struct PipelinedProducer {
     name: String,
     number: u32,
     process: u32,
@@ -158,7 +160,7 @@ fn library(kind: ClientLibrary, backoff: Span) -> Box<dyn Library> {
 }
 
 impl PipelinedProducer {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, producer: &PipelinedPlan, suffix: &str) -> Self {
+    pub(super) fn new(plan: &Plan, number: usize, producer: &PipelinedPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "pipelined", number, 0);
         let name = format!("pipelined-{number}{suffix}");
         let PipelinedPlan { library: kind, pause, changes, value_bytes } = *producer;

@@ -20,19 +20,19 @@ use kauri_protocol::{
     },
 };
 
-use super::{
-    super::{
-        admin::keep_forever,
-        kafka::version,
-        wire::{self, Heard, Wire},
-    },
-    topics::Topics,
-};
+use super::topics::Topics;
 use crate::{
     client::{ClientEffects, ClientInput, ClientSocket},
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
+    workload::{
+        admin::keep_forever,
+        plain::{
+            kafka::version,
+            wire::{self, Heard, Wire},
+        },
+    },
 };
 
 const RETRY: Span = Span::milliseconds(200);

@@ -15,10 +15,12 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::partitions::Partitions,
-    kafka::{Kafka, Told, version},
-    routes::Leader,
-    wire,
+    partitions::Partitions,
+    plain::{
+        kafka::{Kafka, Told, version},
+        routes::Leader,
+        wire,
+    },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
@@ -50,7 +52,7 @@ struct Position {
     epoch: i32,
 }
 
-pub(in crate::workload) struct Prober {
+pub(super) struct Prober {
     kafka: Kafka<Question>,
     pause: Span,
     version: i16,
@@ -64,7 +66,7 @@ pub(in crate::workload) struct Prober {
 }
 
 impl Prober {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, probe: &ProbePlan) -> Self {
+    pub(super) fn new(plan: &Plan, number: usize, probe: &ProbePlan) -> Self {
         let mut rng = Rng::new(plan.seed, "probe", number, 0);
         let ProbePlan { pause } = *probe;
         // Version 0 answers with a list of offsets, which is another question.

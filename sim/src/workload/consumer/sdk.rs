@@ -8,10 +8,15 @@ use kauri_client::{
 };
 use kauri_core::ids::Offset;
 
-use super::{
-    super::{AGAIN_BYTES_MIN, is_first, partitions::Partitions, racks::Racks},
-    ClusterConfigs, Sockets, duration, instant, now,
-};
+use crate::workload::AGAIN_BYTES_MIN;
+use crate::workload::is_first;
+use crate::workload::partitions::Partitions;
+use crate::workload::racks::Racks;
+use crate::workload::sdk::ClusterConfigs;
+use crate::workload::sdk::Sockets;
+use crate::workload::sdk::duration;
+use crate::workload::sdk::instant;
+use crate::workload::sdk::now;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
@@ -20,7 +25,7 @@ use crate::{
     time::{Instant, Span},
 };
 
-pub(in crate::workload) struct Reader {
+pub(crate) struct Reader {
     name: String,
     number: u32,
     partitions: Partitions,
@@ -52,7 +57,7 @@ fn reads_all(cluster: &ClusterConfig, config: &ConsumerConfig, partitions: &Part
 }
 
 impl Reader {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, consumer: &ConsumerPlan) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, consumer: &ConsumerPlan) -> Self {
         let mut rng = Rng::new(plan.seed, "sdk consumer", number, 0);
         let name = format!("consumer-{number}");
         let bytes = usize::try_from(consumer.fetch_bytes_max).expect("small");

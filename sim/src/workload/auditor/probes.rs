@@ -20,8 +20,8 @@ use kauri_protocol::{
     records::{BatchBuilder, Compression, Producer},
 };
 
-use super::{super::wire, connection::Sender};
-use crate::rng::Rng;
+use super::connection::Sender;
+use crate::{rng::Rng, workload::plain::wire};
 
 /// The first two exist in the plans of seeds, and the others never do.
 pub(super) const TOPICS: [&str; 5] = ["topic-0", "topic-1", "topic-0-missing", "topaz", "missing"];

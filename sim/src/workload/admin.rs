@@ -10,9 +10,11 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::partitions::Partitions,
-    kafka::{Kafka, Told, version},
-    wire,
+    partitions::Partitions,
+    plain::{
+        kafka::{Kafka, Told, version},
+        wire,
+    },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
@@ -36,7 +38,7 @@ enum What {
 }
 
 /// Asks until all topics exist, with all their partitions.
-pub(in crate::workload) struct Admin {
+pub(super) struct Admin {
     kafka: Kafka<What>,
     missing: Vec<TopicPlan>,
     /// Topics that lack partitions.
@@ -48,7 +50,7 @@ pub(in crate::workload) struct Admin {
 }
 
 impl Admin {
-    pub(in crate::workload) fn new(plan: &Plan) -> Self {
+    pub(super) fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed, "admin", 0, 0);
         let version = version(&mut rng, CreateTopicsRequest::API);
         let partitions = Partitions::of(&plan.workload);

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kauri_protocol::{Str, messages::create_topics::CreatableTopicConfig};
 
-use super::admin::keep_forever;
 use crate::{
     plan::{Dated, Plan},
     time::Instant,
+    workload::admin::keep_forever,
     world::clock::true_wall,
 };
 

@@ -8,8 +8,6 @@
 //! The producers judge two more things. A transaction is not aborted before its timeout, unless another instance fences it.
 //! And a group's committed offset stays while a transaction has another one pending, because an abort returns to it.
 
-mod ledger;
-
 use std::collections::{BTreeMap, VecDeque};
 
 use kauri_core::limits::{OFFSETS_RETENTION, TRANSACTIONAL_ID_EXPIRATION};
@@ -28,21 +26,17 @@ use kauri_protocol::{
     records::{BatchBuilder, BatchKind, Compression, Producer},
 };
 
-use self::ledger::{Ledger, Written};
-use super::{
-    super::{
-        partitions::Partitions,
-        racks::{RACK_VERSION, Racks},
-    },
-    errands::Errand,
-    kafka::Kafka,
-    wire,
-};
+use super::ledger::{Ledger, Written};
 use crate::{
     client::node_of,
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
+    workload::{
+        partitions::Partitions,
+        plain::{errands::Errand, kafka::Kafka, wire},
+        racks::{RACK_VERSION, Racks},
+    },
 };
 
 const PRODUCERS: usize = 2;
@@ -57,14 +51,14 @@ const NO_TIMESTAMP: i64 = -1;
 
 /// Whom a request goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::workload) enum Target {
+pub(crate) enum Target {
     Leader(i32),
     Coordinator(usize),
     Group(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::workload) enum Operation {
+pub(crate) enum Operation {
     /// `resumes`: as the same instance, after an error (KIP-360).
     Init {
         resumes: bool,
@@ -97,7 +91,7 @@ impl Operation {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::workload) enum Step {
+pub(crate) enum Step {
     Create,
     Find(Target),
     Producer(usize, Operation),
@@ -163,7 +157,7 @@ impl Instance {
     }
 }
 
-pub(in crate::workload) struct Transactor {
+pub(crate) struct Transactor {
     kafka: Kafka<Step>,
     racks: Racks,
     partitions: i32,
@@ -192,7 +186,7 @@ pub(in crate::workload) struct Transactor {
 }
 
 impl Transactor {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "transactor", number, 0);
         let instances = [(); PRODUCERS].map(|()| Instance {
             is_version_2: rng.coin(),
@@ -380,7 +374,7 @@ impl Transactor {
                 let base_sequence = self.instances[producer].sequences.get(&partition).copied().unwrap_or(0);
                 let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::Transactional);
                 builder
-                    .append(NO_TIMESTAMP, Some(&[key]), Some(&ledger::value(transaction)), &[])
+                    .append(NO_TIMESTAMP, Some(&[key]), Some(&super::ledger::value(transaction)), &[])
                     .expect("it is small");
                 let records = builder.build(Producer { id: producer_id, epoch: producer_epoch, base_sequence }).ok();
                 let topic_data = vec![TopicProduceData {

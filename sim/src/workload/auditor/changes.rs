@@ -20,12 +20,11 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::wire,
     connection::Sender,
     model::{Change, Fact, HOSTS, Model, Rule},
     probes::{GROUPS, TOPICS},
 };
-use crate::{rng::Rng, world::security};
+use crate::{rng::Rng, workload::plain::wire, world::security};
 
 /// The producer_byte_rate of every user that has one.
 pub(super) const QUOTA_BYTES: u32 = 1_000;

@@ -18,10 +18,12 @@ use kauri_protocol::{
 };
 
 use super::{
-    super::partitions::Partitions,
-    errands::Errand,
-    kafka::{Kafka, version},
-    wire,
+    partitions::Partitions,
+    plain::{
+        errands::Errand,
+        kafka::{Kafka, version},
+        wire,
+    },
 };
 use crate::{
     client::node_of,
@@ -35,13 +37,13 @@ use crate::{
 const NONE: i64 = -1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::workload) enum Step {
+pub(super) enum Step {
     Find,
     Commit(i64),
     Ask { node: usize },
 }
 
-pub(in crate::workload) struct Committer {
+pub(super) struct Committer {
     kafka: Kafka<Step>,
     find_version: i16,
     commit_version: i16,
@@ -61,7 +63,7 @@ pub(in crate::workload) struct Committer {
 }
 
 impl Committer {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
+    pub(super) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "committer", number, 0);
         let find_version = version(&mut rng, FindCoordinatorRequest::API);
         let commit_version = version(&mut rng, OffsetCommitRequest::API);

@@ -13,18 +13,20 @@ use kauri_client::{
 use kauri_core::limits::OFFSETS_RETENTION;
 use kauri_protocol::ErrorCode;
 
-use super::{
-    super::racks::Racks,
-    ClusterConfigs,
-    ledger::{INPUTS, Ledger},
-    process::{Process, Runtime},
-};
+use super::sdk_ledger::{INPUTS, Ledger};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition},
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
+    workload::{
+        racks::Racks,
+        sdk::{
+            ClusterConfigs,
+            process::{Process, Runtime},
+        },
+    },
 };
 
 /// How long a transaction waits for more records.
@@ -32,7 +34,7 @@ const GATHERING: Span = Span::milliseconds(150);
 /// After this a program connects again.
 const RESTART: Span = Span::milliseconds(200);
 
-pub(in crate::workload) struct Services {
+pub(crate) struct Services {
     common: Rc<Common>,
     processes: Vec<Process>,
 }
@@ -68,7 +70,7 @@ struct Program {
 }
 
 impl Services {
-    pub(in crate::workload) fn new(plan: &Plan, number: usize, pause: Span, suffix: &str) -> Self {
+    pub(crate) fn new(plan: &Plan, number: usize, pause: Span, suffix: &str) -> Self {
         let (name, mut rng) = (format!("transactor-{number}{suffix}"), Rng::new(plan.seed, "copiers", number, 0));
         let mut cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         let default_timeouts = plan.configuration.default_timeouts;

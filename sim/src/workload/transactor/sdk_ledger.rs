@@ -1,4 +1,4 @@
-//! What the SDK has told the [services](super::services), and what they have read.
+//! What the SDK has told the [services](super::sdk), and what they have read.
 //!
 //! Invariants:
 //! - A record is in the input once at most. It is there if its send, a later flush or the close succeeded, and it is not if its
