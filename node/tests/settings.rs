@@ -165,9 +165,15 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
     let variables: Vec<_> = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let mut flags: Vec<_> = keys.iter().map(|(key, value, _)| (*key, *value)).collect();
     flags.push((Key::Nodes, nodes));
-    assert_eq!(keys.len() + 1, Key::ALL.len(), "a key is missing here");
+    // Keys with a field share one code path. The driver reads each of the others with code of its own.
+    for key in Key::ALL.into_iter().filter(|key| !key.setting().has_field()) {
+        assert!(flags.iter().any(|(given, _)| *given == key), "{key:?} is missing here");
+    }
 
     let from_file = settings(&file, &[], &[]).unwrap();
+    for (key, value, _) in keys.iter().filter(|(key, ..)| key.setting().has_field() && *key != Key::Memory) {
+        assert_eq!(key.setting().value(&from_file.config).as_deref(), Some(*value), "{key:?}");
+    }
     assert_eq!(from_file.config.segment_bytes, 2 << 20);
     assert_eq!(from_file.config.scrub_bytes_per_second, 1 << 20);
     assert_eq!(from_file.config.wal_budget_bytes, 1 << 30);
@@ -180,6 +186,17 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
     assert!(!from_file.config.auto_create_topics);
     assert_eq!(settings("", &variables, &[]).unwrap(), from_file);
     assert_eq!(settings("", &[], &flags).unwrap(), from_file);
+}
+
+#[test]
+fn documented_defaults_are_the_defaults_of_the_driver() {
+    let secured = [("KAURI_CLUSTER_KEY", "/key"), ("KAURI_AUDIT_LOG", "/audit")];
+    let unset = settings(FILE, &secured, &[]).unwrap();
+    for key in Key::ALL.into_iter().filter(|key| !key.setting().has_field()) {
+        if let Some(default) = key.setting().default_value() {
+            assert_eq!(settings(FILE, &secured, &[(key, &default)]).unwrap(), unset, "{key:?}");
+        }
+    }
 }
 
 #[test]
@@ -273,13 +290,13 @@ fn each_mistake_is_one_sentence_that_says_where() {
         FILE,
         &[],
         &[(Key::DefaultPartitions, "-1e9")],
-        "--default-partitions: default_partitions must be a whole number that is not too large, and \"-1e9\" is not",
+        "--default-partitions: default_partitions must be a whole number from 1 to 10000, and \"-1e9\" is not",
     );
     check(
         FILE,
         &[],
         &[(Key::DefaultPartitions, "0")],
-        "the default number of partitions is 0, but must lie between 1 and 10000",
+        "--default-partitions: default_partitions must be a whole number from 1 to 10000, and \"0\" is not",
     );
     check(FILE, &[], &[(Key::Node, "7")], "the list of nodes does not name this node, 7");
     check(

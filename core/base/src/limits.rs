@@ -132,23 +132,16 @@ pub const REMOVALS_MAX: usize = 16;
 /// Unit of the side file of a segment: a checksum, and the position of the first batch, for so many bytes. A cold read
 /// fetches and verifies whole chunks anyway, so a finer index would cost memory and save no read.
 pub const SEGMENT_CHUNK_BYTES: usize = 64 << 10;
-/// Kafka's defaults: group.min.session.timeout.ms and group.max.session.timeout.ms.
-pub const GROUP_SESSION_MIN: Duration = Duration::from_secs(6);
-pub const GROUP_SESSION_MAX: Duration = Duration::from_secs(1800);
 /// Bytes that a partition may ever have had: more than disks write in their lives.
 pub const PARTITION_BYTES_MAX: u64 = 1 << 60;
-/// Kafka's default of log.retention.check.interval.ms.
-pub const RETENTION_CHECK: Duration = Duration::from_secs(300);
-/// Kafka's defaults: producer.id.expiration.ms and producer.id.expiration.check.interval.ms.
+/// Kafka's default of producer.id.expiration.ms.
 pub const PRODUCER_ID_EXPIRATION: Duration = Duration::from_secs(24 * 3600);
-pub const PRODUCER_ID_EXPIRATION_CHECK: Duration = Duration::from_secs(600);
 /// Partitions that are looked at for idle producers in one turn, and the pause until the next ones: thousands of them may
 /// have to forget the same producer.
 pub const PRODUCER_EXPIRY_PARTITIONS: usize = 200;
 pub const PRODUCER_EXPIRY_PAUSE: Duration = Duration::from_millis(10);
-/// Kafka's defaults: offsets.retention.minutes and offsets.retention.check.interval.ms.
+/// Kafka's default of offsets.retention.minutes.
 pub const OFFSETS_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-pub const OFFSETS_RETENTION_CHECK: Duration = Duration::from_secs(600);
 /// A node whose clock differs by more from the median of a majority uses that instead.
 pub const CLOCK_ERROR_MAX: Duration = Duration::from_secs(300);
 /// Ways to share work that a member may name. Clients have one to four.
@@ -174,8 +167,6 @@ pub const GROUP_SAMPLES_MAX: usize = 20_000;
 pub const GROUP_LABEL_BYTES_MAX: usize = 512;
 /// Kafka's offset.metadata.max.bytes: what a client may remember with an offset.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
-/// Kafka's default of segment.bytes.
-pub const SEGMENT_BYTES_DEFAULT: u64 = 1 << 30;
 /// Largest segment: offsets and positions within one are kept in 32 bits.
 pub const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
 /// A partition is written to its segment when this much waits to be written (or when memory is short).
@@ -343,8 +334,6 @@ pub const MARKER_MEMORY: Duration = Duration::from_secs(900);
 pub const ABORTED_PAGE_ROWS: u16 = 512;
 /// Such pages in one partition: 100 million aborted transactions. Beyond them it opens no transaction until records go.
 pub const ABORTED_PAGES_MAX: usize = 200_000;
-/// The default of Kafka's transaction.max.timeout.ms.
-pub const TRANSACTION_MAX_TIMEOUT: Duration = Duration::from_secs(900);
 /// Kafka's transactional.id.expiration.ms.
 pub const TRANSACTIONAL_ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Each partition of a transaction repeats the id in a call to the coordinator.
@@ -382,8 +371,6 @@ pub const PROPOSAL_ENTRIES_MAX: usize = 1024;
 
 /// Uncompressed records of one batch that compaction looks into; a larger one stays as it is.
 pub const COMPACTION_RECORDS_BYTES_MAX: usize = UNPACKED_BYTES_MAX;
-/// Default of the time between two looks for what is to be compacted (Kafka: log.cleaner.backoff.ms).
-pub const COMPACTION_CHECK: Duration = Duration::from_secs(15);
 /// A compacted file that another replica copies stays for so long after it was asked for last.
 pub const COMPACTED_OFFER: Duration = Duration::from_secs(30);
 /// Compactions of a partition that are remembered to know since when a tombstone can be seen alone.
@@ -413,12 +400,6 @@ pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
 pub const MOVE_TRANSFERS_MAX: usize = 6;
 /// Batches that all moves to a node have requested at a time. Large appends on the same link wait behind them.
 pub const MOVE_RESPONSES_BYTES_MAX: usize = 2 << 20;
-/// See [`crate::config::NodeConfig::replace_down_after`].
-pub const REPLACE_DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
-/// See [`crate::config::NodeConfig::traffic_window`].
-pub const TRAFFIC_WINDOW: Duration = Duration::from_secs(10 * 60);
-/// See [`crate::config::NodeConfig::traffic_floor`].
-pub const TRAFFIC_FLOOR: u64 = 10 << 20;
 /// Of a node without a [`crate::config::NodeConfig::capacity`].
 pub const DEFAULT_CAPACITY: u32 = 100;
 /// Partitions in one command that reassigns them or reports on their moves.
@@ -462,9 +443,7 @@ pub const SEGMENT_SALVAGE_BYTES: usize = 4096;
 /// Pause after no replica could help; doubles up to the longest.
 pub const SEGMENT_REPAIR_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub const SEGMENT_REPAIR_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Default of the rate at which files are read to find damage.
-pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
-/// Time between two rounds of that.
+/// Time between two rounds of scrubbing.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 /// The first round of a start begins after this time at the latest.
 pub const SCRUB_FIRST_AFTER: Duration = Duration::from_secs(60);
@@ -495,7 +474,6 @@ const _: () = assert!(SEGMENT_CHUNK_BYTES > BATCH_SHARED_BYTES_MIN);
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN.is_power_of_two() && SEGMENT_CHUNK_BYTES.is_power_of_two());
 const _: () = assert!(SEGMENT_WRITE_BYTES_MAX.is_multiple_of(SEGMENT_CHUNK_BYTES), "writes end between chunks");
 const _: () = assert!(SEGMENT_FLUSH_BYTES <= SEGMENT_WRITE_BYTES_MAX);
-const _: () = assert!(SEGMENT_BYTES_DEFAULT <= SEGMENT_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX + (BATCH_BYTES_MAX as u64) < u32::MAX as u64, "a position fits 32 bits");
 const _: () = assert!(HEARTBEAT_TICKS * 3 < ELECTION_TICKS, "two lost heartbeats start no election");
 const _: () = assert!(TRANSFER_RESPONSE_BYTES_MAX <= PEER_GROUP_WINDOW_BYTES);

@@ -63,7 +63,7 @@ impl Resources {
     /// Holds a request of the largest size, and small ones beside it.
     pub const REQUEST_BYTES_MIN: usize = 128 * MIB;
 
-    /// The defaults for a machine. docs/reference/configuration.md has them as a table.
+    /// The defaults for a machine. docs/reference/settings.md lists those that a setting overrides.
     pub const fn of(machine: Machine) -> Self {
         let memory = at_least(machine.memory_bytes, Machine::MEMORY_BYTES_MIN);
         let connections = clamp(memory / (64 << 10), 1, Self::connections_max(machine));

@@ -66,7 +66,7 @@ struct CommandLine {
 #[derive(Debug, Subcommand)]
 enum Command {
     Dev(dev::Dev),
-    Server(Box<server::Server>),
+    Server(server::Server),
     Topic(topic::Topic),
     Group(group::Group),
     Transaction(transaction::Transaction),

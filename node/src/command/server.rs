@@ -5,9 +5,9 @@ use std::{
     path::PathBuf,
 };
 
-use clap::Args;
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use kauri_core::{
-    config::{Endpoint, NodeConfig},
+    config::{ConfigKind, Endpoint, NodeConfig},
     security::Mode,
 };
 use slog::{Logger, info, o, warn};
@@ -39,183 +39,45 @@ pub(super) struct Server {
     /// Only check the configuration and print a summary
     #[arg(long)]
     check_config: bool,
-    /// The id of this node, or auto: the id in its data directory or in --nodes, or else one made from its peer address
-    #[arg(long, value_name = "ID")]
-    node: Option<String>,
-    /// Where this node keeps its data
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<String>,
-    /// The nodes that form a new cluster and where their peers reach them, with /learner behind those that do not vote
-    #[arg(long, value_name = "ID=HOST:PORT,...")]
-    nodes: Option<String>,
-    /// Peer addresses of nodes of a cluster that exists; one that answers is enough. This node joins that cluster
-    #[arg(long, value_name = "HOST:PORT,...")]
-    join: Option<String>,
-    /// Where to listen for clients [default: 127.0.0.1:9092]
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: Option<String>,
-    /// Where to listen for peers [default: this node's address in --nodes, or --peer-advertised, or 100 ports above --listen]
-    #[arg(long, value_name = "HOST:PORT")]
-    peer_listen: Option<String>,
-    /// Where peers reach a node that joins [default: that of --peer-listen, with the host of --advertised for 0.0.0.0]
-    #[arg(long, value_name = "HOST:PORT")]
-    peer_advertised: Option<String>,
-    /// The address advertised to clients [default: that of --listen]
-    #[arg(long, value_name = "HOST:PORT")]
-    advertised: Option<String>,
-    /// Where to serve /metrics, /healthz and /readyz by HTTP [default: nowhere]
-    #[arg(long, value_name = "HOST:PORT")]
-    metrics_listen: Option<String>,
-    /// Memory of this node, such as 4GiB; its budgets derive from it [default: a quarter of the machine's, at most half of the container's]
-    #[arg(long, value_name = "SIZE")]
-    memory: Option<String>,
-    /// Connections of clients [default: one for each 64 KiB of memory, within the file limit]
-    #[arg(long, value_name = "N")]
-    max_connections: Option<String>,
-    /// Fetch sessions [default: as many as connections by default, at least 1000]
-    #[arg(long, value_name = "N")]
-    max_incremental_fetch_session_cache_slots: Option<String>,
-    /// Memory that connections share for requests [default: an eighth of the memory, at least 128MiB]
-    #[arg(long, value_name = "SIZE")]
-    queued_max_request_bytes: Option<String>,
-    /// Threads for the sockets of clients [default: half of the cores, 2 to 8]
-    #[arg(long, value_name = "N")]
-    num_network_threads: Option<String>,
-    /// Threads for disk operations [default: the cores, 4 to 32]
-    #[arg(long, value_name = "N")]
-    num_io_threads: Option<String>,
-    /// Connections that clients of one address may have [default: all]
-    #[arg(long, value_name = "N")]
-    max_connections_per_address: Option<String>,
-    /// The rack of this node
-    #[arg(long, value_name = "NAME")]
-    rack: Option<String>,
-    /// auto: the controller moves replicas to even out the cluster; suggest: it only plans; off [default: auto]
-    #[arg(long, value_name = "MODE")]
-    balance: Option<String>,
-    /// How long a node may be down before other nodes get its replicas [default: 1800000]
-    #[arg(long, value_name = "MS")]
-    replace_down_after_ms: Option<String>,
-    /// The traffic that this node can carry, relative to other nodes [default: 100]
-    #[arg(long, value_name = "N")]
-    capacity: Option<String>,
-    /// How long traffic is measured before partitions move for it [default: 600000]
-    #[arg(long, value_name = "MS")]
-    traffic_window_ms: Option<String>,
-    /// No partition moves to relieve a node with less traffic [default: 10485760]
-    #[arg(long, value_name = "BYTES")]
-    traffic_floor_bytes_per_second: Option<String>,
-    /// The highest feature level to offer; 2 is artificial, to rehearse an upgrade on a test cluster [default: 1]
-    #[arg(long, value_name = "LEVEL")]
-    newest_feature_level: Option<String>,
-    /// The most that this node fetches for all moves together [default: it adapts to the disk]
-    #[arg(long, value_name = "BYTES")]
-    move_bytes_per_second: Option<String>,
-    /// Whether topics are created when clients first use them [default: true]
-    #[arg(long, value_name = "BOOL")]
-    auto_create_topics: Option<String>,
-    /// Partitions of topics created without a number [default: 1]
-    #[arg(long, value_name = "N")]
-    default_partitions: Option<String>,
-    /// Replicas of topics created without a number [default: 3, or fewer with fewer nodes]
-    #[arg(long, value_name = "N")]
-    default_replication_factor: Option<String>,
-    /// Size of one file of the write-ahead log [default: 67108864]
-    #[arg(long, value_name = "BYTES")]
-    wal_file_bytes: Option<String>,
-    /// Maximum total size of the write-ahead log [default: 4294967296]
-    #[arg(long, value_name = "BYTES")]
-    wal_budget_bytes: Option<String>,
-    /// Size of one file of a partition's log [default: 1073741824]
-    #[arg(long, value_name = "BYTES")]
-    segment_bytes: Option<String>,
-    /// How fast files are read to find damage; 0: not at all [default: 8388608]
-    #[arg(long, value_name = "BYTES")]
-    scrub_bytes_per_second: Option<String>,
-    /// Members that a consumer group may have [default: 2147483647]
-    #[arg(long, value_name = "N")]
-    group_max_size: Option<String>,
-    /// How long a new consumer group waits for more members [default: 3000]
-    #[arg(long, value_name = "MS")]
-    group_initial_rebalance_delay_ms: Option<String>,
-    /// The shortest session that a member of a group may ask for [default: 6000]
-    #[arg(long, value_name = "MS")]
-    group_min_session_timeout_ms: Option<String>,
-    /// The longest session that a member of a group may ask for [default: 1800000]
-    #[arg(long, value_name = "MS")]
-    group_max_session_timeout_ms: Option<String>,
-    /// How long the offsets of a group without members are kept [default: 10080]
-    #[arg(long, value_name = "MINUTES")]
-    offsets_retention_minutes: Option<String>,
-    /// How often retention checks for records to delete [default: 300000]
-    #[arg(long, value_name = "MS")]
-    retention_check_interval_ms: Option<String>,
-    /// How long partitions remember idempotent producers that write nothing [default: 86400000]
-    #[arg(long, value_name = "MS")]
-    producer_id_expiration_ms: Option<String>,
-    /// The longest transaction.timeout.ms that a producer may have [default: 900000]
-    #[arg(long, value_name = "MS")]
-    transaction_max_timeout_ms: Option<String>,
-    /// How often compaction checks for work [default: 15000]
-    #[arg(long, value_name = "MS")]
-    compaction_check_interval_ms: Option<String>,
-    /// human or json [default: human]
-    #[arg(long, value_name = "FORMAT")]
-    log_format: Option<String>,
-    /// error, warning, info or debug [default: info]
-    #[arg(long, value_name = "LEVEL")]
-    log_level: Option<String>,
-    /// The file that switches TLS, logins and access rules on; see `kauri key new`
-    #[arg(long, value_name = "FILE", help_heading = "Security")]
-    cluster_key: Option<String>,
-    /// on, or migrate: serve plaintext and clients without a login too, and log what on would refuse [default: on]
-    #[arg(long, value_name = "MODE", help_heading = "Security")]
-    security: Option<String>,
-    /// Listen beyond loopback without a cluster key [default: false]
-    #[arg(long, value_name = "BOOL", help_heading = "Security")]
-    insecure: Option<String>,
-    /// Certificate chains for clients (PEM); the first is the default [default: signed with the cluster key]
-    #[arg(long, value_name = "FILE,...", help_heading = "Security")]
-    certificate: Option<String>,
-    /// Their private keys (PEM)
-    #[arg(long, value_name = "FILE,...", help_heading = "Security")]
-    certificate_key: Option<String>,
-    /// Names beside the advertised one for the certificate that the cluster key signs
-    #[arg(long, value_name = "HOST,...", help_heading = "Security")]
-    certificate_names: Option<String>,
-    /// The authorities whose client certificates are a login (PEM)
-    #[arg(long, value_name = "FILE", help_heading = "Security")]
-    client_ca: Option<String>,
-    /// off, accept or require [default: accept with --client-ca]
-    #[arg(long, value_name = "MODE", help_heading = "Security")]
-    client_certificate: Option<String>,
-    /// Kafka's ssl.principal.mapping.rules [default: DEFAULT]
-    #[arg(long, value_name = "RULES", help_heading = "Security")]
-    principal_mapping_rules: Option<String>,
-    /// Users that no access rule applies to, beside those of `kauri user add --super`
-    #[arg(long, value_name = "User:NAME;...", help_heading = "Security")]
-    super_users: Option<String>,
-    /// Every user may do everything to a resource that has no access rule [default: false]
-    #[arg(long, value_name = "BOOL", help_heading = "Security")]
-    allow_without_acl: Option<String>,
-    /// How long a SASL login lasts; at least 60000 [default: 3600000]
-    #[arg(long, value_name = "MS", help_heading = "Security")]
-    reauthenticate_after_ms: Option<String>,
-    /// The keys of the OAuth provider
-    #[arg(long, value_name = "URL|FILE", help_heading = "Security")]
-    oauth_jwks: Option<String>,
-    /// What the claim iss of every token must be
-    #[arg(long, value_name = "ISSUER", help_heading = "Security")]
-    oauth_issuer: Option<String>,
-    /// What the claim aud of every token must name
-    #[arg(long, value_name = "AUDIENCE", help_heading = "Security")]
-    oauth_audience: Option<String>,
-    /// Append logins, refusals and administrative commands to this file, as JSON lines
-    #[arg(long, value_name = "FILE", help_heading = "Security")]
-    audit_log: Option<String>,
-    /// Add the reads and writes that were allowed [default: false]
-    #[arg(long, value_name = "BOOL", help_heading = "Security")]
-    audit_all: Option<String>,
+    #[command(flatten)]
+    flags: Flags,
+}
+
+/// One flag for each [`Key`].
+#[derive(Debug)]
+struct Flags(Layer);
+
+impl Args for Flags {
+    fn augment_args(command: Command) -> Command {
+        command.args(Key::ALL.map(|key| {
+            let setting = key.setting();
+            let mut help = setting.summary.trim_end_matches('.').to_owned();
+            if let ConfigKind::Choice(words) = setting.kind {
+                help += &format!(" [possible values: {}]", words.join(", "));
+            }
+            // A default that clap knew would override the file and the environment.
+            if let Some(default) = setting.default_value().as_deref().or(setting.derived) {
+                help += &format!(" [default: {default}]");
+            }
+            let flag = Arg::new(key.name()).long(key.flag().trim_start_matches('-').to_owned());
+            flag.value_name(setting.placeholder()).help(help).help_heading(setting.section)
+        }))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Flags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let add = |layer: Layer, key: Key| layer.with_flag(key, matches.get_one(key.name()).cloned());
+        Ok(Self(Key::ALL.into_iter().fold(Layer::default(), add)))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|flags| self.0.overlay(flags.0))
+    }
 }
 
 impl Server {
@@ -307,70 +169,7 @@ impl Server {
         let variables =
             variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let environment = Layer::from_environment(variables)?;
-        Ok(ServerSettings::new([file, environment, self.flags()], share_of_machine(1), running::seed()?)?)
-    }
-
-    fn flags(self) -> Layer {
-        Layer::default()
-            .with_flag(Key::Node, self.node)
-            .with_flag(Key::DataDirectory, self.data_dir)
-            .with_flag(Key::Nodes, self.nodes)
-            .with_flag(Key::Join, self.join)
-            .with_flag(Key::PeerAdvertised, self.peer_advertised)
-            .with_flag(Key::Balance, self.balance)
-            .with_flag(Key::ReplaceDownAfter, self.replace_down_after_ms)
-            .with_flag(Key::Capacity, self.capacity)
-            .with_flag(Key::TrafficWindow, self.traffic_window_ms)
-            .with_flag(Key::TrafficFloor, self.traffic_floor_bytes_per_second)
-            .with_flag(Key::NewestFeatureLevel, self.newest_feature_level)
-            .with_flag(Key::MoveBytesPerSecond, self.move_bytes_per_second)
-            .with_flag(Key::Listen, self.listen)
-            .with_flag(Key::PeerListen, self.peer_listen)
-            .with_flag(Key::Advertised, self.advertised)
-            .with_flag(Key::MetricsListen, self.metrics_listen)
-            .with_flag(Key::Memory, self.memory)
-            .with_flag(Key::MaxConnections, self.max_connections)
-            .with_flag(Key::FetchSessions, self.max_incremental_fetch_session_cache_slots)
-            .with_flag(Key::QueuedMaxRequestBytes, self.queued_max_request_bytes)
-            .with_flag(Key::NetworkThreads, self.num_network_threads)
-            .with_flag(Key::IoThreads, self.num_io_threads)
-            .with_flag(Key::MaxConnectionsPerAddress, self.max_connections_per_address)
-            .with_flag(Key::Rack, self.rack)
-            .with_flag(Key::AutoCreateTopics, self.auto_create_topics)
-            .with_flag(Key::DefaultPartitions, self.default_partitions)
-            .with_flag(Key::DefaultReplicationFactor, self.default_replication_factor)
-            .with_flag(Key::WalFileBytes, self.wal_file_bytes)
-            .with_flag(Key::WalBudgetBytes, self.wal_budget_bytes)
-            .with_flag(Key::SegmentBytes, self.segment_bytes)
-            .with_flag(Key::ScrubBytesPerSecond, self.scrub_bytes_per_second)
-            .with_flag(Key::GroupMaxSize, self.group_max_size)
-            .with_flag(Key::GroupInitialRebalanceDelay, self.group_initial_rebalance_delay_ms)
-            .with_flag(Key::GroupMinSessionTimeout, self.group_min_session_timeout_ms)
-            .with_flag(Key::GroupMaxSessionTimeout, self.group_max_session_timeout_ms)
-            .with_flag(Key::OffsetsRetention, self.offsets_retention_minutes)
-            .with_flag(Key::RetentionCheckInterval, self.retention_check_interval_ms)
-            .with_flag(Key::ProducerIdExpiration, self.producer_id_expiration_ms)
-            .with_flag(Key::TransactionMaxTimeout, self.transaction_max_timeout_ms)
-            .with_flag(Key::CompactionCheckInterval, self.compaction_check_interval_ms)
-            .with_flag(Key::LogFormat, self.log_format)
-            .with_flag(Key::LogLevel, self.log_level)
-            .with_flag(Key::ClusterKey, self.cluster_key)
-            .with_flag(Key::Security, self.security)
-            .with_flag(Key::Insecure, self.insecure)
-            .with_flag(Key::Certificate, self.certificate)
-            .with_flag(Key::CertificateKey, self.certificate_key)
-            .with_flag(Key::CertificateNames, self.certificate_names)
-            .with_flag(Key::ClientCa, self.client_ca)
-            .with_flag(Key::ClientCertificate, self.client_certificate)
-            .with_flag(Key::PrincipalMappingRules, self.principal_mapping_rules)
-            .with_flag(Key::SuperUsers, self.super_users)
-            .with_flag(Key::AllowWithoutAcl, self.allow_without_acl)
-            .with_flag(Key::ReauthenticateAfter, self.reauthenticate_after_ms)
-            .with_flag(Key::OAuthJwks, self.oauth_jwks)
-            .with_flag(Key::OAuthIssuer, self.oauth_issuer)
-            .with_flag(Key::OAuthAudience, self.oauth_audience)
-            .with_flag(Key::AuditLog, self.audit_log)
-            .with_flag(Key::AuditAll, self.audit_all)
+        Ok(ServerSettings::new([file, environment, self.flags.0], share_of_machine(1), running::seed()?)?)
     }
 }
 

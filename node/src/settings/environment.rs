@@ -4,9 +4,9 @@
 //! they begin with `KAURI_`. Those say nothing about configuration; every other unknown name is a mistake.
 
 use super::{
-    key::Key,
+    Key,
     layer::{Layer, Origin},
-    nearest::nearest,
+    nearest,
     server::SettingsError,
 };
 

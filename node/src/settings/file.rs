@@ -2,18 +2,20 @@
 
 use std::{fs, path::Path};
 
+use kauri_core::config::Syntax;
 use toml::{
     Spanned,
     de::{DeTable, DeValue},
 };
 
 use super::{
-    key::{Key, Kind},
+    Key,
     layer::{Layer, Origin},
-    nearest::nearest,
+    nearest,
     server::SettingsError,
 };
 
+const TEXT: Syntax = Syntax::Text("TEXT");
 const NODE_KEYS: [&str; 3] = ["id", "address", "voter"];
 
 impl Layer {
@@ -33,26 +35,26 @@ impl Layer {
         for (name, value) in table.get_ref() {
             let origin = file.at(name.span().start);
             let name = name.get_ref().as_ref();
-            let Some(key) = Key::ALL.into_iter().find(|key| key.name() == name) else {
+            let Some(key) = Key::find(name) else {
                 return Err(unknown(origin, name, Key::ALL.into_iter().map(Key::name)));
             };
-            match (key.kind(), value.get_ref()) {
-                (Kind::Nodes, DeValue::Array(nodes)) => {
+            match (key.setting().syntax, value.get_ref()) {
+                (Syntax::Nodes, DeValue::Array(nodes)) => {
                     for node in nodes {
                         let origin = file.at(node.span().start);
                         layer.add(key, file.node(node, &origin)?, origin);
                     }
                 }
-                (Kind::List, DeValue::Array(items)) => {
+                (list @ Syntax::List(_), DeValue::Array(items)) => {
                     for item in items {
                         let (origin, item) = (file.at(item.span().start), item.get_ref());
-                        let wrong = || wrong_type(origin.clone(), name, Kind::List, item);
-                        layer.add(key, text_of(Kind::Text, item).ok_or_else(wrong)?, origin);
+                        let wrong = || wrong_type(origin.clone(), name, list, item);
+                        layer.add(key, text_of(TEXT, item).ok_or_else(wrong)?, origin);
                     }
                 }
-                (kind, value) => match text_of(kind, value) {
+                (syntax, value) => match text_of(syntax, value) {
                     Some(text) => layer.set(key, text, origin),
-                    None => return Err(wrong_type(origin, name, kind, value)),
+                    None => return Err(wrong_type(origin, name, syntax, value)),
                 },
             }
         }
@@ -74,20 +76,20 @@ impl File<'_> {
     /// One table of `nodes`, in the form that flags have.
     fn node(&self, node: &Spanned<DeValue<'_>>, origin: &Origin) -> Result<String, SettingsError> {
         let DeValue::Table(table) = node.get_ref() else {
-            return Err(wrong_type(origin.clone(), Key::Nodes.name(), Kind::Nodes, node.get_ref()));
+            return Err(wrong_type(origin.clone(), Key::Nodes.name(), Syntax::Nodes, node.get_ref()));
         };
         let (mut id, mut address, mut role) = (None, None, "");
         for (name, value) in table {
             let origin = self.at(name.span().start);
             let (name, value) = (name.get_ref().as_ref(), value.get_ref());
-            let text = |kind| text_of(kind, value).ok_or_else(|| wrong_type(origin.clone(), name, kind, value));
+            let text = |syntax| text_of(syntax, value).ok_or_else(|| wrong_type(origin.clone(), name, syntax, value));
             match name {
-                "id" => id = Some(text(Kind::Number)?),
-                "address" => address = Some(text(Kind::Text)?),
-                "voter" if text(Kind::Switch)? == "true" => role = "",
+                "id" => id = Some(text(Syntax::Number("ID"))?),
+                "address" => address = Some(text(TEXT)?),
+                "voter" if text(Syntax::Switch)? == "true" => role = "",
                 "voter" => role = "/learner",
                 // In TOML everything that follows [[nodes]] belongs to that node.
-                _ if Key::ALL.into_iter().any(|key| key.name() == name) => {
+                _ if Key::find(name).is_some() => {
                     return Err(SettingsError::KeyBelowNodes { origin, key: name.to_owned() });
                 }
                 _ => return Err(unknown(origin, name, NODE_KEYS)),
@@ -98,21 +100,33 @@ impl File<'_> {
     }
 }
 
-fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
-    match (kind, value) {
-        (Kind::Text | Kind::Size, DeValue::String(text)) => Some(text.clone().into_owned()),
-        (Kind::NumberOrAuto, DeValue::String(text)) if text == "auto" => Some(text.clone().into_owned()),
-        (Kind::Number | Kind::NumberOrAuto | Kind::Size, DeValue::Integer(number)) => {
+fn text_of(syntax: Syntax, value: &DeValue<'_>) -> Option<String> {
+    match (syntax, value) {
+        (Syntax::Text(_) | Syntax::Size, DeValue::String(text)) => Some(text.clone().into_owned()),
+        (Syntax::NumberOrAuto, DeValue::String(text)) if text == "auto" => Some(text.clone().into_owned()),
+        (
+            Syntax::Number(_) | Syntax::Millis | Syntax::Minutes | Syntax::NumberOrAuto | Syntax::Size,
+            DeValue::Integer(number),
+        ) => {
             // TOML allows 0x10 and 1_000; both mean the plain number to whoever parses it.
             Some(i64::from_str_radix(number.as_str(), number.radix()).ok()?.to_string())
         }
-        (Kind::Switch, DeValue::Boolean(switch)) => Some(switch.to_string()),
+        (Syntax::Switch, DeValue::Boolean(switch)) => Some(switch.to_string()),
         _ => None,
     }
 }
 
-fn wrong_type(origin: Origin, key: &str, kind: Kind, value: &DeValue<'_>) -> SettingsError {
-    SettingsError::WrongType { origin, key: key.to_owned(), expected: kind.name(), found: value.type_str() }
+fn wrong_type(origin: Origin, key: &str, syntax: Syntax, value: &DeValue<'_>) -> SettingsError {
+    let expected = match syntax {
+        Syntax::Text(_) => "a text",
+        Syntax::Number(_) | Syntax::Millis | Syntax::Minutes => "a whole number",
+        Syntax::NumberOrAuto => "a whole number or \"auto\"",
+        Syntax::Size => "a number of bytes, or a text such as \"4GiB\"",
+        Syntax::Switch => "true or false",
+        Syntax::List(_) => "a list of texts, written [\"...\", \"...\"]",
+        Syntax::Nodes => "a list of tables, written [[nodes]]",
+    };
+    SettingsError::WrongType { origin, key: key.to_owned(), expected, found: value.type_str() }
 }
 
 fn unknown<'a>(origin: Origin, key: &str, known: impl IntoIterator<Item = &'a str>) -> SettingsError {

@@ -6,7 +6,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::key::Key;
+use kauri_core::config::Syntax;
+
+use super::Key;
 
 /// Where a value was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,8 +50,8 @@ impl Layer {
 
     /// A value in the form of the environment and of flags: several nodes or addresses are separated by commas.
     pub(crate) fn set_text(&mut self, key: Key, value: &str, origin: &Origin) {
-        match key {
-            Key::Nodes | Key::Join => {
+        match key.setting().syntax {
+            Syntax::Nodes | Syntax::List(_) => {
                 self.values.remove(&key);
                 for node in value.split(',') {
                     self.add(key, node.trim().to_owned(), origin.clone());

@@ -3,7 +3,7 @@
 //! Almost any text is a valid path or name. Invariant: such a value is refused, because the node would otherwise start
 //! and use a place or a name that nobody meant.
 
-use super::key::Key;
+use super::Key;
 
 /// What is wrong with the value of a key, and what to write instead.
 pub(crate) fn mistake(key: Key, text: &str) -> Option<&'static str> {

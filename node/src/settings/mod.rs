@@ -2,25 +2,50 @@
 //! before.
 //!
 //! Invariant: every mistake is one sentence that names where it was made, and nothing unknown is passed over: a
-//! misspelt key would otherwise silently keep its default. Does not know what the values do.
+//! misspelt key would otherwise silently keep its default. core/base/src/config/table.rs declares the keys.
 
 mod environment;
 mod file;
-mod key;
 mod layer;
 pub(crate) mod literal;
-mod nearest;
 mod node_id;
-mod resources;
 mod security;
 mod server;
 
-pub(crate) use self::nearest::nearest;
+pub use kauri_core::config::Key;
+
 #[cfg(feature = "cli")]
 pub(crate) use self::server::meant;
 pub use self::{
-    key::Key,
     layer::{Layer, Origin},
     security::SecuritySettings,
     server::{LogFormat, LogLevel, ServerSettings, SettingsError, UnknownName},
 };
+
+/// The name to suggest for a misspelt `text`, if one is close enough.
+pub(crate) fn nearest<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let close_enough = 1 + text.chars().count() / 3;
+    let distances = names.into_iter().map(|name| (strsim::levenshtein(text, name), name));
+    distances.filter(|(distance, _)| *distance <= close_enough).min().map(|(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_typing_error_is_recognised_and_another_word_is_not() {
+        let names = ["listen", "peer_listen", "rack", "data_dir"];
+        for (text, meant) in [
+            ("lisen", Some("listen")),
+            ("listener", Some("listen")),
+            ("peer-listen", Some("peer_listen")),
+            ("datadir", Some("data_dir")),
+            ("rak", Some("rack")),
+            ("retention", None),
+            ("", None),
+        ] {
+            assert_eq!(nearest(text, names), meant, "{text}");
+        }
+    }
+}

@@ -10,34 +10,12 @@ use kauri_core::{
 };
 
 use super::{
-    key::Key,
+    Key,
     server::{SettingsError, Values},
 };
 use crate::security::{CertificateFiles, ClientCertificate, ClusterKey, Jwks, JwksSource, MappingRules, NodeSecurity};
 
 const PATH: &str = "a path";
-const SWITCH: &str = "true or false";
-
-/// Each key, and one that it has no effect without.
-const NEEDS: [(Key, Key); 17] = [
-    (Key::Security, Key::ClusterKey),
-    (Key::Certificate, Key::ClusterKey),
-    (Key::Certificate, Key::CertificateKey),
-    (Key::CertificateKey, Key::Certificate),
-    (Key::CertificateNames, Key::ClusterKey),
-    (Key::ClientCa, Key::ClusterKey),
-    (Key::PrincipalMappingRules, Key::ClientCa),
-    (Key::SuperUsers, Key::ClusterKey),
-    (Key::AllowWithoutAcl, Key::ClusterKey),
-    (Key::ReauthenticateAfter, Key::ClusterKey),
-    (Key::OAuthJwks, Key::ClusterKey),
-    (Key::OAuthJwks, Key::OAuthIssuer),
-    (Key::OAuthJwks, Key::OAuthAudience),
-    (Key::OAuthIssuer, Key::OAuthJwks),
-    (Key::OAuthAudience, Key::OAuthJwks),
-    (Key::AuditLog, Key::ClusterKey),
-    (Key::AuditAll, Key::AuditLog),
-];
 
 /// Of a node with a cluster key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,36 +50,33 @@ impl SecuritySettings {
             key: key.name(),
             needs: other.name(),
         };
-        if let Some((key, other)) = NEEDS.into_iter().find(|(key, other)| values.has(*key) && !values.has(*other)) {
-            return Err(needs(key, other));
+        for key in Key::ALL.into_iter().filter(|key| values.has(*key)) {
+            if let Some(other) = key.setting().needs.iter().find(|other| !values.has(**other)) {
+                return Err(needs(key, *other));
+            }
         }
-        let client_certificate = values.with(Key::ClientCertificate, "off, accept or require", |text| match text {
-            "off" => Some(None),
-            "accept" => Some(Some(ClientCertificate::Accept)),
-            "require" => Some(Some(ClientCertificate::Require)),
-            _ => None,
-        })?;
+        let client_certificate = values.checked(Key::ClientCertificate)?.map(|mode: String| match &*mode {
+            "off" => None,
+            "accept" => Some(ClientCertificate::Accept),
+            _ => Some(ClientCertificate::Require),
+        });
         if client_certificate.flatten().is_some() && !values.has(Key::ClientCa) {
             return Err(needs(Key::ClientCertificate, Key::ClientCa));
         }
         let Some(cluster_key) = values.optional(Key::ClusterKey, PATH)? else { return Ok(None) };
         let Self { mut config, mut certificates, .. } = Self::new(PathBuf::new(), advertised);
 
-        let mode =
-            |text: &str| [("on", Mode::On), ("migrate", Mode::Migrate)].into_iter().find(|(name, _)| *name == text);
-        config.mode = values.with(Key::Security, "on or migrate", mode)?.map_or(config.mode, |(_, mode)| mode);
-        let lifetime = |text: &str| {
-            let lifetime = Duration::from_millis(text.parse::<u32>().ok()?.into());
-            (lifetime >= SecurityConfig::SESSION_LIFETIME_MIN).then_some(lifetime)
-        };
-        let lifetime = values.with(Key::ReauthenticateAfter, "a number from 60000 to 4294967295", lifetime)?;
-        config.session_lifetime = lifetime.unwrap_or(config.session_lifetime);
+        if values.checked(Key::Security)?.is_some_and(|mode: String| mode == "migrate") {
+            config.mode = Mode::Migrate;
+        }
+        let lifetime = values.checked(Key::ReauthenticateAfter)?;
+        config.session_lifetime = lifetime.map_or(config.session_lifetime, Duration::from_millis);
         let users =
             |text: &str| text.split(';').map(|user| Some(user.trim().strip_prefix("User:")?.to_owned())).collect();
         config.super_users =
             values.with(Key::SuperUsers, "User:NAME, several with ; between them", users)?.unwrap_or_default();
-        values.replace(&mut config.allow_without_acl, Key::AllowWithoutAcl, SWITCH)?;
-        values.replace(&mut config.audits_all, Key::AuditAll, SWITCH)?;
+        config.allow_without_acl = values.checked(Key::AllowWithoutAcl)? == Some(true);
+        config.audits_all = values.checked(Key::AuditAll)? == Some(true);
         let oauth = values.optional(Key::OAuthIssuer, "a text")?.zip(values.optional(Key::OAuthAudience, "a text")?);
         config.oauth = oauth.map(|(issuer, audience)| OAuthConfig { issuer, audience });
 

@@ -1,23 +1,16 @@
 //! The settings of one server, read from its layers.
 
-use std::{
-    collections::BTreeMap,
-    fmt, io,
-    num::{NonZeroU32, NonZeroU64},
-    path::PathBuf,
-    str::FromStr,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, io, path::PathBuf, str::FromStr};
 
 use kauri_core::{
-    config::{BalanceMode, ConfigError, Endpoint, NodeConfig, PeerConfig},
-    ids::{FeatureLevel, NodeId},
+    config::{ConfigError, Endpoint, NodeConfig, PeerConfig},
+    ids::NodeId,
     resources::Machine,
 };
 use slog::Level;
 
 use super::{
-    key::Key,
+    Key,
     layer::{Layer, Origin},
     literal,
     node_id::{self, NodeSetting},
@@ -43,10 +36,9 @@ pub struct ServerSettings {
     pub insecure: bool,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     /// Lines for people.
-    #[default]
     Human,
     /// One JSON object per line.
     Json,
@@ -70,7 +62,7 @@ pub enum SettingsError {
     #[error("{origin}: a node needs {key}")]
     NodeKeyMissing { origin: Origin, key: &'static str },
     #[error("{origin}: {key} must be {expected}, and \"{text}\" is not")]
-    Value { origin: Origin, key: &'static str, expected: &'static str, text: String },
+    Value { origin: Origin, key: &'static str, expected: String, text: String },
     #[error("{origin}: {key} cannot be \"{text}\": {advice}")]
     NotLiteral { origin: Origin, key: &'static str, text: String, advice: &'static str },
     #[error("{key} is missing: set it in the configuration file, with {variable}, or with {flag}")]
@@ -122,8 +114,7 @@ impl ServerSettings {
             return Err(SettingsError::NoCluster);
         }
         let data_directory: PathBuf = values.required(Key::DataDirectory, "a path")?;
-        let default_listen = Endpoint { host: "127.0.0.1".to_owned(), port: 9092 };
-        let listen: Endpoint = values.optional(Key::Listen, ENDPOINT)?.unwrap_or(default_listen);
+        let listen: Endpoint = values.required(Key::Listen, ENDPOINT)?;
         let advertised = match values.optional(Key::Advertised, ENDPOINT)? {
             Some(endpoint) if !can_be_dialled(&endpoint) => {
                 let origin = values.origin(Key::Advertised);
@@ -147,40 +138,14 @@ impl ServerSettings {
         let peer_listen = values.place_among_peers(node, &mut peers, &listen, &advertised)?;
 
         let mut config = NodeConfig::new(node, peers, advertised, seed);
-        super::resources::apply(&values, machine, &mut config)?;
         config.join = join.iter().map(Endpoint::to_string).collect();
-        values.replace(&mut config.balance, Key::Balance, "auto, suggest or off")?;
-        let after = values.optional(Key::ReplaceDownAfter, POSITIVE)?;
-        config.replace_down_after =
-            after.map_or(config.replace_down_after, |after: NonZeroU32| MILLISECOND * after.get());
-        config.capacity = values.optional(Key::Capacity, POSITIVE)?;
-        let window = values.optional(Key::TrafficWindow, POSITIVE)?;
-        config.traffic_window = window.map_or(config.traffic_window, |window: NonZeroU32| MILLISECOND * window.get());
-        values.replace(&mut config.traffic_floor, Key::TrafficFloor, "a number of bytes")?;
-        let level = values.optional(Key::NewestFeatureLevel, POSITIVE)?;
-        let level = level.and_then(|level: NonZeroU32| FeatureLevel::supported(level.get().try_into().ok()?));
-        config.newest_level = level.unwrap_or(config.newest_level);
-        config.move_bytes_per_second = values.optional(Key::MoveBytesPerSecond, POSITIVE)?.map(NonZeroU64::get);
-        config.rack = values.optional(Key::Rack, "a name")?;
         config.directory = data_directory.display().to_string();
-        values.replace(&mut config.auto_create_topics, Key::AutoCreateTopics, "true or false")?;
-        values.replace(&mut config.default_partitions, Key::DefaultPartitions, NUMBER)?;
-        config.default_replication_factor = values.optional(Key::DefaultReplicationFactor, NUMBER)?;
-        let connections = &mut config.connections_per_address;
-        values.replace(connections, Key::MaxConnectionsPerAddress, POSITIVE)?;
-        values.replace(&mut config.wal_file_bytes, Key::WalFileBytes, NUMBER)?;
-        values.replace(&mut config.wal_budget_bytes, Key::WalBudgetBytes, NUMBER)?;
-        values.replace(&mut config.segment_bytes, Key::SegmentBytes, NUMBER)?;
-        values.replace(&mut config.scrub_bytes_per_second, Key::ScrubBytesPerSecond, NUMBER)?;
-        values.replace(&mut config.group_members_max, Key::GroupMaxSize, NUMBER)?;
-        values.replace_time(&mut config.group_initial_delay, Key::GroupInitialRebalanceDelay, MILLISECOND)?;
-        values.replace_time(&mut config.group_session_min, Key::GroupMinSessionTimeout, MILLISECOND)?;
-        values.replace_time(&mut config.group_session_max, Key::GroupMaxSessionTimeout, MILLISECOND)?;
-        values.replace_time(&mut config.offsets_retention, Key::OffsetsRetention, MINUTE)?;
-        values.replace_time(&mut config.retention_check, Key::RetentionCheckInterval, MILLISECOND)?;
-        values.replace_time(&mut config.producer_id_expiration, Key::ProducerIdExpiration, MILLISECOND)?;
-        values.replace_time(&mut config.transaction_max_timeout, Key::TransactionMaxTimeout, MILLISECOND)?;
-        values.replace_time(&mut config.compaction_check, Key::CompactionCheckInterval, MILLISECOND)?;
+        config.fit_to(machine);
+        for key in Key::ALL.into_iter().filter(|key| key.setting().has_field()) {
+            if let Some(value) = values.checked::<String>(key)? {
+                key.setting().store(&mut config, &value);
+            }
+        }
         config.check()?;
         values.check_addresses(&config.peers)?;
         let metrics_listen = values.optional(Key::MetricsListen, ENDPOINT)?;
@@ -188,31 +153,27 @@ impl ServerSettings {
 
         Ok(Self {
             security: SecuritySettings::from_values(&values, &config.advertised)?,
-            insecure: values.optional(Key::Insecure, "true or false")?.unwrap_or(false),
+            insecure: values.checked(Key::Insecure)? == Some(true),
             config,
             data_directory,
             listen,
             peer_listen,
             metrics_listen,
-            log_format: values.optional(Key::LogFormat, LogFormat::NAMES)?.unwrap_or_default(),
-            log_level: values.optional(Key::LogLevel, LogLevel::NAMES)?.map_or(Level::Info, |LogLevel(level)| level),
+            log_format: values.required(Key::LogFormat, LogFormat::NAMES)?,
+            log_level: values.required::<LogLevel>(Key::LogLevel, LogLevel::NAMES)?.0,
         })
     }
 }
 
 const ENDPOINT: &str = "HOST:PORT";
 const DIALLED: &str = "a HOST:PORT that can be connected to";
-const POSITIVE: &str = "a whole number from 1 on";
 /// A node that joins listens for peers this far above its port for clients, unless it is told a port.
 const PEER_PORT_OFFSET: u16 = 100;
-const NUMBER: &str = "a whole number that is not too large";
-const MILLISECOND: Duration = Duration::from_millis(1);
-const MINUTE: Duration = Duration::from_secs(60);
 
 pub(super) struct Values(Layer);
 
 impl Values {
-    fn all<T: Parse>(&self, key: Key, expected: &'static str) -> Result<Vec<T>, SettingsError> {
+    fn all<T: Parse>(&self, key: Key, expected: &str) -> Result<Vec<T>, SettingsError> {
         self.all_with(key, expected, T::parse)
     }
 
@@ -224,7 +185,7 @@ impl Values {
     pub(super) fn with<T>(
         &self,
         key: Key,
-        expected: &'static str,
+        expected: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Option<T>, SettingsError> {
         Ok(self.all_with(key, expected, parse)?.pop())
@@ -233,7 +194,7 @@ impl Values {
     fn all_with<T>(
         &self,
         key: Key,
-        expected: &'static str,
+        expected: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Vec<T>, SettingsError> {
         let values = self.0.values.get(&key).map_or(&[][..], Vec::as_slice);
@@ -249,7 +210,7 @@ impl Values {
             parse(text).ok_or_else(|| SettingsError::Value {
                 origin: origin.clone(),
                 key: key.name(),
-                expected,
+                expected: expected.to_owned(),
                 text: text.clone(),
             })
         };
@@ -328,32 +289,19 @@ impl Values {
         Ok(())
     }
 
-    pub(super) fn optional<T: Parse>(&self, key: Key, expected: &'static str) -> Result<Option<T>, SettingsError> {
+    pub(super) fn optional<T: Parse>(&self, key: Key, expected: &str) -> Result<Option<T>, SettingsError> {
         Ok(self.all(key, expected)?.pop())
     }
 
-    fn required<T: Parse>(&self, key: Key, expected: &'static str) -> Result<T, SettingsError> {
-        self.optional(key, expected)?.ok_or_else(|| missing(key))
+    /// The value, or else the default in the key's row.
+    fn required<T: Parse>(&self, key: Key, expected: &str) -> Result<T, SettingsError> {
+        let default = || T::parse(&key.setting().default_value()?);
+        self.optional(key, expected)?.or_else(default).ok_or_else(|| missing(key))
     }
 
-    pub(super) fn replace<T: Parse>(
-        &self,
-        default: &mut T,
-        key: Key,
-        expected: &'static str,
-    ) -> Result<(), SettingsError> {
-        if let Some(value) = self.optional(key, expected)? {
-            *default = value;
-        }
-        Ok(())
-    }
-
-    /// The same for a time, written as a number of `unit`s.
-    fn replace_time(&self, default: &mut Duration, key: Key, unit: Duration) -> Result<(), SettingsError> {
-        if let Some(units) = self.optional::<u32>(key, NUMBER)? {
-            *default = unit * units;
-        }
-        Ok(())
+    /// An optional value within the range in the key's row.
+    pub(super) fn checked<T: Parse>(&self, key: Key) -> Result<Option<T>, SettingsError> {
+        self.with(key, &key.setting().expected(), |text| T::parse(&key.setting().canonical(text)?))
     }
 }
 
@@ -371,7 +319,7 @@ macro_rules! parse_from_str {
     )*};
 }
 
-parse_from_str!(bool, i16, i32, u32, u64, NonZeroU32, NonZeroU64, BalanceMode, Endpoint, LogFormat, LogLevel);
+parse_from_str!(bool, u64, Endpoint, LogFormat, LogLevel);
 
 impl Parse for String {
     fn parse(text: &str) -> Option<Self> {

@@ -20,30 +20,6 @@ pub(super) const NODES_MAX: usize = 64;
 const WAL_FILES: u64 = 16;
 /// As in `kauri dev`: members that a test starts together need no rebalance to find each other, and one does not wait 3 s.
 const GROUP_INITIAL_DELAY_MILLISECONDS: u64 = 100;
-/// The keys that a test may set. The cluster chooses addresses and directories, and has no security.
-const SETTABLE: [Key; 21] = [
-    Key::Balance,
-    Key::ReplaceDownAfter,
-    Key::MoveBytesPerSecond,
-    Key::MaxConnectionsPerAddress,
-    Key::AutoCreateTopics,
-    Key::DefaultPartitions,
-    Key::DefaultReplicationFactor,
-    Key::WalFileBytes,
-    Key::WalBudgetBytes,
-    Key::SegmentBytes,
-    Key::ScrubBytesPerSecond,
-    Key::GroupMaxSize,
-    Key::GroupInitialRebalanceDelay,
-    Key::GroupMinSessionTimeout,
-    Key::GroupMaxSessionTimeout,
-    Key::OffsetsRetention,
-    Key::RetentionCheckInterval,
-    Key::ProducerIdExpiration,
-    Key::TransactionMaxTimeout,
-    Key::CompactionCheckInterval,
-    Key::LogLevel,
-];
 
 /// Describes a [`Cluster`] before it starts.
 ///
@@ -113,17 +89,23 @@ impl Builder {
         let mut layer = Layer::default();
         for (name, value) in &self.settings {
             let origin = Origin::Flag("Builder::set".to_owned());
-            match Key::ALL.into_iter().find(|key| key.name() == name) {
-                Some(key) if SETTABLE.contains(&key) => layer.set_text(key, value, &origin),
+            match Key::find(name) {
+                Some(key) if is_settable(&key) => layer.set_text(key, value, &origin),
                 Some(key) => return Err(Error::FixedKey(key.name())),
                 None => {
-                    let nearest = nearest(name, SETTABLE.map(Key::name)).map(str::to_owned);
+                    let nearest =
+                        nearest(name, Key::ALL.into_iter().filter(is_settable).map(Key::name)).map(str::to_owned);
                     return Err(SettingsError::UnknownKey { origin, key: name.clone(), nearest }.into());
                 }
             }
         }
         Ok(layer)
     }
+}
+
+/// Whether a test may set the key. The cluster chooses addresses and directories, and has no racks and no security.
+fn is_settable(key: &Key) -> bool {
+    key.setting().has_field() && *key != Key::Rack || matches!(key, Key::LogLevel | Key::LogFormat)
 }
 
 /// The value of the key `nodes`.

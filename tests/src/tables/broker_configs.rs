@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use kauri_core::{
-    broker::broker_config::{TABLE, describe},
-    config::{NodeConfig, PeerConfig},
+    broker::broker_config::describe,
+    config::{BROKER_KEYS, NodeConfig, PeerConfig},
     ids::NodeId,
     metadata::{
         dynamic_config::{self, DynamicConfigs},
@@ -25,7 +25,7 @@ Where a key is named, it sets the value at the start. Many values can also be ch
 
 These values are part of the cluster's metadata and survive restarts. A value for a node overrides one for the cluster, which overrides the node's file. A default of topics applies at once to every topic that does not set its own value. Unlike Apache Kafka, Kauri refuses such a default for a single node: which records a partition keeps would depend on its leader.
 
-This page is made from [`core/src/broker/broker_config.rs`](../../core/src/broker/broker_config.rs) by `cargo run -p kauri-tests -- docs`.
+This page is made from [`core/base/src/config`](../../core/base/src/config) by `cargo run -p kauri-tests -- docs`.
 
 | Kafka's name | value unless set | key | at run time | |
 |---|---|---|---|---|
@@ -38,11 +38,11 @@ pub(super) fn page() -> String {
     config.directory = "/var/lib/kauri".to_owned();
     let mut page = HEAD.to_owned();
     for DescribedConfig { name, value, documentation, .. } in describe(&config, &DynamicConfigs::default()) {
-        let set_by = TABLE.iter().find(|key| key.name == name).and_then(|key| key.set_by);
+        let set_by = BROKER_KEYS.iter().find(|key| key.name == name).and_then(|key| key.set_by);
         let scope = dynamic_config::find(name)
             .map_or("", |key| if key.of_topics().is_some() { "cluster" } else { "cluster, node" });
         let value = if value.is_empty() { "empty".to_owned() } else { format!("`{value}`") };
-        let key = set_by.map_or_else(String::new, |key| format!("`{key}`"));
+        let key = set_by.map_or_else(String::new, |key| format!("`{}`", key.name()));
         writeln!(page, "| `{name}` | {value} | {key} | {scope} | {documentation} |").expect("it is a string");
     }
     page

@@ -3,15 +3,10 @@
 //! Invariant: a [`TopicConfigs`] holds names of [`TABLE`] only, each with a legal value in its canonical spelling, so
 //! that the typed getters below cannot fail.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    limits::CONFIG_VALUE_BYTES_MAX,
-};
+use kauri_base::codec::{CodecError, Decoder, Encode};
+pub use kauri_base::config::{ConfigKind, DescribedType};
 use kauri_protocol::records::TimestampType;
 
 use super::{config_change::shown, refusal::Refusal};
@@ -27,24 +22,6 @@ pub struct ConfigKey {
     pub documentation: &'static str,
 }
 
-/// Type and range of a value. Ranges include both ends.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum ConfigKind {
-    Boolean,
-    /// A boolean that may only be false: what it switches on does not exist.
-    Off,
-    Int(i32, i32),
-    Long(i64, i64),
-    Double(f64, f64),
-    /// One word of these.
-    Choice(&'static [&'static str]),
-    /// A comma-separated list of these words. It may be empty.
-    Words(&'static [&'static str]),
-    /// A comma-separated list of anything.
-    List,
-    Text,
-}
-
 /// What setting a configuration does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
@@ -54,18 +31,6 @@ pub enum Effect {
     Stored,
     /// As `Stored`, and shown only where it was set: Kafka has removed it, or calls it internal.
     Hidden,
-}
-
-/// The type numbers of DescribeConfigs (KIP-569).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(i8)]
-pub enum DescribedType {
-    Boolean = 1,
-    String = 2,
-    Int = 3,
-    Long = 5,
-    Double = 6,
-    List = 7,
 }
 
 /// Where a value comes from, in the numbers of DescribeConfigs (KIP-226).
@@ -172,79 +137,6 @@ pub static TABLE: &[ConfigKey] = &[
 /// The known configuration of this name.
 pub fn find(name: &str) -> Option<&'static ConfigKey> {
     TABLE.binary_search_by(|key| key.name.cmp(name)).ok().map(|position| &TABLE[position])
-}
-
-impl ConfigKind {
-    pub fn described(self) -> DescribedType {
-        match self {
-            Boolean | Off => DescribedType::Boolean,
-            Int(..) => DescribedType::Int,
-            Long(..) => DescribedType::Long,
-            Double(..) => DescribedType::Double,
-            Choice(_) | Text => DescribedType::String,
-            Words(_) | List => DescribedType::List,
-        }
-    }
-
-    /// Commands carry a value as it was sent, so only lists and texts may be long.
-    pub(super) fn bytes_max(self) -> usize {
-        if matches!(self, List | Text) { CONFIG_VALUE_BYTES_MAX } else { 4096 }
-    }
-
-    /// What a legal value looks like, for whoever gave another.
-    pub fn expected(self) -> String {
-        match self {
-            Boolean => "true or false".to_owned(),
-            Off => "false: what it would switch on does not exist".to_owned(),
-            Int(min, max) => format!("a whole number from {min} to {max}"),
-            Long(min, max) => format!("a whole number from {min} to {max}"),
-            Double(min, max) => format!("a number from {min} to {max}"),
-            Choice(words) => format!("one of {}", words.join(", ")),
-            Words(words) => format!("one or several of {}, with commas between them", words.join(", ")),
-            List | Text => format!("at most {CONFIG_VALUE_BYTES_MAX} bytes long"),
-        }
-    }
-
-    /// A legal value as Kafka describes it, because tools compare the text; `None` if the value is not legal.
-    pub(super) fn canonical(self, value: &str) -> Option<String> {
-        let value = value.trim();
-        if value.len() > self.bytes_max() {
-            return None;
-        }
-        match self {
-            Boolean => value.to_ascii_lowercase().parse::<bool>().ok().map(|value| value.to_string()),
-            Off => value.eq_ignore_ascii_case("false").then(|| "false".to_owned()),
-            Int(min, max) => {
-                let number = value.parse::<i32>().ok()?;
-                (min..=max).contains(&number).then(|| number.to_string())
-            }
-            Long(min, max) => {
-                let number = value.parse::<i64>().ok()?;
-                (min..=max).contains(&number).then(|| number.to_string())
-            }
-            Double(min, max) => {
-                let number = value.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(value).parse::<f64>().ok()?;
-                (min..=max).contains(&number).then(|| as_java_prints(number))
-            }
-            Choice(words) => words.contains(&value).then(|| value.to_owned()),
-            Words(words) => {
-                let mut seen = BTreeSet::new();
-                let given: Vec<&str> = value.split(',').map(str::trim).filter(|word| seen.insert(*word)).collect();
-                (value.is_empty() || given.iter().all(|word| words.contains(word))).then(|| given.join(","))
-            }
-            List => Some(value.split(',').map(str::trim).collect::<Vec<_>>().join(",")),
-            Text => Some(value.to_owned()),
-        }
-    }
-}
-
-/// Java's `Double.toString`: at least one decimal, and an exponent for very small and very large numbers.
-fn as_java_prints(number: f64) -> String {
-    if number == 0.0 || (1e-3..1e7).contains(&number.abs()) {
-        return format!("{number:?}");
-    }
-    let text = format!("{number:E}");
-    if text.contains('.') { text } else { text.replace('E', ".0E") }
 }
 
 /// Defaults of topic configurations that are set for the cluster, by name.
