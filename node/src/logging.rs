@@ -21,6 +21,7 @@ use std::{
 };
 
 use kauri_core::security::AUDIT_TAG;
+use serde_json::json;
 use slog::{Drain, Duplicate, Fuse, KV, Key, Level, LevelFilter, Logger, Never, OwnedKVList, Record, Serializer, o};
 
 use crate::settings::LogFormat;
@@ -195,16 +196,15 @@ impl Pairs {
             Level::Info => "info",
             Level::Debug | Level::Trace => "debug",
         };
-        write!(line, "{{\"time\":\"{}\",\"level\":\"{level}\",\"message\":", Timestamp(time))?;
-        write_json_text(line, &record.msg().to_string())?;
+        // Not one `json!` object, which would sort the members.
+        let (time, message) = (Timestamp(time), json!(record.msg().to_string()));
+        write!(line, r#"{{"time":"{time}","level":"{level}","message":{message}"#)?;
         for (position, (key, value)) in self.pairs.iter().enumerate() {
             // The innermost value of a key stands for it: an object has each member once.
             if self.pairs[position + 1..].iter().any(|(later, _)| later == key) {
                 continue;
             }
-            line.write_char(',')?;
-            write_json_text(line, key)?;
-            write!(line, ":{value}")?;
+            write!(line, ",{}:{value}", json!(key))?;
         }
         line.write_str("}\n")
     }
@@ -225,11 +225,7 @@ impl Serializer for Pairs {
                 format!("{text:?}")
             }
             LogFormat::Human => text,
-            LogFormat::Json => {
-                let mut json = String::with_capacity(text.len() + 2);
-                write_json_text(&mut json, &text)?;
-                json
-            }
+            LogFormat::Json => json!(text).to_string(),
         };
         self.pairs.push((key, written));
         Ok(())
@@ -258,20 +254,6 @@ impl Serializer for Pairs {
     fn emit_usize(&mut self, key: Key, value: usize) -> slog::Result {
         self.number(key, value)
     }
-}
-
-fn write_json_text(out: &mut String, text: &str) -> fmt::Result {
-    out.write_char('"')?;
-    for character in text.chars() {
-        match character {
-            '"' => out.write_str("\\\"")?,
-            '\\' => out.write_str("\\\\")?,
-            '\n' => out.write_str("\\n")?,
-            control if control < ' ' => write!(out, "\\u{:04x}", u32::from(control))?,
-            other => out.write_char(other)?,
-        }
-    }
-    out.write_char('"')
 }
 
 /// Time since 1970 as RFC 3339, in UTC and milliseconds.
