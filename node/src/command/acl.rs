@@ -14,6 +14,7 @@ use super::{
     cluster::{Cluster, block_on, failed, tell},
     failure::Failure,
     say,
+    table::columns,
 };
 
 pub(super) const USER_PREFIX: &str = "User:";
@@ -244,16 +245,13 @@ fn operation(text: &str) -> Result<Operation, &'static str> {
 }
 
 fn table(rules: &[Acl]) -> String {
-    let width = |of: fn(&Acl) -> &str| rules.iter().map(|rule| of(rule).chars().count()).max().unwrap_or_default();
-    let (principals, operations) = (width(|rule| &rule.principal), width(|rule| rule.operation.name()));
     let line = |rule: &Acl| {
         let prefix = if rule.pattern == Pattern::Prefixed { "with prefix " } else { "" };
         let host = if rule.host == WILDCARD { String::new() } else { format!(" from {}", rule.host) };
-        let (permission, operation, resource) = (rule.permission.name(), rule.operation.name(), rule.resource.name());
-        let (principal, name) = (rule.principal.as_str(), &rule.name);
-        format!("{principal:principals$}  {permission:5}  {operation:operations$}  {resource} {prefix}{name}{host}\n")
+        let resource = format!("{} {prefix}{}{host}", rule.resource.name(), rule.name);
+        [rule.principal.as_str(), rule.permission.name(), rule.operation.name(), &resource].map(str::to_owned)
     };
-    rules.iter().map(line).collect()
+    columns(rules.iter().map(line))
 }
 
 fn object(rule: &Acl) -> Value {

@@ -15,6 +15,7 @@ use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
     one_line, say,
+    table::columns,
 };
 
 /// Shows consumer groups, sets their offsets, and deletes them
@@ -144,11 +145,7 @@ impl List {
             let object = |group: &GroupListing| json!({ "group": &*group.group, "state": &*group.state, "protocol_type": &*group.protocol_type });
             say(&format!("{:#}\n", groups.iter().map(object).collect::<Value>()))?;
         } else {
-            let width = groups.iter().map(|group| group.group.chars().count()).max().unwrap_or_default();
-            say(&groups
-                .iter()
-                .map(|group| format!("{:width$}  {}\n", one_line(&group.group), group.state))
-                .collect::<String>())?;
+            say(&columns(groups.iter().map(|group| [&*group.group, &*group.state])))?;
         }
         if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "groups", nodes: silent }) }
     }

@@ -30,6 +30,7 @@ mod recover;
 mod running;
 mod server;
 mod status;
+mod table;
 mod topic;
 mod transaction;
 mod upgrade;

@@ -12,6 +12,8 @@ use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::table::table;
+
 /// Between two requests of a command that watches.
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Moves that a table names one by one, unless all are asked for.
@@ -252,16 +254,6 @@ impl Drop for Progress {
 pub(super) fn note(text: &str) {
     // The change is made, whether anybody hears of it or not.
     drop(writeln!(io::stderr(), "{text}"));
-}
-
-pub(super) fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
-    let widths: [usize; N] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
-    let line = |row: &[String; N]| {
-        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        format!("{}\n", cells.join("  ").trim_end())
-    };
-    rows.iter().map(line).collect()
 }
 
 fn size(bytes: u64) -> String {

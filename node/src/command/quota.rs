@@ -11,6 +11,7 @@ use super::{
     cluster::{Cluster, block_on, failed, tell},
     failure::Failure,
     say,
+    table::columns,
 };
 
 /// In the order of the flags.
@@ -179,12 +180,11 @@ impl List {
             });
             return say(&format!("{:#}\n", objects.collect::<Value>()));
         }
-        let width = all.keys().map(|target| text(target).chars().count()).max().unwrap_or_default();
         let lines = all.iter().map(|(target, limits)| {
-            let limits: String = limits.iter().map(|(key, limit)| format!("  {key}={limit}")).collect();
-            format!("{:width$}{limits}\n", text(target))
+            let limits: String = limits.iter().map(|(key, limit)| format!("{key}={limit}  ")).collect();
+            [text(target), limits]
         });
-        say(&lines.collect::<String>())
+        say(&columns(lines))
     }
 }
 

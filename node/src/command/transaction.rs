@@ -12,6 +12,7 @@ use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
     one_line, say,
+    table::columns,
 };
 
 /// The states in which a transaction holds the last stable offset of its partitions back.
@@ -100,8 +101,7 @@ impl List {
                 |it: &TransactionListing| json!({ "id": &*it.id, "state": &*it.state, "producer_id": it.producer_id });
             say(&format!("{:#}\n", all.iter().map(object).collect::<Value>()))?;
         } else {
-            let width = all.iter().map(|it| it.id.chars().count()).max().unwrap_or_default();
-            say(&all.iter().map(|it| format!("{:width$}  {}\n", one_line(&it.id), it.state)).collect::<String>())?;
+            say(&columns(all.iter().map(|it| [&*it.id, &*it.state])))?;
         }
         if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "transactions", nodes: silent }) }
     }

@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    moves::{note, span, table},
+    moves::{note, span},
     node::{describe, named},
     say,
+    table::table,
 };
 
 /// Shows how far an upgrade is, and finalizes it

@@ -25,6 +25,7 @@ use super::{
     cluster::{Cluster, block_on, failed, tell},
     failure::Failure,
     say, say_bytes,
+    table::columns,
 };
 use crate::security::{random_bytes, read_secret};
 
@@ -190,16 +191,15 @@ impl List {
             let objects = all.iter().map(|(name, it)| json!({ "name": name, "super": it.0, "mechanisms": it.1 }));
             return say(&format!("{:#}\n", objects.collect::<Value>()));
         }
-        let width = all.keys().map(|name| name.chars().count()).max().unwrap_or_default();
         let lines = all.iter().map(|(name, (is_super, mechanisms))| {
             let login = match mechanisms.is_empty() {
                 false => mechanisms.join(", "),
                 true if name == ADMIN => "cluster key".to_owned(),
                 true => "no password".to_owned(),
             };
-            format!("{name:width$}  {:10}  {login}\n", if *is_super { "super user" } else { "user" })
+            [name.clone(), if *is_super { "super user" } else { "user" }.to_owned(), login]
         });
-        say(&lines.collect::<String>())
+        say(&columns(lines))
     }
 }
 
