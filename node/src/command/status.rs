@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    say,
+    say, say_bytes,
 };
 
 /// Partitions with something wrong that are named one by one.
@@ -85,7 +85,11 @@ impl Show {
                 (Err(error), true, Some(_)) => format!("{}\n", json!({ "error": error.to_string() })),
                 (Err(error), false, Some(_)) => format!("could not get the cluster status: {error}\n"),
             };
-            say(&if clears { format!("{CLEAR}{text}") } else { text })?;
+            if clears {
+                // `say` would escape the sequence.
+                say_bytes(CLEAR.as_bytes())?;
+            }
+            say(&text)?;
             let Some(seconds) = self.watch else { return Ok(()) };
             tokio::time::sleep(Duration::from_secs(seconds.into())).await;
         }
