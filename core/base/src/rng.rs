@@ -6,7 +6,7 @@
 use rand_chacha::ChaCha8Rng;
 use rand_core::{RngCore, SeedableRng};
 
-use crate::ids::NodeId;
+use crate::{codec, ids::NodeId};
 
 /// One named stream.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ impl Stream {
         let mut key = [0u8; 32];
         key[..8].copy_from_slice(&seed.to_le_bytes());
         key[8..12].copy_from_slice(&node.0.to_le_bytes());
-        key[12..20].copy_from_slice(&fnv1a(purpose).to_le_bytes());
+        key[12..20].copy_from_slice(&codec::hash(purpose.as_bytes()).to_le_bytes());
         key[20..28].copy_from_slice(&number.to_le_bytes());
         Self(ChaCha8Rng::from_seed(key))
     }
@@ -40,17 +40,6 @@ impl Stream {
         self.0.fill_bytes(&mut bytes);
         bytes
     }
-}
-
-const fn fnv1a(text: &str) -> u64 {
-    let bytes = text.as_bytes();
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    let mut i = 0;
-    while i < bytes.len() {
-        hash = (hash ^ bytes[i] as u64).wrapping_mul(0x0000_0100_0000_01b3);
-        i += 1;
-    }
-    hash
 }
 
 #[cfg(test)]

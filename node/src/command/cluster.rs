@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     future::Future,
-    io::{self, Write},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -127,6 +126,15 @@ impl Cluster {
         Ok((all, silent))
     }
 
+    /// The partitions that `--partition` selects, sorted: the `named` ones, which must exist, or else all.
+    pub(super) async fn partitions(&self, topic: &str, named: &[i32]) -> Result<Vec<i32>, Failure> {
+        let known = self.topic(topic).await?.partitions;
+        if let Some(&partition) = named.iter().find(|partition| !known.contains_key(partition)) {
+            return Err(Failure::NoPartition { topic: topic.to_owned(), partition, partitions: known.len() });
+        }
+        Ok(known.into_keys().filter(|partition| named.is_empty() || named.contains(partition)).collect())
+    }
+
     /// A topic that must exist.
     pub(super) async fn topic(&self, name: &str) -> Result<TopicDescription, Failure> {
         let missing = || Failure::NoTopic(name.to_owned());
@@ -150,8 +158,7 @@ pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(AdminError) -> Fail
 /// Tells on standard error of a change, and what the broker says about it.
 pub(super) fn tell(what: &str, changed: &Changed) {
     let note = changed.note.as_ref().map_or_else(String::new, |note| format!("; {note}"));
-    // The change is made, whether anybody hears of it or not.
-    drop(writeln!(io::stderr(), "{what}{note}"));
+    super::moves::note(&format!("{what}{note}"));
 }
 
 /// Runs a client command.

@@ -66,7 +66,7 @@ impl Consume {
     }
 
     async fn consume(self) -> Result<(), Failure> {
-        let assigned = partitions(&self.cluster, &self.topic, &self.partition).await?;
+        let assigned = self.cluster.partitions(&self.topic, &self.partition).await?;
         let subscribe = subscribe(&self.cluster, &self.topic, &assigned)?.start(self.offset);
         let subscribe = subscribe.consumer_config(|config| {
             (config.read_committed, config.rack) = (self.read_committed, self.rack.clone());
@@ -128,18 +128,6 @@ impl Consume {
             timestamp: None,
         };
         if self.json { line.print_json(&record.topic, place, text) } else { line.print(text) }
-    }
-}
-
-/// The partitions to read: those that were named, or all.
-pub(super) async fn partitions(cluster: &Cluster, topic: &str, named: &[i32]) -> Result<Vec<i32>, Failure> {
-    let known = cluster.topic(topic).await?.partitions;
-    if named.is_empty() {
-        return Ok(known.into_keys().collect());
-    }
-    match named.iter().find(|partition| !known.contains_key(partition)) {
-        Some(&partition) => Err(Failure::NoPartition { topic: topic.to_owned(), partition, partitions: known.len() }),
-        None => Ok(named.to_vec()),
     }
 }
 

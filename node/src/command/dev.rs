@@ -4,20 +4,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     net::TcpListener,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use clap::Args;
 use kauri_core::{
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::NodeId,
-    limits,
     security::ADMIN,
 };
 use slog::{Logger, o};
+use tempfile::TempDir;
 
 use super::{
     failure::Failure,
@@ -29,18 +28,13 @@ use crate::{
     driver::{Core, DataDirectory, DataDirectoryError, NodeSetup, share_of_machine},
     logging::Log,
     security::ClusterKey,
-    settings::{LogFormat, LogLevel, SecuritySettings},
+    settings::{LogFormat, LogLevel, SecuritySettings, local_cluster},
 };
 
 const HOST: &str = "127.0.0.1";
 const KEY_FILE: &str = "cluster.key";
 const CA_FILE: &str = "ca.pem";
 const NODES_DEFAULT: u16 = 3;
-/// Files that the write-ahead log of a node may take.
-const WAL_FILES: u64 = 16;
-/// How long a new consumer group waits for more members after each one. Somebody waits for the first record here, and
-/// groups are small; but members that a test starts together should not need a rebalance to find each other.
-const GROUP_INITIAL_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs a whole cluster in this process until Ctrl-C
 #[derive(Debug, Args)]
@@ -216,8 +210,7 @@ fn configs(
     peer_listeners: &[TcpListener],
 ) -> Result<Vec<NodeConfig>, Failure> {
     let count = peer_listeners.len();
-    // An even number of voters tolerates no more failures than the odd number below it.
-    let voters = limits::METADATA_VOTERS_MAX.min(if count.is_multiple_of(2) { count - 1 } else { count });
+    let voters = local_cluster::voters(count);
     let mut peers = Vec::with_capacity(count);
     for (position, listener) in peer_listeners.iter().enumerate() {
         let address = endpoint(port(listener)?).to_string();
@@ -230,10 +223,9 @@ fn configs(
         let others = peers.iter().filter(|peer| is_formed && peer.node != config.node);
         config.join = others.map(|peer| peer.address.clone()).collect();
         config.fit_to(share_of_machine(count));
-        // Several nodes share one disk, which is seldom a server's.
-        config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
-        config.wal_budget_bytes = WAL_FILES * NodeConfig::WAL_FILE_BYTES_MIN;
-        config.group_initial_delay = GROUP_INITIAL_DELAY;
+        for (key, value) in local_cluster::SETTINGS {
+            key.setting().store(&mut config, &value.to_string());
+        }
         configs.push(config);
     }
     configs.iter().for_each(|config| config.check().expect("a cluster made here is configured well"));
@@ -252,16 +244,14 @@ fn port(listener: &TcpListener) -> Result<u16, Failure> {
 enum Directory {
     Kept(PathBuf),
     /// Removed at the end.
-    Ephemeral(PathBuf),
+    Ephemeral(TempDir),
 }
 
 impl Directory {
     fn choose(named: Option<PathBuf>, ephemeral: bool) -> Result<Self, Failure> {
         if ephemeral {
-            let path = std::env::temp_dir().join(format!("kauri-dev-{:016x}", running::seed()?));
-            let unusable = |error| DataDirectoryError::Unusable { path: path.clone(), error };
-            fs::create_dir(&path).map_err(unusable)?;
-            return Ok(Self::Ephemeral(path));
+            let unusable = |error| DataDirectoryError::Unusable { path: std::env::temp_dir(), error };
+            return Ok(Self::Ephemeral(TempDir::with_prefix("kauri-dev-").map_err(unusable)?));
         }
         let path = match named {
             Some(path) => path,
@@ -273,7 +263,8 @@ impl Directory {
 
     fn path(&self) -> &Path {
         match self {
-            Self::Kept(path) | Self::Ephemeral(path) => path,
+            Self::Kept(path) => path,
+            Self::Ephemeral(directory) => directory.path(),
         }
     }
 
@@ -282,11 +273,11 @@ impl Directory {
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         let data = match self {
             Self::Kept(path) => format!("{} (used again at the next start)", path.display()),
-            Self::Ephemeral(path) => format!("{} (removed at the end)", path.display()),
+            Self::Ephemeral(_) => format!("{} (removed at the end)", self.path().display()),
         };
         let examples = key.map_or_else(|| open_examples(one), |key| secure_examples(one, self.path(), key));
         let version = env!("CARGO_PKG_VERSION");
-        let build = if cfg!(debug_assertions) { " This is a slow debug build; measure with --release." } else { "" };
+        let build = if cfg!(debug_assertions) { " This build is not optimised; measure with --release." } else { "" };
         format!(
             "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
         )
@@ -335,22 +326,6 @@ with Java (client.properties):
     )
 }
 
-impl Drop for Directory {
-    fn drop(&mut self) {
-        match self {
-            Self::Kept(_) => {}
-            Self::Ephemeral(path) => match fs::remove_dir_all(&*path) {
-                Ok(()) => {}
-                // What stays behind is in the system's temporary directory.
-                Err(error) => drop(io::Write::write_all(
-                    &mut io::stderr(),
-                    format!("{} could not be removed: {error}\n", path.display()).as_bytes(),
-                )),
-            },
-        }
-    }
-}
-
 /// A state directory per user, as the XDG base directory specification has it.
 fn default_directory(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     let absolute = |name| variable(name).filter(|path| path.is_absolute());
@@ -383,7 +358,7 @@ mod tests {
                 configs(&ids, false, &peer_listeners(nodes).unwrap(), &peer_listeners(nodes).unwrap()).unwrap();
             assert_eq!(configs.len(), usize::from(nodes));
             assert_eq!(configs[0].peers.iter().filter(|peer| peer.voter).count(), voters);
-            assert!(configs.iter().all(|config| config.group_initial_delay <= Duration::from_millis(100)));
+            assert!(configs.iter().all(|config| config.group_initial_delay.as_millis() <= 100));
             assert_ne!(configs[0].seed, configs.last().unwrap().seed + u64::from(nodes == 1));
         }
     }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    moves::span,
+    moves::{list, span},
     say, transaction,
 };
 
@@ -612,10 +612,6 @@ fn given_up_range(report: &GivenUpReport) -> String {
     };
     let name = topic.as_ref().map_or("a topic that is gone".to_owned(), |topic| format!("{topic}-{partition_index}"));
     format!("{range} of {name} ({path})")
-}
-
-fn list(nodes: &[i32]) -> String {
-    nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use kauri_client::{
 };
 use kauri_core::{config::Endpoint, io::Exit, recover::NoWayBack};
 
-use super::{access::AccessFlagError, acl::RulesError, lines::LineError};
+use super::{access::AccessFlagError, acl::RulesError, lines::LineError, moves::list};
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
     identity_file::IdentityError,
@@ -290,8 +290,4 @@ impl Failure {
             error => error.into(),
         }
     }
-}
-
-fn list(nodes: &BTreeSet<i32>) -> String {
-    nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -267,14 +267,8 @@ impl ResetOffsets {
         let failure = |error| group_failure("reset", &self.name, error);
         let mut places: Vec<(String, i32)> = Vec::new();
         for name in &self.topic {
-            let topic = self.cluster.topic(name).await?;
-            let partitions = topic.partitions.len();
-            if let Some(partition) = self.partition.iter().find(|index| !topic.partitions.contains_key(index)) {
-                return Err(Failure::NoPartition { topic: name.clone(), partition: *partition, partitions });
-            }
-            let chosen =
-                topic.partitions.keys().filter(|index| self.partition.is_empty() || self.partition.contains(index));
-            places.extend(chosen.map(|index| (name.clone(), *index)));
+            let partitions = self.cluster.partitions(name, &self.partition).await?;
+            places.extend(partitions.into_iter().map(|index| (name.clone(), index)));
         }
         let before = match admin.group_offsets(&self.name).await {
             // Offsets may be set before a group ever begins.

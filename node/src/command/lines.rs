@@ -122,9 +122,9 @@ impl Line {
 }
 
 /// `NAME=VALUE`, as a flag has it.
-pub(crate) fn header_from_text(text: &str) -> Result<(String, Bytes), String> {
+pub(crate) fn name_and_value(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("\"{text}\" is not NAME=VALUE"))?;
-    Ok((name.to_owned(), Bytes::copy_from_slice(value.as_bytes())))
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 fn bytes_from(value: Value, member: &'static str) -> Result<Option<Bytes>, LineError> {

@@ -122,7 +122,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         // Whoever read the output has seen enough.
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => {
-            // Without standard error there is nobody to tell.
+            // If standard error is closed, the exit code still reports the failure.
             drop(writeln!(io::stderr(), "kauri: {}{}", escaped(&failure.to_string(), LAYOUT), access::hint(&failure)));
             failure.exit_code()
         }

@@ -252,7 +252,7 @@ impl Drop for Progress {
 
 /// Writes a line to standard error.
 pub(super) fn note(text: &str) {
-    // The change is made, whether anybody hears of it or not.
+    // A closed standard error must not fail a command whose change is made.
     drop(writeln!(io::stderr(), "{text}"));
 }
 
@@ -277,6 +277,11 @@ pub(super) fn span(time: Duration) -> String {
 
 pub(super) fn joined(nodes: &[i32]) -> String {
     nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Node ids within a sentence.
+pub(super) fn list<'a>(nodes: impl IntoIterator<Item = &'a i32>) -> String {
+    nodes.into_iter().map(i32::to_string).collect::<Vec<_>>().join(", ")
 }
 
 pub(super) fn count(number: usize, what: &str) -> String {

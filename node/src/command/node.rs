@@ -304,6 +304,6 @@ async fn alter(admin: &Operations, change: NodeChange) -> Result<(), Failure> {
 
 pub(super) fn named(nodes: &[i32]) -> String {
     let nodes = BTreeSet::from_iter(nodes);
-    let list = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let list = moves::list(nodes.iter().copied());
     if nodes.len() == 1 { format!("node {list}") } else { format!("nodes {list}") }
 }

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use clap::Args;
 use kauri_client::{
     Client, Delivery, NewRecord,
@@ -19,7 +18,7 @@ use tokio::sync::mpsc;
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    lines::{Line, header_from_text},
+    lines::{Line, name_and_value},
 };
 
 /// Records that wait for their results.
@@ -50,8 +49,8 @@ pub(super) struct Produce {
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
     /// A header for every record; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = header_from_text)]
-    header: Vec<(String, Bytes)>,
+    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    header: Vec<(String, String)>,
     /// Each line is a JSON object
     #[arg(long, conflicts_with = "key_separator")]
     json: bool,
@@ -144,7 +143,7 @@ impl Produce {
             new = new.header(name, value.as_deref());
         }
         for (name, value) in &self.header {
-            new = new.header(name, value);
+            new = new.header(name, value.as_bytes());
         }
         if let Some(timestamp) = record.timestamp {
             new = new.timestamp(timestamp);

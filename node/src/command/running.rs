@@ -32,8 +32,6 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(5);
 pub(crate) struct Running {
     nodes: Vec<(NodeId, Node)>,
     logger: Logger,
-    /// Whether sentences say which node they are about.
-    named: bool,
     /// Gets the nodes that the cluster has removed. Without it, such a node ends the process.
     removed: Option<mpsc::Sender<NodeId>>,
 }
@@ -46,7 +44,7 @@ enum Event {
 impl Running {
     pub(crate) fn new(logger: Logger) -> Self {
         allow_many_files(&logger);
-        Self { nodes: Vec::new(), logger, named: false, removed: None }
+        Self { nodes: Vec::new(), logger, removed: None }
     }
 
     /// The other nodes go on when the cluster removes one. Returns the nodes that it removes.
@@ -67,7 +65,6 @@ impl Running {
         let logger = setup.logger.clone();
         let started = Node::start(setup, move || new_core(config, logger)).map_err(Failure::System)?;
         self.nodes.push((node, started));
-        self.named = self.nodes.len() > 1;
         Ok(())
     }
 
@@ -179,7 +176,7 @@ impl Running {
     }
 
     fn failure(&self, node: NodeId, end: NodeEnd) -> Failure {
-        Failure::NodeEnded { node: self.named.then_some(node.0), end }
+        Failure::NodeEnded { node: (self.nodes.len() > 1).then_some(node.0), end }
     }
 
     /// Waits for what the nodes' threads still do, within reason.

@@ -130,7 +130,6 @@ impl Server {
         }
         let mut running = Running::new(logger.clone());
         let name = format!("node-{}", config.node);
-        let logger_of_node = logger.clone();
         let setup = NodeSetup {
             name,
             data_directory,
@@ -139,7 +138,7 @@ impl Server {
             metrics_listener,
             security,
             resources: config.resources,
-            logger: logger_of_node,
+            logger: logger.clone(),
         };
         running.start(config, setup, new_core)?;
         let result = running.run(

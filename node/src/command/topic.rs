@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
+    lines::name_and_value,
     moves::{count, joined},
     reassign::Reassign,
     say,
@@ -62,7 +63,7 @@ struct Create {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     replication_factor: Option<i16>,
     /// A configuration of the topic; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = config)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
     config: Vec<(String, String)>,
     #[command(flatten)]
     cluster: Cluster,
@@ -100,7 +101,7 @@ struct Describe {
 struct Configure {
     name: String,
     /// A configuration and its new value; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = config, required_unless_present = "reset")]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value, required_unless_present = "reset")]
     set: Vec<(String, String)>,
     /// A configuration that gets its default again; may be repeated
     #[arg(long, value_name = "NAME")]
@@ -272,13 +273,7 @@ impl AddPartitions {
 impl DeleteRecords {
     async fn run(self) -> Result<(), Failure> {
         let failure = |error| Failure::Topic { action: "relieved of records", topic: self.name.clone(), error };
-        let topic = self.cluster.topic(&self.name).await?;
-        let is_meant = |index: &i32| self.partition.is_empty() || self.partition.contains(index);
-        let partitions: Vec<i32> = topic.partitions.keys().copied().filter(is_meant).collect();
-        if let Some(partition) = self.partition.iter().find(|index| !topic.partitions.contains_key(index)) {
-            let (topic, partitions) = (self.name, topic.partitions.len());
-            return Err(Failure::NoPartition { topic, partition: *partition, partitions });
-        }
+        let partitions = self.cluster.partitions(&self.name, &self.partition).await?;
         let admin = self.cluster.admin()?;
         let name = self.name.as_str();
         let ends = |at| partitions.iter().map(move |index| (name, *index, at));
@@ -326,11 +321,6 @@ impl Delete {
         }
         Ok(())
     }
-}
-
-fn config(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or_else(|| format!("\"{text}\" is not NAME=VALUE"))?;
-    Ok((name.to_owned(), value.to_owned()))
 }
 
 fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>, moving: &Reassignments) -> String {

@@ -10,7 +10,7 @@ use std::{
 
 use kauri_core::{
     ids::{ConnectionId, LinkId},
-    io::{Effects, Exit, Input, Notice, Urgency},
+    io::{Effects, Input, Notice, Urgency},
     time::Now,
 };
 use slog::Logger;
@@ -225,11 +225,5 @@ impl World {
             });
         }
         None
-    }
-}
-
-impl From<Exit> for NodeEnd {
-    fn from(exit: Exit) -> Self {
-        Self::Exit(exit)
     }
 }

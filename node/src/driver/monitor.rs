@@ -17,12 +17,12 @@ use hyper::{
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kauri_core::{broker::health::NotReady, metrics::Family};
 use kauri_protocol::sasl::Secret;
-use slog::{Logger, debug, warn};
+use slog::{Logger, debug};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Mutex, oneshot},
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -35,7 +35,6 @@ const CONNECTIONS_MAX: usize = 32;
 const CONNECTION_MAX: Duration = Duration::from_secs(60);
 /// A core that does not answer within this time hangs.
 const RESPONSE_MAX: Duration = Duration::from_secs(5);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// What was measured is told for so long.
 const FRESH: Duration = Duration::from_secs(1);
 /// The same for the readiness, for which the core visits all partitions.
@@ -74,14 +73,7 @@ pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
     let mut connections = JoinSet::new();
     let mut oldest = VecDeque::new();
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                warn!(monitor.logger, "a connection for metrics could not be accepted"; "error" => %error);
-                sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
+        let (stream, _) = super::socket::accept(&listener, &monitor.logger).await;
         while connections.try_join_next().is_some() {}
         oldest.retain(|connection: &tokio::task::AbortHandle| !connection.is_finished());
         if oldest.len() >= CONNECTIONS_MAX

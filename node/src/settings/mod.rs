@@ -8,6 +8,7 @@ mod environment;
 mod file;
 mod layer;
 pub(crate) mod literal;
+pub(crate) mod local_cluster;
 mod node_id;
 mod security;
 mod server;

@@ -5,21 +5,16 @@
 use std::{fmt::Display, io, path::Path};
 
 use kauri_core::resources::Machine;
-use kauri_core::{config::NodeConfig, limits};
 use slog::o;
 
 use super::{Cluster, Error, member::Member, port::Port};
 use crate::{
     driver::allow_many_files,
     logging,
-    settings::{Key, Layer, Origin, ServerSettings, SettingsError, nearest},
+    settings::{Key, Layer, Origin, ServerSettings, SettingsError, local_cluster, nearest},
 };
 
 pub(super) const NODES_MAX: usize = 64;
-/// Several nodes share one disk.
-const WAL_FILES: u64 = 16;
-/// As in `kauri dev`: members that a test starts together need no rebalance to find each other, and one does not wait 3 s.
-const GROUP_INITIAL_DELAY_MILLISECONDS: u64 = 100;
 
 /// Describes a [`Cluster`] before it starts.
 ///
@@ -110,8 +105,7 @@ fn is_settable(key: &Key) -> bool {
 
 /// The value of the key `nodes`.
 fn peers(ports: &[(Port, Port)]) -> String {
-    // An even number of voters tolerates no more failures than the odd number below it.
-    let voters = limits::METADATA_VOTERS_MAX.min(ports.len() - usize::from(ports.len().is_multiple_of(2)));
+    let voters = local_cluster::voters(ports.len());
     let peers = (1..).zip(ports).map(|(id, (_, port))| {
         let role = if id <= voters { "" } else { "/learner" };
         format!("{id}={}{role}", port.address)
@@ -125,9 +119,7 @@ fn defaults(id: i32, directory: &Path, client_port: &Port, peers: &str) -> Layer
         (Key::Nodes, peers.to_owned()),
         (Key::Listen, client_port.address.to_string()),
         (Key::DataDirectory, directory.join(format!("node-{id}")).display().to_string()),
-        (Key::WalFileBytes, NodeConfig::WAL_FILE_BYTES_MIN.to_string()),
-        (Key::WalBudgetBytes, (WAL_FILES * NodeConfig::WAL_FILE_BYTES_MIN).to_string()),
-        (Key::GroupInitialRebalanceDelay, GROUP_INITIAL_DELAY_MILLISECONDS.to_string()),
     ];
-    values.into_iter().fold(Layer::default(), |layer, (key, value)| layer.with_flag(key, Some(value)))
+    let local = local_cluster::SETTINGS.map(|(key, value)| (key, value.to_string()));
+    values.into_iter().chain(local).fold(Layer::default(), |layer, (key, value)| layer.with_flag(key, Some(value)))
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::Run;
 use crate::command::{
     cluster::Cluster,
-    consume::{Ends, Reading, partitions, subscribe},
+    consume::{Ends, Reading, subscribe},
     failure::Failure,
 };
 
@@ -38,7 +38,7 @@ pub(super) struct Consume {
 
 impl Consume {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        let assigned = partitions(&self.cluster, &self.topic, &[]).await?;
+        let assigned = self.cluster.partitions(&self.topic, &[]).await?;
         let ends = Ends::find(&self.cluster, &self.topic, &assigned).await?;
         let records = subscribe(&self.cluster, &self.topic, &assigned)?.read_uncommitted().await?;
         let (ends, timeout) = (Some(ends), self.cluster.timeout());

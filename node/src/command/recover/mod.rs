@@ -13,7 +13,7 @@ use std::{
 
 use clap::Args;
 use kauri_core::{
-    io::{DiskAction, DiskError, DiskOutput},
+    io::DiskAction,
     log::identity::Identity,
     recover::{Directory, Plan, carry_out, take_back},
 };
@@ -71,7 +71,7 @@ impl Recover {
     pub(super) fn run(self) -> Result<(), Failure> {
         let logger = Logger::root(Discard, o!());
         let opened = Opened::all(&self.data_dir)?;
-        let mut disks = |number: usize, action: DiskAction| opened[number].carry_out(action);
+        let mut disks = |number: usize, action: DiskAction| opened[number].disk.carry_out(action);
         let mut directories = Vec::new();
         for (number, node) in opened.iter().enumerate() {
             directories.push(Directory::read(node.identity.clone(), number, &mut disks, &logger));
@@ -141,9 +141,5 @@ impl Opened {
         let identity = identity_file::read(path)?;
         let disk = Disk::new(locked).map_err(|error| Failure::File { path: path.to_owned(), error })?;
         Ok(Self { path: path.to_owned(), disk, identity })
-    }
-
-    fn carry_out(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
-        self.disk.carry_out(action)
     }
 }
