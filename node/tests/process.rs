@@ -247,7 +247,7 @@ fn topics_records_and_benchmarks_from_the_command_line() {
     );
     kauri("", &["topic", "add-partitions", "orders", "--to", "5"]);
     let status = kauri("", &["cluster", "status"]);
-    assert!(status.contains("  leads 7  replicas 7\n") && status.contains("all partitions are led"), "{status}");
+    assert!(status.contains("  leads 7  replicas 7\n") && status.contains("all partitions have a leader"), "{status}");
     let sentence = fails(&["topic", "add-partitions", "orders", "--to", "4", "--bootstrap", bootstrap], 1);
     assert!(sentence.contains("the topic has 5 partitions already"), "{sentence}");
     let refused = output(&["topic", "delete-records", "orders", "--all", "--bootstrap", bootstrap]);
@@ -387,7 +387,7 @@ fn what_is_wrong_is_said_with_the_flag_that_names_it() {
     let taken = taken.local_addr().unwrap();
     let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
-    let in_use = format!("{taken} cannot be listened on: Address already in use (os error 98)");
+    let in_use = format!("cannot listen on {taken}: Address already in use (os error 98)");
 
     let port = taken.port().to_string();
     assert_eq!(fails(&["dev", "--ephemeral", "--nodes", "1", "--port", &port], 1), format!("kauri: --port: {in_use}"));
@@ -467,9 +467,7 @@ fn a_cluster_does_not_settle_in_the_directory_of_a_server() {
     assert_eq!(child.wait().unwrap().code(), Some(0));
 
     let sentence = fails(&["dev", "--port", "0", "--data-dir", data], 3);
-    let expected = format!(
-        "kauri: --data-dir: {data} holds the data of one server, and a cluster of nodes there would spoil it; name another"
-    );
+    let expected = format!("kauri: --data-dir: {data} belongs to a `kauri server`; give `kauri dev` another directory");
     assert_eq!(sentence, expected);
     assert!(!root.path().join("node-1").exists());
 }

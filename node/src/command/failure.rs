@@ -25,7 +25,7 @@ pub(crate) enum Failure {
     #[error("{0}")]
     Secret(#[from] SecretError),
     #[error(
-        "{key} {endpoint} can be reached from other machines, and nobody would be asked to log in: set cluster_key \
+        "{key} {endpoint} can be reached from other machines, without a login: set cluster_key \
          (see `kauri key new --help`), or insecure = true on a network that you trust"
     )]
     Insecure { key: &'static str, endpoint: Endpoint },
@@ -40,13 +40,11 @@ pub(crate) enum Failure {
          or use another --data-dir"
     )]
     OtherCluster { nodes: usize, directory: PathBuf, found: usize },
-    #[error(
-        "--data-dir: {directory} holds the data of one server, and a cluster of nodes there would spoil it; name another"
-    )]
+    #[error("--data-dir: {directory} belongs to a `kauri server`; give `kauri dev` another directory")]
     ServerDirectory { directory: PathBuf },
     #[error("--port {first}: {nodes} nodes need the ports up to {last}, and there are none above 65535")]
     Ports { first: u16, nodes: usize, last: usize },
-    #[error("{flag}: {endpoint} cannot be listened on: {error}")]
+    #[error("{flag}: cannot listen on {endpoint}: {error}")]
     Listen { flag: &'static str, endpoint: Endpoint, error: io::Error },
     #[error("the operating system refused a resource that the node needs: {0}")]
     System(io::Error),

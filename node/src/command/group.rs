@@ -211,7 +211,7 @@ fn text_of(group: &GroupDescription, partitions: &BTreeMap<(Str, i32), Progress>
     let mut text =
         format!("{}  {}  members {}  behind {lag}\n", one_line(&group.group), group.state, group.members.len());
     if !group.assignor.is_empty() {
-        text.push_str(&format!("  partitions are shared out by {}\n", one_line(&group.assignor)));
+        text.push_str(&format!("  assignor {}\n", one_line(&group.assignor)));
     }
     for member in &group.members {
         let instance = member.instance_id.as_ref().map(|id| format!("  static {id}")).unwrap_or_default();

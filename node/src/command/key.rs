@@ -27,7 +27,7 @@ pub(super) struct Key {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Writes a new cluster key; copy it to every node, and name it as cluster_key
-    #[command(after_help = "Whoever has the key can be any node and any user.\n\n\
+    #[command(after_help = "Anyone with the key can act as any node and any user.\n\n\
                             To rotate it, restart the nodes one by one after each of three steps: add a new line to the file, \
                             move that line to the top, remove the old line.\n\n\
                             Examples:\n  \
@@ -51,7 +51,7 @@ enum Action {
 /// Prints the certificate authority of the cluster key, for the trust stores of clients
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The output is no secret.\n\nExamples:\n  kauri ca > ca.pem\n  kauri ca --cluster-key cluster.key"
+    after_help = "The output is not secret.\n\nExamples:\n  kauri ca > ca.pem\n  kauri ca --cluster-key cluster.key"
 )]
 pub(super) struct Ca {
     /// The key [default: that of this machine's node]

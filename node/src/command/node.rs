@@ -284,7 +284,7 @@ fn moves_of(mut balance: Balance, nodes: &[i32]) -> Balance {
 }
 
 pub(super) async fn describe(admin: &Operations, leaving: &[i32]) -> Result<Balance, Failure> {
-    admin.describe_balance(leaving).await.map_err(failed("the controller could not be asked"))
+    admin.describe_balance(leaving).await.map_err(failed("the request to the controller failed"))
 }
 
 async fn alter(admin: &Operations, change: NodeChange) -> Result<(), Failure> {

@@ -35,7 +35,7 @@ const GROUP_BYTES_MAX: usize = 256 << 10;
                         {\"key\": \"k\", \"value\": \"v\", \"headers\": {\"h\": \"1\"}, \"partition\": 0, \"timestamp\": 1700000000000}\n\
                         All members are optional; binary data is written as {\"base64\": \"AP8=\"}. What `kauri \
                         consume --json`\n\
-                        prints can be written again. Ends with the input, once every record is written, or at the first that is not.\n\n\
+                        prints can be written again. Exits when all input is written, or at the first record that fails.\n\n\
                         Examples:\n  \
                         echo hello | kauri produce greetings\n  \
                         printf 'k1:a\\nk2:b\\n' | kauri produce orders --key-separator : --header source=shell\n  \

@@ -76,7 +76,8 @@ impl Reassign {
             let members = admin.describe_balance(&[]).await.map(|balance| balance.nodes);
             let unknown =
                 members.ok().and_then(|members| self.to.iter().flatten().find(|id| !members.contains_key(id)));
-            return Err(unknown.map_or_else(|| failure(error), |id| Failure::NoNode(format!("node {id} is no member"))));
+            return Err(unknown
+                .map_or_else(|| failure(error), |id| Failure::NoNode(format!("node {id} is not in the cluster"))));
         }
         note(&format!("{changed} reassigned; `kauri balance --watch` shows the progress"));
         Ok(())

@@ -122,9 +122,9 @@ impl Server {
         info!(logger, "limits derive from the machine"; "memory_mib" => machine.memory_bytes >> 20, "cores" => machine.cores,
             "open_files" => machine.open_files, "max_connections" => config.resources.connections);
         match config.security.as_ref().map(|security| security.mode) {
-            None if insecure => warn!(logger, "security is off: whoever reaches a port may do everything"),
+            None if insecure => warn!(logger, "security is off: anyone who reaches a port may do everything"),
             Some(Mode::Migrate) => {
-                warn!(logger, "security is rehearsed: whoever reaches a port may still do everything");
+                warn!(logger, "security is in migration mode: anyone who reaches a port may still do everything");
             }
             None | Some(Mode::On) => {}
         }
@@ -224,7 +224,7 @@ fn summary(settings: &ServerSettings) -> String {
         join => format!("of the cluster at {}", join.join(",")),
     };
     format!(
-        "The configuration is fine: node {} {cluster}, data in {}, clients at {} (told {}), peers at {}.\n",
+        "The configuration is fine: node {} {cluster}, data in {}, clients at {} (advertised as {}), peers at {}.\n",
         settings.config.node,
         settings.data_directory.display(),
         settings.listen,

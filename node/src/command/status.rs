@@ -201,7 +201,7 @@ impl Status {
                 .expect("it is a string");
         }
         let lists = [
-            (&self.leaderless, "without a leader: a majority of their nodes is down, or they are being elected"),
+            (&self.leaderless, "without a leader: a majority of their nodes is down, or an election is under way"),
             (&self.under_replicated, "with replicas that are not in sync: one more failure may stop them"),
         ];
         for (troubled, what) in lists {
@@ -221,7 +221,7 @@ impl Status {
         if self.nodes.values().any(|node| node.is_silent) {
             text.push_str("nodes do not answer: their status may be stale; `kauri doctor` says more\n");
         } else if self.leaderless.is_empty() && self.under_replicated.is_empty() {
-            text.push_str("all partitions are led, and all replicas are in sync\n");
+            text.push_str("all partitions have a leader, and all replicas are in sync\n");
         }
         text
     }
@@ -284,7 +284,7 @@ mod tests {
                         node 1  n1:9092  leads 1  replicas 2\n  \
                         node 2  n2:9092  leads 1  replicas 2\n  \
                         node 3  n3:9092  leads 0  replicas 2\n\
-                        all partitions are led, and all replicas are in sync\n";
+                        all partitions have a leader, and all replicas are in sync\n";
         assert_eq!(status.text(), expected);
     }
 
@@ -295,7 +295,7 @@ mod tests {
         let text = status.text();
         assert!(text.contains("  node 1  n1:9092  leads 1  replicas 1\n"), "{text}");
         assert!(text.contains("  node 2  n2:9092  DOES NOT ANSWER  leads 0  replicas 1\n"), "{text}");
-        assert!(text.contains("may be stale") && !text.contains("all partitions are led"), "{text}");
+        assert!(text.contains("may be stale") && !text.contains("all partitions have a leader"), "{text}");
         assert_eq!((&status.json()["nodes"][0]["up"], &status.json()["nodes"][1]["up"]), (&true.into(), &false.into()));
     }
 

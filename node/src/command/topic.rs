@@ -112,8 +112,8 @@ struct Configure {
 
 /// Gives a topic more partitions
 #[derive(Debug, Args)]
-#[command(after_help = "Records with a key may go to another partition from then on: those of one key are no longer\n\
-                        all in one.\n\n\
+#[command(after_help = "Records with a key may go to another partition from then on: their order is then\n\
+                        no longer guaranteed.\n\n\
                         Examples:\n  kauri topic add-partitions orders --to 12")]
 struct AddPartitions {
     name: String,
@@ -272,7 +272,7 @@ impl AddPartitions {
 
 impl DeleteRecords {
     async fn run(self) -> Result<(), Failure> {
-        let failure = |error| Failure::Topic { action: "relieved of records", topic: self.name.clone(), error };
+        let failure = |error| Failure::Topic { action: "truncated", topic: self.name.clone(), error };
         let partitions = self.cluster.partitions(&self.name, &self.partition).await?;
         let admin = self.cluster.admin()?;
         let name = self.name.as_str();

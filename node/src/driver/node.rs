@@ -83,7 +83,7 @@ pub enum NodeEnd {
     Exit(Exit),
     #[error("thread {thread} panicked; see the panic message above")]
     Panicked { thread: String },
-    #[error("the end was not waited for")]
+    #[error("the node was aborted before it had stopped")]
     Abandoned,
 }
 

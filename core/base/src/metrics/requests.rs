@@ -38,10 +38,9 @@ impl Requests {
 
     pub fn measure(&self, families: &mut Vec<Family>) {
         let mut times =
-            Family::new(Kind::Histogram, "kauri_request_seconds", "Time from taking a request up to its answer.");
-        let mut bytes_in =
-            Family::new(Kind::Counter, "kauri_request_bytes_total", "Bytes of requests that were answered.");
-        let mut bytes_out = Family::new(Kind::Counter, "kauri_response_bytes_total", "Bytes of answers.");
+            Family::new(Kind::Histogram, "kauri_request_seconds", "Time from the start of a request to its response.");
+        let mut bytes_in = Family::new(Kind::Counter, "kauri_request_bytes_total", "Bytes of completed requests.");
+        let mut bytes_out = Family::new(Kind::Counter, "kauri_response_bytes_total", "Bytes of responses.");
         let mut errors =
             Family::new(Kind::Counter, "kauri_request_errors_total", "Responses that contained this error.");
         for (api, answered) in &self.by_api {

@@ -22,7 +22,7 @@ const RANDOM_BYTES: usize = 1 << 20;
 /// Measures how fast records are written
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Every record is acknowledged before it counts. Its latency reaches from handing it to the client to its\n\
+    after_help = "Every record is acknowledged before it counts. Its latency runs from handing it to the client to its\n\
                         acknowledgement, waiting for its batch included. With --rate it starts when the record is due.\n\n\
                         Examples:\n  \
                         kauri bench produce\n  \
