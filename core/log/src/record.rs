@@ -43,6 +43,34 @@ pub enum WalRecord {
     /// Segments that begin before this offset are no part of the partition's log any more, whatever a checkpoint names.
     /// `position`: the bytes of the partition before it.
     Trim { group: GroupId, replica: ReplicaId, before: Offset, position: u64 },
+    /// A state transfer stores batches ahead of the replica's state. The newest record of a replica counts.
+    Fetched { group: GroupId, replica: ReplicaId, origin: BatchOrigin },
+}
+
+/// The history that fetched batches belong to: the last entry that their sender had applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BatchOrigin {
+    pub index: LogIndex,
+    pub term: Term,
+    /// The running hash at the entry.
+    pub hash: u64,
+    /// The running hash at the last milestone up to the entry.
+    pub milestone: u64,
+    /// The sender's term. Leaders of earlier terms may lack the entry.
+    pub sender_term: Term,
+}
+
+impl BatchOrigin {
+    /// The fields, in the order of every encoding.
+    pub fn words(self) -> [u64; 5] {
+        [self.index.0, self.term.0, self.hash, self.milestone, self.sender_term.0]
+    }
+
+    /// The inverse of [`BatchOrigin::words`]. Fails if `next` does.
+    pub fn from_words<E>(mut next: impl FnMut() -> Result<u64, E>) -> Result<Self, E> {
+        let (index, term) = (LogIndex(next()?), Term(next()?));
+        Ok(Self { index, term, hash: next()?, milestone: next()?, sender_term: Term(next()?) })
+    }
 }
 
 /// A Raft entry as bytes.

@@ -375,6 +375,7 @@ impl QuorumLossRecovery {
             truncated: index,
             truncated_term,
             history: history.encode(),
+            fetched: replica.group.fetched_origin().filter(|_| !membership.is_voter(replica.group.replica())),
             membership: membership.encode().into(),
             introduced: BTreeSet::new(),
             removed,

@@ -136,7 +136,8 @@ impl Copy<'_> {
     /// Whether it can follow a group that goes on behind `end` of `best`: what it may have applied is kept there.
     fn can_follow(&self, best: &Self, end: LogIndex) -> bool {
         let commit = self.commit();
-        self.can_start() && commit <= end && !self.differs_from(best, commit)
+        let has_later_batches = self.start.fetched.is_some_and(|origin| origin.index > end);
+        self.can_start() && commit <= end && !has_later_batches && !self.differs_from(best, commit)
     }
 
     /// Whether the two logs are known to have different entries at or before `index`. Terms can repeat after a restore.

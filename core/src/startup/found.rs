@@ -175,6 +175,13 @@ impl Found {
                 }
                 Ok(())
             }
+            WalRecord::Fetched { group, replica, origin } => {
+                let found = self.group_of_record(group, write, "fetched batches").map_err(damaged)?;
+                if let Some(found) = found.filter(|found| found.start.replica == replica) {
+                    found.start.fetched = Some(origin);
+                }
+                Ok(())
+            }
             WalRecord::CheckpointDone { checkpoint } => {
                 let done = CheckpointDone::decode(&checkpoint)
                     .map_err(|error| damaged(format!("the record of a checkpoint: {error}")))?;

@@ -459,7 +459,8 @@ fn names_checkpoint(recovery: &Recovery, base: &BaseFound) -> bool {
         | WalRecord::Destroy { .. }
         | WalRecord::Switch { .. }
         | WalRecord::Quarantine { .. }
-        | WalRecord::Trim { .. } => false,
+        | WalRecord::Trim { .. }
+        | WalRecord::Fetched { .. } => false,
     });
     base.found.names(&done) || is_kept_back
 }

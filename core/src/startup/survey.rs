@@ -117,7 +117,8 @@ impl Kept {
             | WalRecord::Switch { .. }
             | WalRecord::Quarantine { .. }
             | WalRecord::CheckpointDone { .. }
-            | WalRecord::Trim { .. } => {}
+            | WalRecord::Trim { .. }
+            | WalRecord::Fetched { .. } => {}
         }
     }
 }

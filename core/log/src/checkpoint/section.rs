@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use bytes::{BufMut, Bytes};
 use kauri_base::ids::{CheckpointNumber, FeatureLevel, FileSequence, GroupId, LogIndex, ReplicaId, Term, WriteNumber};
 
-use crate::record::{EntryFile, EntryKind, EntryLocation};
+use crate::record::{BatchOrigin, EntryFile, EntryKind, EntryLocation};
 
 /// One replica, complete: with the files that it names, its group is built from this as by a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub struct GroupSection {
     pub truncated_term: Term,
     /// The encoded running hash of the entries up to `truncated`.
     pub history: Bytes,
+    /// Set if a state transfer has stored batches of entries after `applied`.
+    pub fetched: Option<BatchOrigin>,
     /// An encoded membership, the one as of `applied`.
     pub membership: Bytes,
     /// Replicas that may speak although the membership does not name them.
@@ -189,6 +191,10 @@ impl GroupSection {
         out.put_counted(&self.creation);
         out.put_counted(&self.membership);
         out.put_counted(&self.history);
+        out.write(|out| {
+            out.put_u8(self.fetched.is_some().into());
+            self.fetched.into_iter().flat_map(BatchOrigin::words).for_each(|word| out.put_u64_le(word));
+        });
         for replicas in [&self.introduced, &self.removed] {
             out.write(|out| {
                 out.put_u32_le(length32(replicas.len()));
@@ -295,6 +301,10 @@ impl GroupSection {
             creation: from.counted()?,
             membership: from.counted()?,
             history: from.counted()?,
+            fetched: from
+                .flag("the presence of fetched batches")?
+                .then(|| BatchOrigin::from_words(|| from.u64()))
+                .transpose()?,
             introduced: from.replicas()?,
             removed: from.replicas()?,
             image: from.image()?,
@@ -478,6 +488,13 @@ mod tests {
             truncated: LogIndex(5),
             truncated_term: Term(2),
             history: Bytes::from_static(b"h"),
+            fetched: Some(BatchOrigin {
+                index: LogIndex(20),
+                term: Term(3),
+                hash: 21,
+                milestone: 22,
+                sender_term: Term(4),
+            }),
             membership: Bytes::from_static(b"members"),
             introduced: replicas(&[9]),
             removed: replicas(&[10, 11]),
@@ -507,6 +524,7 @@ mod tests {
         let golden: Vec<u8> = [
             &[1][..], &eight(1), &eight(2), &eight(3), &eight(4), &eight(5), &eight(6), &eight(7), &eight(5), &eight(2),
             &[7, 0, 0, 0], b"created", &[7, 0, 0, 0], b"members", &[1, 0, 0, 0], b"h",
+            &[1], &eight(20), &eight(3), &eight(21), &eight(22), &eight(4),
             &[1, 0, 0, 0], &eight(9), &[2, 0, 0, 0], &eight(10), &eight(11),
             &[0, 5, 0, 0, 0], b"image", &[1, 3, 0, 0, 0], b"log",
             &[3, 0, 0, 0],

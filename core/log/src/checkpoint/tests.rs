@@ -107,6 +107,7 @@ fn section(group: u64, payload: &Bytes) -> GroupSection {
         truncated: LogIndex(7),
         truncated_term: Term(2),
         history: Bytes::from_static(b"h"),
+        fetched: None,
         membership: Bytes::from_static(b"members"),
         introduced: BTreeSet::new(),
         removed: BTreeSet::new(),

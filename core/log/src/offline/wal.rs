@@ -76,6 +76,7 @@ pub enum WalItemKind {
     Quarantine { group: GroupId, replica: ReplicaId, index: LogIndex },
     CheckpointDone,
     Trim { group: GroupId, replica: ReplicaId, before: Offset, position: u64 },
+    Fetched { group: GroupId, replica: ReplicaId, index: LogIndex },
 }
 
 impl WalItemKind {
@@ -89,7 +90,8 @@ impl WalItemKind {
             | Self::Destroy { group, .. }
             | Self::Switch { group, .. }
             | Self::Quarantine { group, .. }
-            | Self::Trim { group, .. } => Some(group),
+            | Self::Trim { group, .. }
+            | Self::Fetched { group, .. } => Some(group),
             Self::CheckpointDone => None,
         }
     }
@@ -107,6 +109,7 @@ impl WalItemKind {
             Item::Quarantine { group, replica, index, .. } => Self::Quarantine { group, replica, index },
             Item::CheckpointDone { .. } => Self::CheckpointDone,
             Item::Trim { group, replica, before, position } => Self::Trim { group, replica, before, position },
+            Item::Fetched { group, replica, origin } => Self::Fetched { group, replica, index: origin.index },
         }
     }
 }
@@ -213,7 +216,8 @@ fn check_write(
                 | WalItemKind::Switch { .. }
                 | WalItemKind::Quarantine { .. }
                 | WalItemKind::CheckpointDone
-                | WalItemKind::Trim { .. } => None,
+                | WalItemKind::Trim { .. }
+                | WalItemKind::Fetched { .. } => None,
             };
             let what = format!("a payload of write {} is damaged", header.number);
             write.damage.push(Finding { entry, ..finding(offset, what) });
@@ -249,7 +253,8 @@ fn mark(
         WalItemKind::HardState { .. }
         | WalItemKind::Quarantine { .. }
         | WalItemKind::CheckpointDone
-        | WalItemKind::Trim { .. } => {}
+        | WalItemKind::Trim { .. }
+        | WalItemKind::Fetched { .. } => {}
     }
 }
 

@@ -382,7 +382,8 @@ fn can_be_carried(record: &RecoveredRecord) -> bool {
         | WalRecord::Destroy { .. }
         | WalRecord::Switch { .. }
         | WalRecord::Quarantine { .. }
-        | WalRecord::Trim { .. } => record.payload == PayloadState::Intact,
+        | WalRecord::Trim { .. }
+        | WalRecord::Fetched { .. } => record.payload == PayloadState::Intact,
     }
 }
 

@@ -212,7 +212,8 @@ impl Opening {
                 | WalRecord::Switch { .. }
                 | WalRecord::Quarantine { .. }
                 | WalRecord::CheckpointDone { .. }
-                | WalRecord::Trim { .. } => None,
+                | WalRecord::Trim { .. }
+                | WalRecord::Fetched { .. } => None,
             };
         }
         let (file, written) = wal.end();

@@ -64,7 +64,8 @@ impl Replay {
                     | WalRecord::Switch { .. }
                     | WalRecord::Quarantine { .. }
                     | WalRecord::CheckpointDone { .. }
-                    | WalRecord::Trim { .. } => {}
+                    | WalRecord::Trim { .. }
+                    | WalRecord::Fetched { .. } => {}
                 },
                 Next::Pending => {
                     self.reader.poll(effects, ids);
@@ -90,7 +91,10 @@ pub(super) fn cost(record: &RecoveredRecord) -> usize {
         | WalRecord::Switch { state: payload, .. }
         | WalRecord::Quarantine { build: payload, .. }
         | WalRecord::CheckpointDone { checkpoint: payload } => payload.len(),
-        WalRecord::HardState { .. } | WalRecord::Destroy { .. } | WalRecord::Trim { .. } => 0,
+        WalRecord::HardState { .. }
+        | WalRecord::Destroy { .. }
+        | WalRecord::Trim { .. }
+        | WalRecord::Fetched { .. } => 0,
     };
     size_of::<RecoveredRecord>() + payload
 }

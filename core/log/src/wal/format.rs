@@ -12,7 +12,7 @@ use kauri_base::{
     limits::WAL_BLOCK_BYTES,
 };
 
-use crate::record::{EntryFile, EntryKind, EntryLocation, EntryRecord, WalRecord};
+use crate::record::{BatchOrigin, EntryFile, EntryKind, EntryLocation, EntryRecord, WalRecord};
 
 /// Bytes of a header.
 pub(crate) const HEADER_BYTES: usize = 128;
@@ -215,6 +215,7 @@ pub(crate) enum Item {
     Quarantine { group: GroupId, replica: ReplicaId, index: LogIndex, blob: Blob },
     CheckpointDone { blob: Blob },
     Trim { group: GroupId, replica: ReplicaId, before: Offset, position: u64 },
+    Fetched { group: GroupId, replica: ReplicaId, origin: BatchOrigin },
 }
 
 /// An entry whose payload, context ++ data, lies `place` bytes behind the start of the write's payloads.
@@ -260,6 +261,7 @@ const KIND_SWITCH: u8 = 6;
 const KIND_QUARANTINE: u8 = 7;
 const KIND_CHECKPOINT_DONE: u8 = 8;
 const KIND_TRIM: u8 = 9;
+const KIND_FETCHED: u8 = 10;
 
 /// CRC-32C of an entry's payload and of what it is the payload of: the same on every replica.
 pub fn entry_crc(group: GroupId, index: LogIndex, term: Term, context: &[u8], data: &[u8]) -> u32 {
@@ -307,6 +309,7 @@ impl Item {
             }
             WalRecord::CheckpointDone { ref checkpoint } => Self::CheckpointDone { blob: blob(checkpoint) },
             WalRecord::Trim { group, replica, before, position } => Self::Trim { group, replica, before, position },
+            WalRecord::Fetched { group, replica, origin } => Self::Fetched { group, replica, origin },
         }
     }
 
@@ -345,6 +348,10 @@ impl Item {
                 out.put_i64_le(before.0);
                 out.put_u64_le(position);
             }
+            Self::Fetched { group, replica, origin } => {
+                encode_replica(KIND_FETCHED, group, replica, out);
+                origin.words().into_iter().for_each(|word| out.put_u64_le(word));
+            }
         }
     }
 
@@ -378,6 +385,11 @@ impl Item {
                 blob: Blob::decode(input)?,
             }),
             KIND_CHECKPOINT_DONE => Ok(Self::CheckpointDone { blob: Blob::decode(input)? }),
+            KIND_FETCHED => Ok(Self::Fetched {
+                group: GroupId(input.u64()?),
+                replica: ReplicaId(input.u64()?),
+                origin: BatchOrigin::from_words(|| input.u64())?,
+            }),
             KIND_TRIM => Ok(Self::Trim {
                 group: GroupId(input.u64()?),
                 replica: ReplicaId(input.u64()?),
@@ -398,7 +410,7 @@ impl Item {
             | Self::Switch { blob, .. }
             | Self::Quarantine { blob, .. }
             | Self::CheckpointDone { blob } => Some((blob.place, u64::from(blob.length))),
-            Self::HardState { .. } | Self::Destroy { .. } | Self::Trim { .. } => None,
+            Self::HardState { .. } | Self::Destroy { .. } | Self::Trim { .. } | Self::Fetched { .. } => None,
         }
     }
 
@@ -413,7 +425,7 @@ impl Item {
             | Self::Switch { blob, .. }
             | Self::Quarantine { blob, .. }
             | Self::CheckpointDone { blob } => (blob.crc, 0),
-            Self::HardState { .. } | Self::Destroy { .. } | Self::Trim { .. } => (0, 0),
+            Self::HardState { .. } | Self::Destroy { .. } | Self::Trim { .. } | Self::Fetched { .. } => (0, 0),
         }
     }
 
@@ -433,7 +445,8 @@ impl Item {
             | Self::Switch { .. }
             | Self::Quarantine { .. }
             | Self::CheckpointDone { .. }
-            | Self::Trim { .. } => None,
+            | Self::Trim { .. }
+            | Self::Fetched { .. } => None,
         }
     }
 
@@ -456,7 +469,8 @@ impl Item {
             | Self::Switch { .. }
             | Self::Quarantine { .. }
             | Self::CheckpointDone { .. }
-            | Self::Trim { .. } => None,
+            | Self::Trim { .. }
+            | Self::Fetched { .. } => None,
         }
     }
 
@@ -476,6 +490,7 @@ impl Item {
             }
             Self::CheckpointDone { .. } => WalRecord::CheckpointDone { checkpoint: payload },
             Self::Trim { group, replica, before, position } => WalRecord::Trim { group, replica, before, position },
+            Self::Fetched { group, replica, origin } => WalRecord::Fetched { group, replica, origin },
         }
     }
 }

@@ -70,7 +70,10 @@ impl Gathering {
             | WalRecord::Switch { state: payload, .. }
             | WalRecord::Quarantine { build: payload, .. }
             | WalRecord::CheckpointDone { checkpoint: payload } => self.push_payload(payload),
-            WalRecord::HardState { .. } | WalRecord::Destroy { .. } | WalRecord::Trim { .. } => {}
+            WalRecord::HardState { .. }
+            | WalRecord::Destroy { .. }
+            | WalRecord::Trim { .. }
+            | WalRecord::Fetched { .. } => {}
         }
         assert_eq!(self.bytes(), expected, "a record costs what was reckoned");
     }
@@ -96,6 +99,7 @@ impl Gathering {
             WalRecord::Quarantine { build, .. } => (37, build.len()),
             WalRecord::CheckpointDone { checkpoint } => (13, checkpoint.len()),
             WalRecord::Trim { .. } => (33, 0),
+            WalRecord::Fetched { .. } => (57, 0),
         };
         item + payload
     }

@@ -3,19 +3,30 @@
 //! Each message carries an *anchor*: an index of the sender's log, and the [running hash](super::history) there. A leader
 //! anchors a message at the entry that it builds on. Responses and votes are anchored at the sender's commit index.
 //!
+//! A state transfer stores batches of entries that the receiver's log lacks. Until the receiver has committed their
+//! [`BatchOrigin`], it anchors there instead. It cannot compare that entry itself, so each leader has to confirm it.
+//!
 //! Invariants: a follower appends only to the leader's own history. A candidate counts a vote, and a leader a response, only if
 //! its log holds everything that the sender has committed. Raft guarantees both unless disks were rolled back, and dropping a
 //! message is always safe. Does not replace a replica: it names those that a majority contradicts.
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use kauri_base::ids::{LogIndex, ReplicaId, Term};
-use kauri_log::wal::entry_crc;
+use kauri_log::{
+    record::{BatchOrigin, WalRecord},
+    wal::entry_crc,
+};
 use raft::prelude::{Message, MessageType};
 use raft_proto::eraftpb::Anchor;
 
 use super::{Group, Refused};
 use crate::{is_from_leader, peer::campaign::majority_up};
+
+/// The context of a message that is anchored at a [`BatchOrigin`]: a vote, a heartbeat response that requests a
+/// confirmation, or the heartbeat that confirms.
+const FETCHED: &[u8] = b"fetched";
 
 #[derive(Debug, Default)]
 pub(super) struct Divergence {
@@ -29,6 +40,9 @@ pub(super) struct Divergence {
     differing: (Term, BTreeSet<ReplicaId>),
     /// Another history was met since a leader last committed.
     has_conflict: bool,
+    fetched: Option<BatchOrigin>,
+    /// The term whose leader has the entry of `fetched`. It is not persisted, because terms can repeat after a restore.
+    fetched_confirmed_in: Option<Term>,
 }
 
 /// What this log says about an anchor.
@@ -44,8 +58,8 @@ enum Comparison {
 }
 
 impl Divergence {
-    pub(super) fn new(commit_at_start: LogIndex, last_at_start: LogIndex) -> Self {
-        Self { last_at_start, commit_at_start, ..Self::default() }
+    pub(super) fn new(commit_at_start: LogIndex, last_at_start: LogIndex, fetched: Option<BatchOrigin>) -> Self {
+        Self { last_at_start, commit_at_start, fetched, ..Self::default() }
     }
 }
 
@@ -88,45 +102,73 @@ impl Group {
             let follows = self.progress_of(voter).is_some_and(|progress| has_this_term(progress.matched));
             follows && !members.contains(&voter) && is_up(voter)
         };
-        let halves = [&self.membership.voters, &self.membership.voters_outgoing];
-        let has_majority = halves.into_iter().all(|voters| majority_up(voters.iter().copied(), agrees));
+        let has_majority = self.is_quorum(agrees);
         members.iter().copied().filter(|member| has_majority && self.membership.contains(*member)).collect()
+    }
+
+    /// The origin of the batches that this replica sends in a state transfer.
+    pub fn batch_origin(&self) -> BatchOrigin {
+        self.origin_at(self.applied)
+    }
+
+    /// The origin of the batches that a state transfer has stored ahead of the applied state.
+    pub fn fetched_origin(&self) -> Option<BatchOrigin> {
+        self.divergence.fetched.filter(|origin| origin.index > self.applied)
+    }
+
+    /// Called before fetched batches are stored. Returns a record for the WAL, unless an earlier one covers them.
+    #[must_use]
+    pub fn note_fetched(&mut self, origin: BatchOrigin) -> Option<WalRecord> {
+        (origin.index > self.fetched_origin().map_or(self.applied, |known| known.index)).then(|| {
+            self.divergence.fetched = Some(origin);
+            self.divergence.fetched_confirmed_in = Some(origin.sender_term);
+            WalRecord::Fetched { group: self.group, replica: self.replica, origin }
+        })
+    }
+
+    /// Whether a state transfer may continue: the current leader's history has the batches that were fetched so far.
+    pub fn may_fetch_from_leader(&self) -> bool {
+        self.unconfirmed_origin(self.term()).is_none()
+    }
+
+    /// Keeps the leader's confirmation across a switch, so that the first appends are not dropped.
+    pub fn inherit_confirmation(&mut self, replaced: &Self) {
+        self.divergence.fetched_confirmed_in = replaced.divergence.fetched_confirmed_in;
     }
 
     /// Gives each outgoing message its anchor.
     pub(super) fn anchor_messages(&mut self) {
         let mut outbox = std::mem::take(&mut self.outbox);
-        for message in &mut outbox {
-            let index = match is_from_leader(message) {
-                true => built_on(message),
-                false => self.commit_index().max(self.disputed().unwrap_or_default()),
+        let at = |index: LogIndex| self.origin_at(index.min(self.last_hashed()).max(self.log().truncated_index()));
+        for message in outbox.iter_mut().filter(|message| message.anchor.is_none()) {
+            let origin = match (self.disputed(), self.uncommitted_origin()) {
+                _ if is_from_leader(message) => at(built_on(message)),
+                (None, Some(origin)) => {
+                    if is_vote(message) {
+                        message.context = Bytes::from_static(FETCHED);
+                    }
+                    BatchOrigin { sender_term: origin.sender_term.max(self.term()), ..origin }
+                }
+                (disputed, _) => at(self.commit_index().max(disputed.unwrap_or_default())),
             };
-            let log = self.log();
-            let index = index.min(self.last_hashed()).max(log.truncated_index());
-            message.anchor = Some(Anchor {
-                index: index.0,
-                term: log.log_term(index).0,
-                hash: log.hashes().at(index).expect("it lies between the first and the last hash"),
-                milestone: log.hashes().milestone_at(index).unwrap_or_default(),
-                sender_term: self.term().0,
-            });
+            message.anchor = Some(anchor_of(origin));
         }
         self.outbox = outbox;
     }
 
     /// Sees a valid message before raft-rs does.
-    pub(super) fn check_history(&mut self, message: &Message) -> Result<(), Refused> {
-        let Some(anchor) = &message.anchor else { return Ok(()) };
+    pub(super) fn check_history(&mut self, message: &mut Message) -> Result<(), Refused> {
+        let Some(anchor) = message.anchor else { return Ok(()) };
         let result = match is_from_leader(message) {
             true if message.term < self.term().0 => Ok(()),
-            true => self.check_leader(message, anchor),
-            false => self.check_member(message, anchor),
+            true => self.check_leader(message, &anchor),
+            false => self.check_member(message, &anchor),
         };
         self.divergence.has_conflict = result == Err(Refused::OtherHistory) || self.has_unresolved_conflict();
         result
     }
 
-    fn check_leader(&mut self, message: &Message, anchor: &Anchor) -> Result<(), Refused> {
+    fn check_leader(&mut self, message: &mut Message, anchor: &Anchor) -> Result<(), Refused> {
         let (comparison, index) = (self.compare(anchor), LogIndex(anchor.index));
         let conflict = if comparison == Comparison::Conflict { Some(index) } else { self.first_namesake(message) };
         if let Some(index) = conflict {
@@ -135,11 +177,20 @@ impl Group {
         if self.divergence.disputed.is_some_and(|(term, _)| term.0 == message.term) {
             self.divergence.is_confirmed = false;
             // The anchor of the response shows the conflict to the leader.
-            let mut heartbeat =
-                Message { from: message.from, to: message.to, term: message.term, ..Message::default() };
-            heartbeat.set_msg_type(MessageType::MsgHeartbeat);
-            self.step_checked(heartbeat)?;
+            self.step_checked(heartbeat(message.from, message.to, message.term, b""))?;
             return Err(Refused::OtherHistory);
+        }
+        let unconfirmed = self.unconfirmed_origin(Term(message.term));
+        if message.context == FETCHED {
+            if unconfirmed.is_some_and(|origin| (origin.index, origin.hash) == (index, anchor.hash)) {
+                self.divergence.fetched_confirmed_in = Some(Term(message.term));
+            }
+            // raft-rs repeats the context in its response, which would request another confirmation.
+            message.context.clear();
+        }
+        if self.unconfirmed_origin(Term(message.term)).is_some() {
+            self.step_checked(heartbeat(message.from, message.to, message.term, FETCHED))?;
+            return Err(Refused::NotComparable);
         }
         // A leader has no hash of entries that it has not begun to write. It sends the message again.
         if index < built_on(message).min(self.divergence.last_at_start) {
@@ -162,21 +213,34 @@ impl Group {
 
     fn check_member(&mut self, message: &Message, anchor: &Anchor) -> Result<(), Refused> {
         let (sender, term) = (ReplicaId(message.from), self.term());
-        let votes = [MessageType::MsgRequestVoteResponse as i32, MessageType::MsgRequestPreVoteResponse as i32];
-        let is_vote = votes.contains(&message.msg_type) && !message.reject;
+        let (is_vote, is_fetched) = (is_vote(message) && !self.is_leader(), message.context == FETCHED);
+        // Replicas that lag may vote for each other. That shows a conflict only if they are a quorum.
+        let has_voted = |voter: ReplicaId| voter == sender || self.node.raft.prs().votes().get(&voter.0) == Some(&true);
+        let elects = is_vote && self.is_quorum(has_voted);
+        let is_missing =
+            |origin| matches!(self.compare(&anchor_of(origin)), Comparison::Missing | Comparison::Conflict);
+        if elects && self.uncommitted_origin().is_some_and(is_missing) {
+            return Err(Refused::OtherHistory);
+        }
         let is_response = self.is_leader() && message.term == term.0;
         let differs = match self.compare(anchor) {
             Comparison::Conflict => true,
             // A leader has everything that was committed up to its term.
             Comparison::Missing if self.is_leader() && anchor.sender_term <= term.0 => true,
-            Comparison::Missing if is_response => return Err(Refused::NotComparable),
-            Comparison::Missing => is_vote && !self.is_leader(),
+            Comparison::Missing if is_response || is_vote && is_fetched && !elects => {
+                return Err(Refused::NotComparable);
+            }
+            Comparison::Missing => is_vote,
             Comparison::Unknown if is_response && anchor.index > self.commit_index().0 => {
                 return Err(Refused::NotComparable);
             }
             Comparison::Same | Comparison::Unknown => is_response && self.differs(sender),
         };
         if !differs {
+            if is_response && is_fetched {
+                self.outbox
+                    .push(Message { anchor: Some(*anchor), ..heartbeat(message.to, message.from, term.0, FETCHED) });
+            }
             return Ok(());
         }
         if self.is_leader() {
@@ -212,6 +276,31 @@ impl Group {
         self.log().hashes().last().min(LogIndex(self.node.raft.raft_log.unstable.offset - 1))
     }
 
+    fn origin_at(&self, index: LogIndex) -> BatchOrigin {
+        let log = self.log();
+        BatchOrigin {
+            index,
+            term: log.log_term(index),
+            hash: log.hashes().at(index).expect("it lies between the first and the last hash"),
+            milestone: log.hashes().milestone_at(index).unwrap_or_default(),
+            sender_term: self.term(),
+        }
+    }
+
+    /// Once the entry is committed here, the anchor at the commit index covers it.
+    fn uncommitted_origin(&self) -> Option<BatchOrigin> {
+        self.divergence.fetched.filter(|origin| origin.index > self.commit_index())
+    }
+
+    fn unconfirmed_origin(&self, term: Term) -> Option<BatchOrigin> {
+        self.uncommitted_origin().filter(|_| self.divergence.fetched_confirmed_in != Some(term))
+    }
+
+    fn is_quorum(&self, contains: impl Fn(ReplicaId) -> bool) -> bool {
+        let halves = [&self.membership.voters, &self.membership.voters_outgoing];
+        halves.into_iter().all(|voters| majority_up(voters.iter().copied(), &contains))
+    }
+
     fn disputed(&self) -> Option<LogIndex> {
         self.divergence.disputed.filter(|(term, _)| *term == self.term()).map(|(_, index)| index)
     }
@@ -219,6 +308,20 @@ impl Group {
     fn has_established_leader(&self) -> bool {
         self.leader().is_some() && self.commit_is_current_term() && self.disputed().is_none()
     }
+}
+
+fn anchor_of(BatchOrigin { index, term, hash, milestone, sender_term }: BatchOrigin) -> Anchor {
+    Anchor { index: index.0, term: term.0, hash, milestone, sender_term: sender_term.0 }
+}
+
+fn heartbeat(from: u64, to: u64, term: u64, context: &'static [u8]) -> Message {
+    let (msg_type, context) = (MessageType::MsgHeartbeat as i32, Bytes::from_static(context));
+    Message { msg_type, from, to, term, context, ..Message::default() }
+}
+
+fn is_vote(message: &Message) -> bool {
+    let votes = [MessageType::MsgRequestVoteResponse as i32, MessageType::MsgRequestPreVoteResponse as i32];
+    votes.contains(&message.msg_type) && !message.reject
 }
 
 /// The entry that a leader's message expects in the follower's log.

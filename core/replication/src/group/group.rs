@@ -110,7 +110,7 @@ impl Group {
         let mut group = Self {
             group: start.group,
             replica: start.replica,
-            divergence: Divergence::new(commit, LogIndex(node.raft.raft_log.last_index())),
+            divergence: Divergence::new(commit, LogIndex(node.raft.raft_log.last_index()), start.fetched),
             last_at_membership: LogIndex(node.raft.raft_log.last_index()),
             node,
             logger,

@@ -39,6 +39,7 @@ impl Membership {
             membership: self.clone(),
             introduced: BTreeSet::new(),
             removed: BTreeSet::new(),
+            fetched: None,
         };
         let silent = Logger::root(slog::Discard, slog::o!());
         let timeouts = Stream::new(0, kauri_base::ids::NodeId(0), "foresight", 0);

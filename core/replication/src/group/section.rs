@@ -92,6 +92,7 @@ impl Group {
             truncated,
             truncated_term: log.log_term(truncated),
             history: log.history(truncated).encode(),
+            fetched: self.fetched_origin(),
             membership: self.membership.encode().into(),
             introduced: self.known.difference(&members).copied().collect(),
             removed: self.removed.clone(),
@@ -212,6 +213,7 @@ impl GroupStart {
             membership: Membership::decode(&section.membership)?,
             introduced: section.introduced.clone(),
             removed: section.removed.clone(),
+            fetched: section.fetched,
         };
         start.check()?;
         Ok((start, inline))

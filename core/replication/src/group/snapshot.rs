@@ -152,6 +152,7 @@ impl Group {
             membership,
             introduced,
             removed,
+            fetched: self.fetched_origin().filter(|origin| origin.index > position.index),
         }
     }
 
@@ -173,6 +174,7 @@ impl Group {
             membership: self.membership.clone(),
             introduced: &self.known - &self.removed,
             removed: self.removed.clone(),
+            fetched: self.fetched_origin(),
         };
         Some((position, start))
     }

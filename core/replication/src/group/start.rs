@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use kauri_base::ids::{GroupId, LogIndex, ReplicaId, Term};
+use kauri_log::record::BatchOrigin;
 
 use super::{LogView, Membership};
 
@@ -34,6 +35,8 @@ pub struct GroupStart {
     pub introduced: BTreeSet<ReplicaId>,
     /// Replicas that were members once. Their ids are never used again.
     pub removed: BTreeSet<ReplicaId>,
+    /// The history of the batches that a state transfer stored last.
+    pub fetched: Option<BatchOrigin>,
 }
 
 /// Why a group cannot be started from what was found.
@@ -68,6 +71,7 @@ impl GroupStart {
             membership,
             introduced: BTreeSet::new(),
             removed: BTreeSet::new(),
+            fetched: None,
         }
     }
 
@@ -90,6 +94,7 @@ impl GroupStart {
             membership: Membership::default(),
             introduced,
             removed: BTreeSet::new(),
+            fetched: None,
         }
     }
 

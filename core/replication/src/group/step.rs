@@ -42,7 +42,7 @@ impl Group {
             is_leader: self.is_leader(),
         };
         let message_type = receiver.check(&message)?;
-        self.check_history(&message)?;
+        self.check_history(&mut message)?;
         if !self.step_hibernation(&message, message_type) {
             return Ok(());
         }

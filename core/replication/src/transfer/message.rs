@@ -12,6 +12,7 @@ use kauri_base::{
     ids::{LogIndex, Offset, ReplicaId, Term},
     limits::TRANSFER_IMAGE_BYTES_MAX,
 };
+use kauri_log::record::BatchOrigin;
 
 use crate::{
     group::{History, Membership, SnapshotPosition},
@@ -65,6 +66,7 @@ pub enum Reply {
     Batches {
         from: Offset,
         end: LogEnd,
+        origin: BatchOrigin,
         batches: Vec<Bytes>,
     },
     Snapshot(Box<SnapshotHead>),
@@ -75,7 +77,7 @@ pub enum Reply {
     },
     /// The batches that were asked for are gone, everywhere: the first that is left has this offset, and so many bytes of
     /// the partition before it.
-    Begins(LogEnd),
+    Begins(LogEnd, BatchOrigin),
     /// What was reported is known.
     Noted,
     Refused(Refusal),
@@ -199,10 +201,11 @@ impl rpc::RequestBody for Ask {
 impl rpc::ResponseBody for Reply {
     fn encode(self, out: &mut Vec<u8>) -> Vec<Bytes> {
         match self {
-            Self::Batches { from, end, batches } => {
+            Self::Batches { from, end, origin, batches } => {
                 out.put_u8(1);
                 out.put_i64(from.0);
                 end.encode(out);
+                origin.words().into_iter().for_each(|word| out.put_u64(word));
                 batches
             }
             Self::Snapshot(head) => {
@@ -225,9 +228,10 @@ impl rpc::ResponseBody for Reply {
                 out.put_u8(refusal.number());
                 Vec::new()
             }
-            Self::Begins(at) => {
+            Self::Begins(at, origin) => {
                 out.put_u8(6);
                 at.encode(out);
+                origin.words().into_iter().for_each(|word| out.put_u64(word));
                 Vec::new()
             }
         }
@@ -237,8 +241,14 @@ impl rpc::ResponseBody for Reply {
         let reply = match from.u8()? {
             1 => {
                 let (at, end) = (offset(from)?, LogEnd::decode(from)?);
+                let origin = BatchOrigin::from_words(|| from.u64())?;
                 let batches = rest(bytes, from)?;
-                Self::Batches { from: at, end, batches: if batches.is_empty() { Vec::new() } else { vec![batches] } }
+                Self::Batches {
+                    from: at,
+                    end,
+                    origin,
+                    batches: if batches.is_empty() { Vec::new() } else { vec![batches] },
+                }
             }
             2 => Self::Snapshot(Box::new(SnapshotHead::decode(from)?)),
             3 => {
@@ -247,7 +257,7 @@ impl rpc::ResponseBody for Reply {
             }
             4 => Self::Noted,
             5 => Self::Refused(Refusal::from_number(from.u8()?).ok_or(CodecError::Value("a refusal"))?),
-            6 => Self::Begins(LogEnd::decode(from)?),
+            6 => Self::Begins(LogEnd::decode(from)?, BatchOrigin::from_words(|| from.u64())?),
             _ => return Err(CodecError::Value("the kind of a response")),
         };
         Ok(reply)

@@ -16,6 +16,7 @@ use kauri_base::{
     },
     time::{Monotonic, earliest},
 };
+use kauri_log::record::BatchOrigin;
 
 use super::{
     message::{Ask, LogEnd, PeerRequest, PeerResponse, Refusal, Reply, SnapshotHead},
@@ -109,10 +110,11 @@ pub enum Taken {
     /// To be verified and appended ahead of the state machine: batches from this offset on.
     Append {
         from: Offset,
+        origin: BatchOrigin,
         batches: Bytes,
     },
     /// The log is to go on there: what lies between is gone everywhere.
-    Begin(LogEnd),
+    Begin(LogEnd, BatchOrigin),
 }
 
 /// How a transfer stands when nothing is to be asked.
@@ -271,7 +273,7 @@ impl Receiver {
         })?;
         self.answer_bytes_max = (self.answer_bytes_max + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
         match (answer.reply, asked) {
-            (Reply::Batches { from, end, batches }, Some(Ask::Batches { from: asked, bytes_max, .. }))
+            (Reply::Batches { from, end, origin, batches }, Some(Ask::Batches { from: asked, bytes_max, .. }))
                 if from == asked =>
             {
                 let batches = match <[Bytes; 1]>::try_from(batches) {
@@ -283,7 +285,7 @@ impl Receiver {
                     return Some(Taken::Nothing);
                 }
                 self.batches(now, local, &open, end, batches.len());
-                Some(if batches.is_empty() { Taken::Nothing } else { Taken::Append { from, batches } })
+                Some(if batches.is_empty() { Taken::Nothing } else { Taken::Append { from, origin, batches } })
             }
             (reply, _) if open.source == Source::Follower => {
                 self.follower_declined(now, &reply);
@@ -303,19 +305,22 @@ impl Receiver {
                 self.stage = Stage::Reporting { position, until: now };
                 Some(Taken::Nothing)
             }
-            (Reply::Begins(at), Some(Ask::Batches { from: asked, .. })) if at.next_offset > asked => {
+            (Reply::Begins(at, origin), Some(Ask::Batches { from: asked, .. })) if at.next_offset > asked => {
                 // What belonged to a snapshot may be gone, too.
                 self.stage = Stage::Behind;
                 // The log is reset only while it is at rest, and a follower may still serve the obsolete batches.
                 self.choice.ask_leader_once();
-                Some(Taken::Begin(at))
+                Some(Taken::Begin(at, origin))
             }
             (Reply::Refused(refusal), _) => {
                 self.refused(now, refusal);
                 Some(Taken::Nothing)
             }
             // The log moved on meanwhile, or the answer is nonsense: it is asked again.
-            (Reply::Batches { .. } | Reply::Snapshot(_) | Reply::Image { .. } | Reply::Begins(_) | Reply::Noted, _) => {
+            (
+                Reply::Batches { .. } | Reply::Snapshot(_) | Reply::Image { .. } | Reply::Begins(..) | Reply::Noted,
+                _,
+            ) => {
                 self.pause_until = now + TRANSFER_PAUSE;
                 Some(Taken::Nothing)
             }
@@ -348,7 +353,7 @@ impl Receiver {
     fn follower_declined(&mut self, now: Monotonic, reply: &Reply) {
         match reply {
             // Only the leader decides where this log begins.
-            Reply::Begins(_) => self.choice.ask_leader_once(),
+            Reply::Begins(..) => self.choice.ask_leader_once(),
             // Batches come here if memory has become short since the request.
             Reply::Refused(Refusal::Busy) | Reply::Batches { .. } => {
                 self.choice.follower_busy(now);

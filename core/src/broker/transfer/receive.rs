@@ -146,7 +146,7 @@ impl Broker {
     fn source(&self, now: Monotonic, replica: &Replica) -> Option<ReplicaId> {
         let own = replica.group.replica();
         if let Some(leader) = replica.group.leader() {
-            return Some(leader).filter(|leader| *leader != own);
+            return Some(leader).filter(|leader| *leader != own && replica.group.may_fetch_from_leader());
         }
         replica.group.first_faulty()?;
         let is_up = |member: &ReplicaId| replica.node_of(*member).is_some_and(|node| self.peers.is_up(node));
@@ -199,9 +199,15 @@ impl Broker {
         }
         let is_from_follower = replica.group.leader().is_some_and(|leader| leader != answer.from);
         let local = local(replica, None, self.logs.is_memory_full());
-        let batches = match receiver.answer(now.monotonic, &local, answer) {
-            Some(Taken::Append { from: _, batches }) => batches,
-            Some(Taken::Begin(at)) => return self.begin_log(now, id, at),
+        let taken = receiver.answer(now.monotonic, &local, answer);
+        if let Some(Taken::Append { origin, .. } | Taken::Begin(_, origin)) = taken
+            && let Some(record) = replica.group.note_fetched(origin)
+        {
+            self.wal.append([record]);
+        }
+        let batches = match taken {
+            Some(Taken::Append { batches, .. }) => batches,
+            Some(Taken::Begin(at, _)) => return self.begin_log(now, id, at),
             Some(Taken::Nothing) | None => return,
         };
         if is_moving_here(&self.image, replica) {

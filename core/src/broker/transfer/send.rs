@@ -10,7 +10,10 @@ use crate::{
     broker::{Broker, Replica},
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
-    log::segment::{Read, ReadError, ReadResult},
+    log::{
+        record::BatchOrigin,
+        segment::{Read, ReadError, ReadResult},
+    },
     replication::{
         group::{SnapshotOutcome, SnapshotPosition},
         transfer::{
@@ -30,6 +33,7 @@ pub(in crate::broker) struct PendingResponse {
     question: PeerRequest,
     from: Offset,
     end: LogEnd,
+    origin: BatchOrigin,
 }
 
 impl Broker {
@@ -177,11 +181,12 @@ impl Broker {
         }
         let busy = self.transfers.reads >= TRANSFER_READS_MAX;
         let replica = self.replicas.get_mut(&question.group).expect("the caller looked it up");
+        let origin = replica.group.batch_origin();
         let Some(partition) = replica.partition_mut() else { return Some(Reply::Refused(Refusal::NoBatches)) };
         let end = end_of(&partition.log, &partition.state);
         let upper = upper.min(end.next_offset);
         if from >= upper {
-            return Some(Reply::Batches { from, end, batches: Vec::new() });
+            return Some(Reply::Batches { from, end, origin, batches: Vec::new() });
         }
         let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max);
         let (begins, position) = partition.log.served_from();
@@ -190,21 +195,21 @@ impl Broker {
             return Some(Reply::Refused(Refusal::Unreadable));
         }
         if from < begins && begins <= end.next_offset {
-            return Some(Reply::Begins(LogEnd { next_offset: begins, bytes: position }));
+            return Some(Reply::Begins(LogEnd { next_offset: begins, bytes: position }, origin));
         }
         match partition.log.read_kept(Read { from, upper, max_bytes, at_least_one: true }) {
-            ReadResult::Ready(batches) => Some(Reply::Batches { from, end, batches: batches.slices }),
+            ReadResult::Ready(batches) => Some(Reply::Batches { from, end, origin, batches: batches.slices }),
             ReadResult::NeedsDisk(plan) if busy => {
                 partition.log.cancel_read(plan);
                 Some(Reply::Refused(Refusal::Busy))
             }
             ReadResult::NeedsDisk(plan) => {
                 self.transfers.reads += 1;
-                let pending = PendingResponse { node, question: *question, from, end };
+                let pending = PendingResponse { node, question: *question, from, end, origin };
                 self.with_logs(|logs, host| logs.start_transfer_read(host, question.group, plan, Box::new(pending)));
                 None
             }
-            ReadResult::Empty => Some(Reply::Batches { from, end, batches: Vec::new() }),
+            ReadResult::Empty => Some(Reply::Batches { from, end, origin, batches: Vec::new() }),
             ReadResult::OutOfRange => Some(Reply::Refused(Refusal::NoBatches)),
             ReadResult::Damaged => Some(Reply::Refused(Refusal::Unreadable)),
         }
@@ -217,9 +222,9 @@ impl Broker {
         result: Result<Vec<Bytes>, Option<ReadError>>,
     ) {
         self.transfers.reads -= 1;
-        let PendingResponse { node, question, from, end } = pending;
+        let PendingResponse { node, question, from, end, origin } = pending;
         let reply = match result {
-            Ok(batches) => Reply::Batches { from: *from, end: *end, batches },
+            Ok(batches) => Reply::Batches { from: *from, end: *end, origin: *origin, batches },
             Err(error) => {
                 if let Some(error) = error {
                     warn!(self.logger, "a read for a snapshot failed"; "group" => question.group.0,

@@ -138,6 +138,7 @@ impl Broker {
             truncated: position.index,
             truncated_term: position.term,
             history: start.log.history(position.index).encode(),
+            fetched: start.fetched,
             membership: start.membership.encode().into(),
             introduced: start.introduced.clone(),
             removed: start.removed.clone(),
@@ -185,6 +186,7 @@ impl Broker {
                 return;
             }
         };
+        group.inherit_confirmation(&replica.group);
         group.ignore_lease(replica.campaign.is_some());
         if let Some(leader) = leader {
             group.resume_under(leader);

@@ -65,6 +65,9 @@ fn text_of(path: &str, item: &WalItem) -> String {
         WalItemKind::Trim { group, replica, before, .. } => {
             format!("trim  group {group}  replica {replica}  before {before}")
         }
+        WalItemKind::Fetched { group, replica, index } => {
+            format!("fetched  group {group}  replica {replica}  index {index}")
+        }
         WalItemKind::Switch { group, replica } => format!("switch  group {group}  replica {replica}"),
         WalItemKind::Quarantine { group, replica, index } => {
             format!("quarantine  group {group}  replica {replica}  index {index}")
@@ -101,6 +104,9 @@ fn json_of(path: &str, item: &WalItem) -> String {
             ("quarantine", &[("group", group.0), ("replica", replica.0), ("index", index.0)])
         }
         WalItemKind::CheckpointDone => ("checkpoint done", &[]),
+        WalItemKind::Fetched { group, replica, index } => {
+            ("fetched", &[("group", group.0), ("replica", replica.0), ("index", index.0)])
+        }
         WalItemKind::Trim { group, replica, before, .. } => {
             ("trim", &[("group", group.0), ("replica", replica.0), ("before", before.0.cast_unsigned())])
         }

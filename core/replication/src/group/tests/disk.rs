@@ -169,6 +169,7 @@ impl Disk {
             membership: image.membership,
             introduced: image.introduced,
             removed: image.removed,
+            fetched: None,
         };
         (start, image.state)
     }

@@ -6,6 +6,8 @@ use proptest::prelude::*;
 use super::*;
 
 const PLACE: SnapshotPosition = SnapshotPosition { index: LogIndex(0x0102), term: Term(3) };
+const ORIGIN: BatchOrigin =
+    BatchOrigin { index: LogIndex(1), term: Term(2), hash: 3, milestone: 4, sender_term: Term(5) };
 const END: LogEnd = LogEnd { next_offset: Offset(0x0304), bytes: 0x0506 };
 
 fn question(ask: Ask) -> PeerRequest {
@@ -43,7 +45,7 @@ fn questions() -> Vec<PeerRequest> {
 
 fn answers() -> Vec<PeerResponse> {
     let replies = [
-        Reply::Batches { from: Offset(2), end: END, batches: vec![Bytes::from_static(b"batches")] },
+        Reply::Batches { from: Offset(2), end: END, origin: ORIGIN, batches: vec![Bytes::from_static(b"batches")] },
         Reply::Snapshot(Box::new(head())),
         Reply::Image { snapshot: SnapshotNumber(7), offset: 0x0506, bytes: Bytes::from_static(b"image") },
         Reply::Noted,
@@ -81,7 +83,9 @@ fn the_encoding_of_version_1_is_this_for_ever() {
         0000000000000708090a0b0c\
         0000000c000000000000000000000000";
     let bodies = [
-        "0100000000000000020000000000000304000000000000050662617463686573",
+        "01000000000000000200000000000003040000000000000506\
+        00000000000000010000000000000002000000000000000300000000000000040000000000000005\
+        62617463686573",
         snapshot,
         "0300000000000000070000000000000506696d616765",
         "04",
@@ -115,7 +119,8 @@ fn what_was_encoded_is_read_again() {
 #[test]
 fn the_payload_of_an_answer_is_not_copied() {
     let payload = Bytes::from(vec![7; 100]);
-    let parts = answer(Reply::Batches { from: Offset(2), end: END, batches: vec![payload.clone()] }).encode();
+    let parts =
+        answer(Reply::Batches { from: Offset(2), end: END, origin: ORIGIN, batches: vec![payload.clone()] }).encode();
     assert_eq!(parts.last().map(|part| part.as_ptr()), Some(payload.as_ptr()));
     let whole = Bytes::from(parts.concat());
     let Ok(PeerResponse { reply: Reply::Batches { batches, .. }, .. }) = PeerResponse::decode(&whole) else {

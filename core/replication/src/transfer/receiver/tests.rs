@@ -79,7 +79,7 @@ impl Pair {
             Ask::Batches { from, upper, .. } => {
                 let is_there = from < end.next_offset.min(upper);
                 let batches = is_there.then(|| Bytes::from(vec![0; MIB as usize])).into_iter().collect();
-                Reply::Batches { from, end, batches }
+                Reply::Batches { from, end, origin: BatchOrigin::default(), batches }
             }
             Ask::Snapshot => {
                 self.snapshots += 1;
@@ -117,7 +117,7 @@ impl Pair {
         let PeerRequest { group, from, to, number, .. } = *question;
         let answer = PeerResponse { group, from: to, to: from, number, reply };
         let taken = self.receiver.answer(self.now, &self.local, answer)?;
-        if let Taken::Append { from, batches } = &taken {
+        if let Taken::Append { from, batches, .. } = &taken {
             let log = self.local.log.as_mut().unwrap();
             assert_eq!(*from, log.next_offset);
             log.next_offset = log.next_offset.plus(1);
@@ -229,7 +229,8 @@ fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
     let mut pair = Pair::new(200, b"");
     let slow = pair.ask().unwrap();
     let Reply::Batches { from, end, .. } = pair.reply(slow.ask) else { panic!("{slow:?}") };
-    let reply = Reply::Batches { from, end, batches: vec![Bytes::from(vec![0; 50 << 20])] };
+    let reply =
+        Reply::Batches { from, end, origin: BatchOrigin::default(), batches: vec![Bytes::from(vec![0; 50 << 20])] };
     for _ in 0..3 {
         pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
         pair.ask().unwrap();

@@ -28,7 +28,7 @@ fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize)
             assert!(request.ask != Ask::Snapshot || missing <= TRANSFER_DELTA_BYTES_MAX, "a snapshot pins the WAL");
         }
         let taken = reply.and_then(|reply| pair.deliver(&request, reply));
-        assert!(!matches!(taken, Some(Taken::Begin(_))), "the leader has all batches");
+        assert!(!matches!(taken, Some(Taken::Begin(..))), "the leader has all batches");
     }
     assert_eq!((pair.standing(), pair.local.log.unwrap().bytes), (Standing::Complete, BATCHES * MIB));
     (pair.now.since(start), pair.asked.iter().filter(|request| request.to != FOLLOWER).count())
@@ -44,7 +44,7 @@ fn a_follower_serves_nearly_everything_as_fast_as_the_caller_allows() {
 fn the_leader_serves_what_the_follower_does_not() {
     let behind = |reply| {
         let Reply::Batches { from, .. } = reply else { return None };
-        Some(Reply::Batches { from, end: LogEnd::default(), batches: Vec::new() })
+        Some(Reply::Batches { from, end: LogEnd::default(), origin: BatchOrigin::default(), batches: Vec::new() })
     };
     let followers: [fn(Reply) -> Option<Reply>; 6] = [
         |_| None,
@@ -52,7 +52,12 @@ fn the_leader_serves_what_the_follower_does_not() {
         |_| Some(Reply::Refused(Refusal::NotLeader)),
         |_| Some(Reply::Refused(Refusal::Busy)),
         |_| Some(Reply::Refused(Refusal::Unreadable)),
-        |_| Some(Reply::Begins(LogEnd { next_offset: Offset(BATCHES as i64), bytes: BATCHES * MIB })),
+        |_| {
+            Some(Reply::Begins(
+                LogEnd { next_offset: Offset(BATCHES as i64), bytes: BATCHES * MIB },
+                BatchOrigin::default(),
+            ))
+        },
         behind,
     ];
     for (number, follower) in followers.into_iter().enumerate() {
@@ -75,7 +80,10 @@ fn a_follower_is_not_asked_for_batches_that_the_leader_has_deleted() {
             let reply = pair.reply(request.ask);
             pair.deliver(&request, reply);
         } else {
-            assert_eq!(pair.deliver(&request, Reply::Begins(begins)), Some(Taken::Begin(begins)));
+            assert_eq!(
+                pair.deliver(&request, Reply::Begins(begins, BatchOrigin::default())),
+                Some(Taken::Begin(begins, BatchOrigin::default()))
+            );
             pair.receiver.pause(pair.now);
             told += 1;
         }
