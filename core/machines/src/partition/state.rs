@@ -346,12 +346,14 @@ impl PartitionState {
         if self.transactions.is_fenced(producer) {
             return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
         }
-        let first = self.transactions.get(producer.id).map(|open| open.written);
+        let open = self.transactions.get(producer.id);
         let verdict = self.producers.judge(header.producer, header.last_sequence(), entry.header.stamp);
         let Some(tag) = entry.header.transaction else {
-            let interrupts = first.is_some() && verdict == Verdict::Accept;
+            let interrupts = open.is_some() && verdict == Verdict::Accept;
             return if interrupts { Verdict::Reject(ErrorCode::InvalidTxnState) } else { verdict };
         };
+        // After a restore, the open transaction may be a lost one with the same epoch and sequence numbers.
+        let first = open.filter(|open| open.tag.number == tag.number).map(|open| open.written);
         match verdict {
             Verdict::Reject(ErrorCode::InvalidProducerEpoch) => verdict,
             // The stored batch belongs to an earlier transaction, which may have aborted. Kafka acknowledges and loses this one.

@@ -256,7 +256,7 @@ impl Broker {
         transaction: OpenTransaction<()>,
         caller: Option<Waiter>,
     ) {
-        let (producer, tag) = (transaction.producer.id, transaction.tag);
+        let (producer, tag) = (transaction.producer, transaction.tag);
         let action = Action::Resolve { producer, number: tag.number, aborts: caller.is_some() };
         let request = Request::Command { command: TransactionCommand { id: "".into(), action }, after: 0 };
         let purpose =

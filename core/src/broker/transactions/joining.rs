@@ -167,22 +167,24 @@ impl Broker {
             Ok(_) | Err(_) => return self.fail_join(&key, ErrorCode::NotEnoughReplicas),
         };
         match self.participant(group).and_then(|state| state.open_of(producer.id)) {
-            // `kauri recover` went back to before its marker.
+            // The participant has lost its marker, or the coordinator has lost the transaction.
             Some(open) if number.is_some_and(|number| number > open.tag.number) => self.resolve(now, group, open, None),
-            Some(_) if number.is_none() => {}
+            Some(open) if number != Some(open.tag.number) => {}
             Some(_) | None => {
                 self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer.id);
             }
         }
         let Join { tag, writes, .. } = self.transactions.joins.take(&key).expect("it was just looked at");
         let newest = self.participant(group).and_then(|state| {
-            let open = state.open_of(producer.id).map(|open| open.tag.number);
-            open.max(state.last_marker(producer.id).map(|marker| marker.number))
+            let open = state.open_of(producer.id).map(|open| (open.tag.number, open.producer));
+            open.max(state.last_marker(producer.id).map(|marker| (marker.number, marker.producer)))
         });
-        if let Some(newest) = newest.filter(|newest| number.is_some_and(|number| number < *newest)) {
+        if let Some((newest, known)) = newest
+            && number.is_some_and(|number| number < newest || producer.epoch < known.epoch)
+        {
             // The response is late, or the coordinator has lost transactions in a restore. It can tell which.
             let tag = TransactionTag { number: newest, ..tag };
-            self.resolve(now, group, OpenTransaction { producer, tag, since: now.wall, written: () }, None);
+            self.resolve(now, group, OpenTransaction { producer: known, tag, since: now.wall, written: () }, None);
         }
         for (place, write) in writes.into_iter().enumerate() {
             match number {

@@ -35,7 +35,7 @@ pub enum Action {
     /// The id has not changed since this entry, which is long ago.
     Forget { changed: LogIndex },
     /// A participant asks how a transaction ended. With `aborts`, one that is still open times out now.
-    Resolve { producer: ProducerId, number: u64, aborts: bool },
+    Resolve { producer: ProducerIdentity, number: u64, aborts: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl Command for TransactionCommand {
             }
             Action::Resolve { producer, number, aborts } => {
                 out.put_u8(7);
-                out.put_i64(producer.0);
+                producer.encode(out);
                 out.put_u64(*number);
                 out.put_bool(*aborts);
             }
@@ -149,7 +149,9 @@ impl Command for TransactionCommand {
             4 => Action::Expire { number: from.u64()? },
             5 => Action::Complete { number: from.u64()? },
             6 => Action::Forget { changed: LogIndex(from.u64()?) },
-            7 => Action::Resolve { producer: ProducerId(from.i64()?), number: from.u64()?, aborts: from.bool()? },
+            7 => {
+                Action::Resolve { producer: ProducerIdentity::decode(from)?, number: from.u64()?, aborts: from.bool()? }
+            }
             9 => Action::Age { number: from.u64()?, age_ms: from.u32()? },
             _ => return Err(CodecError::Value("the kind of a transaction command")),
         };

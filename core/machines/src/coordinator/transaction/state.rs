@@ -86,11 +86,11 @@ impl TransactionsState {
                 return Err(Refusal::Full);
             }
             Action::Join { producer, participants, adds } => {
-                return known.join(producer, &participants, adds, entry.header.stamp);
+                return known.join(producer, &participants, adds, entry.header.stamp, term);
             }
             Action::End { producer, is_commit, spare } => return known.end(producer, is_commit, spare, term),
-            Action::Resolve { number, aborts, .. } => {
-                if number > known.number {
+            Action::Resolve { producer, number, aborts } => {
+                if number > known.number || producer.id == known.producer.id && producer.epoch > known.producer.epoch {
                     // This coordinator was restored from an older backup than the participant. Its next epochs and numbers are used up.
                     known.expire(known.number, term);
                     known.retire_producer();
@@ -118,7 +118,7 @@ impl TransactionsState {
         intents: &mut Vec<Intent>,
     ) -> Result<Reply, Refusal> {
         let id = match command.action {
-            Action::Resolve { producer, .. } => match self.id_of(producer) {
+            Action::Resolve { producer, .. } => match self.id_of(producer.id) {
                 Some(id) => id,
                 None => return Ok(Reply::Ended { is_commit: false }),
             },

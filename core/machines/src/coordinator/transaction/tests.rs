@@ -21,6 +21,8 @@ use crate::{
 struct Log {
     state: TransactionsState,
     index: u64,
+    /// Each takes a second.
+    elections: u32,
 }
 
 fn producer(epoch: i16) -> ProducerIdentity {
@@ -40,9 +42,10 @@ impl Log {
         self.index += 1;
         let mut batch = Batch::default();
         batch.push(WaiterToken(1), &TransactionCommand { id: "t".into(), action });
-        let header = CommandHeader { kind: ENTRY_KIND, ..CommandHeader::default() };
+        let (term, stamp) = (Term(1 + u64::from(self.elections)), Wall(1000 * i64::from(self.elections)));
+        let header = CommandHeader { kind: ENTRY_KIND, stamp, ..CommandHeader::default() };
         let mut out = ApplyOutput::default();
-        self.state.apply(&Entry { index: LogIndex(self.index), term: Term(1), header, data: batch.encode() }, &mut out);
+        self.state.apply(&Entry { index: LogIndex(self.index), term, header, data: batch.encode() }, &mut out);
         let mut image = Vec::new();
         self.state.encode_image(&mut image);
         assert_eq!(TransactionsState::restore_image(&image).as_ref(), Ok(&self.state));
@@ -75,7 +78,7 @@ impl Log {
     }
 
     fn resolve(&mut self, number: u64) -> Reply {
-        self.apply(Action::Resolve { producer: ProducerId(1), number, aborts: false }).unwrap()
+        self.apply(Action::Resolve { producer: producer(0), number, aborts: false }).unwrap()
     }
 
     fn known(&self) -> &Transaction {
@@ -151,6 +154,22 @@ fn participants_learn_the_results_of_earlier_transactions() {
         [1, 2, 3, 4, 5].map(|number| log.resolve(number)),
         [ended(true), ended(false), ended(true), Reply::Done, ended(false)]
     );
+}
+
+#[test]
+fn a_new_term_skips_numbers_and_remembers_the_commits_of_earlier_terms() {
+    let (mut log, mut committed) = (Log::open(), Vec::new());
+    for _ in 0..3 {
+        committed.push(log.known().number);
+        log.end(1, producer(0), true).unwrap();
+        log.complete();
+        log.elections += 1;
+        log.join(producer(0)).unwrap();
+    }
+    for number in committed {
+        let results = [number - 1, number, number + 1].map(|number| log.resolve(number));
+        assert_eq!(results, [false, true, false].map(|is_commit| Reply::Ended { is_commit }));
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The state of one transactional id, and the rules by which commands change it.
 //!
 //! Invariant: epoch and transaction number only grow. No producer gets the highest epoch, so a marker can always fence one.
+//! A restored coordinator may give out an epoch again, but never a number, as long as the clocks do not go back.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,12 @@ use crate::participant::{Marker, ProducerIdentity};
 
 /// The highest epoch that a producer gets. Its next identity has a new producer id.
 pub const LAST_EPOCH: ProducerEpoch = ProducerEpoch(i16::MAX - 1);
+
+/// More transactions than one id can run in a millisecond.
+const NUMBERS_PER_MS: u64 = 64;
+/// 139 years. A broken clock cannot use up the numbers.
+const SKIPPED_MS_MAX: u64 = 1 << 42;
+const EARLIER_TERMS_MAX: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -39,6 +46,10 @@ pub struct Transaction {
     pub number: u64,
     /// Bit `i`: transaction `number - i` committed.
     commits: u64,
+    /// The coordinator's term when the last transaction began. Numbers are consecutive only within a term.
+    term: i32,
+    /// `number` and `commits` of the last earlier terms that had commits, newest first.
+    earlier_commits: Vec<(u64, u64)>,
     /// A transaction has ended within the current epoch, so the epoch does not fence its late requests.
     pub shares_epoch: bool,
     pub phase: Phase,
@@ -80,7 +91,7 @@ impl Phase {
 
 impl Transaction {
     /// In an image, at most, without the id's text, its owner and the participants.
-    pub(super) const BYTES: usize = 101;
+    pub(super) const BYTES: usize = 109 + 16 * EARLIER_TERMS_MAX;
 
     pub(super) fn new(producer: ProducerIdentity, timeout_ms: u32) -> Self {
         Self {
@@ -89,6 +100,8 @@ impl Transaction {
             timeout_ms,
             number: 0,
             commits: 0,
+            term: 0,
+            earlier_commits: Vec::new(),
             shares_epoch: false,
             phase: Phase::Empty,
             participants: BTreeSet::new(),
@@ -141,6 +154,7 @@ impl Transaction {
         participants: &[GroupId],
         adds: bool,
         now: Wall,
+        term: i32,
     ) -> Result<Reply, Refusal> {
         self.check(producer)?;
         if !adds {
@@ -150,6 +164,9 @@ impl Transaction {
             Phase::Ending(_) if !planted!(JoinWhileEnding) => return Err(Refusal::Ending),
             Phase::Open => {}
             Phase::Empty | Phase::Ending(_) | Phase::Complete { .. } => {
+                if self.term != term {
+                    self.skip_numbers(now, term);
+                }
                 (self.phase, self.started, self.age_ms) = (Phase::Open, now, 0);
                 (self.number, self.commits) = (self.number + 1, self.commits << 1);
                 self.participants.clear();
@@ -228,13 +245,25 @@ impl Transaction {
         if number == self.number && self.phase.is_running() {
             return Reply::Done;
         }
-        let age = self.number.checked_sub(number).filter(|age| *age < u64::BITS.into());
-        Reply::Ended { is_commit: age.is_some_and(|age| self.commits >> age & 1 == 1) }
+        let has_it = |&(last, commits): &(u64, u64)| {
+            last.checked_sub(number).is_some_and(|age| age < u64::BITS.into() && commits >> age & 1 == 1)
+        };
+        Reply::Ended { is_commit: has_it(&(self.number, self.commits)) || self.earlier_commits.iter().any(has_it) }
     }
 
     /// Fences the producer, and makes sure that its producer id is not used again.
     pub(super) fn retire_producer(&mut self) {
         (self.producer.epoch, self.previous) = (ProducerEpoch(i16::MAX), None);
+    }
+
+    /// Skips every number that a lost history may have used since the last transaction began. Any new term may follow a restore.
+    fn skip_numbers(&mut self, now: Wall, term: i32) {
+        if self.commits != 0 {
+            self.earlier_commits.insert(0, (self.number, self.commits));
+            self.earlier_commits.truncate(EARLIER_TERMS_MAX);
+        }
+        self.number += now.0.abs_diff(self.started.0).min(SKIPPED_MS_MAX) * NUMBERS_PER_MS;
+        (self.commits, self.term) = (0, term);
     }
 
     fn check(&self, producer: ProducerIdentity) -> Result<(), Refusal> {
@@ -278,6 +307,12 @@ impl Transaction {
         out.put_u32(self.timeout_ms);
         out.put_u64(self.number);
         out.put_u64(self.commits);
+        out.put_i32(self.term);
+        out.put_count(self.earlier_commits.len());
+        for (number, commits) in &self.earlier_commits {
+            out.put_u64(*number);
+            out.put_u64(*commits);
+        }
         out.put_bool(self.shares_epoch);
         match self.phase {
             Phase::Empty => out.put_u8(0),
@@ -304,6 +339,8 @@ impl Transaction {
             timeout_ms: from.u32()?,
             number: from.u64()?,
             commits: from.u64()?,
+            term: from.i32()?,
+            earlier_commits: from.list(16, |from| Ok((from.u64()?, from.u64()?)))?,
             shares_epoch: from.bool()?,
             phase: match from.u8()? {
                 0 => Phase::Empty,
