@@ -167,6 +167,11 @@ impl ControllerClient {
         self.reads.wait(request);
     }
 
+    /// Whether `image` is known to hold everything that was committed before `as_of`. If not, starts a read for a later call.
+    pub(super) fn is_current(&mut self, image: ImageVersion, as_of: Monotonic) -> bool {
+        self.reads.is_current(image, as_of)
+    }
+
     /// The metadata group as of the last confirmation.
     pub(crate) fn quorum(&self) -> Option<&Quorum> {
         self.reads.quorum()

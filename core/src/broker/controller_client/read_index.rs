@@ -49,6 +49,7 @@ struct Asked {
     leader: NodeId,
     /// `None`: in vain, and to be asked again.
     number: Option<u64>,
+    sent: Monotonic,
     until: Monotonic,
     requests: BTreeSet<RequestId>,
 }
@@ -63,6 +64,10 @@ pub(super) struct MetadataReadIndex {
     behind: BTreeMap<ImageVersion, BTreeSet<RequestId>>,
     /// As of the last confirmation.
     quorum: Option<Quorum>,
+    /// When the last confirmed read was sent, and its result.
+    confirmed: Option<(Monotonic, ImageVersion)>,
+    /// [`MetadataReadIndex::is_current`] needs a read.
+    is_wanted: bool,
 }
 
 impl MetadataReadIndex {
@@ -78,8 +83,14 @@ impl MetadataReadIndex {
         self.waiting.insert(request);
     }
 
+    pub(super) fn is_current(&mut self, image: ImageVersion, as_of: Monotonic) -> bool {
+        let confirmed = self.confirmed.filter(|(sent, _)| *sent > as_of);
+        self.is_wanted |= confirmed.is_none();
+        confirmed.is_some_and(|(_, version)| version <= image)
+    }
+
     pub(super) fn is_open(&self) -> bool {
-        self.asked.is_some() || !self.waiting.is_empty()
+        self.asked.is_some() || !self.waiting.is_empty() || self.is_wanted
     }
 
     pub(super) fn quorum(&self) -> Option<&Quorum> {
@@ -91,10 +102,12 @@ impl MetadataReadIndex {
         if let Some(asked) = self.asked.take_if(|asked| now >= asked.until) {
             self.waiting.extend(asked.requests);
         }
-        let leader = controller.filter(|_| self.asked.is_none() && !self.waiting.is_empty())?;
+        let leader = controller.filter(|_| self.asked.is_none() && self.is_open())?;
+        self.is_wanted = false;
         self.last_number += 1;
         let requests = std::mem::take(&mut self.waiting);
-        self.asked = Some(Asked { leader, number: Some(self.last_number), until: now + RESPONSE_MAX, requests });
+        self.asked =
+            Some(Asked { leader, number: Some(self.last_number), sent: now, until: now + RESPONSE_MAX, requests });
         Some((leader, self.last_number))
     }
 
@@ -109,6 +122,7 @@ impl MetadataReadIndex {
         let Some(asked) = self.asked.as_mut().filter(is_answered) else { return };
         if let Some((version, quorum)) = confirmed {
             self.behind.entry(version).or_default().append(&mut asked.requests);
+            self.confirmed = Some((asked.sent, version));
             self.asked = None;
             self.quorum = Some(quorum);
         } else {

@@ -37,6 +37,7 @@ struct Call {
     group: GroupId,
     request: Request,
     purpose: Purpose,
+    started: Monotonic,
     due: Monotonic,
     pause: Duration,
 }
@@ -60,7 +61,7 @@ impl Calls {
 
     pub(super) fn start(&mut self, now: Monotonic, group: GroupId, request: Request, purpose: Purpose) -> u64 {
         self.last = self.last.wrapping_add(1);
-        self.open.insert(self.last, Call { group, request, purpose, due: now, pause: PAUSE_MIN });
+        self.open.insert(self.last, Call { group, request, purpose, started: now, due: now, pause: PAUSE_MIN });
         self.due.insert((now, self.last));
         self.last
     }
@@ -69,6 +70,10 @@ impl Calls {
     pub(super) fn next_due(&self, now: Monotonic) -> Option<(u64, GroupId, Purpose)> {
         let (_, id) = self.due.first().filter(|(due, _)| *due <= now)?;
         Some((*id, self.open[id].group, self.open[id].purpose.clone()))
+    }
+
+    pub(super) fn started(&self, id: u64) -> Monotonic {
+        self.open[&id].started
     }
 
     pub(super) fn attempt(&mut self, now: Monotonic, id: u64, leader: Option<NodeId>) {

@@ -34,7 +34,7 @@ use crate::{
     coordinator::{
         AnyReply,
         runtime::Caller,
-        transaction::{Action, Reply, TransactionsState},
+        transaction::{Action, Reply, TRANSACTIONS_TOPIC, TransactionsState},
     },
     ids::{GroupId, LeaderEpoch, NodeId, Term},
     participant::Participant,
@@ -141,8 +141,17 @@ impl Broker {
 
     fn send_due_calls(&mut self, now: Now) {
         while let Some((call, group, purpose)) = self.transactions.calls.next_due(now.monotonic) {
+            // A restore can undo the creation of a group, and its id can be used again. An image that lags looks the same.
+            let is_lost = self.image.topic_of_group(group).is_none_or(|(topic, _)| {
+                matches!(purpose, Purpose::Resolve { .. }) && topic.name.as_str() != TRANSACTIONS_TOPIC
+            }) && !self.image.is_deleted(group)
+                && self
+                    .replicas
+                    .get(&GroupId::METADATA)
+                    .is_some_and(|own| own.is_serving() || own.group.is_history_confirmed())
+                && self.controller_client.is_current(self.image.version(), self.transactions.calls.started(call));
             let result = match &purpose {
-                _ if self.image.is_deleted(group) => Some(Err(ErrorCode::UnknownTopicOrPartition)),
+                _ if is_lost || self.image.is_deleted(group) => Some(Err(ErrorCode::UnknownTopicOrPartition)),
                 Purpose::Marker { coordinator, term, .. } if self.led_term(*coordinator) != Some(*term) => {
                     Some(Err(ErrorCode::NotCoordinator))
                 }
