@@ -9,8 +9,8 @@ use kauri_protocol::{
 
 use super::{client::*, disk::Disk, transactions, world::World};
 use kauri_core::{
-    ids::{GroupId, NodeId},
-    io::{DiskAction, FileName},
+    ids::{ConnectionId, GroupId, NodeId},
+    io::{DiskAction, FileName, Input},
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -249,29 +249,89 @@ fn a_copy_from_before_several_starts_registers_and_catches_up() {
     assert!(NODES.iter().all(|node| world.inspect(*node).given_up.is_empty()));
 }
 
+/// Writes batches that a state transfer fetches one by one, and compacts the Raft logs of nodes 1 and 2.
+fn write_and_compact(world: &mut World, content: u8) {
+    let leader = world.run_until_led(GROUP);
+    let connection = world.connect(leader);
+    for _ in 0..5 {
+        assert_eq!(world.produce(connection, batch_of_bytes(600_000, content)).error_code, ErrorCode::None);
+    }
+    world.run_for(2 * SECOND);
+    NODES[..2].iter().for_each(|node| world.compact_on(*node, GROUP));
+}
+
+/// [`NEWEST`] has fetched batches of the lost history, but none of its entries.
+fn restored_during_transfer(has_checkpoint: bool) -> World {
+    restored(|world| {
+        world.kill(NEWEST);
+        write_and_compact(world, 1);
+        world.start(NEWEST);
+        let stored = |world: &World| Some(world.groups(NEWEST).get(&GROUP)?.content?.next_offset.0);
+        world.catch("the transfer is under way", |world| stored(world) >= Some(3));
+        NODES[..2].iter().for_each(|node| world.kill(*node));
+        world.run_for(2 * SECOND);
+        assert_eq!(world.groups(NEWEST)[&GROUP].next_offset.0, 1);
+        if has_checkpoint {
+            world.input(NEWEST, Input::Shutdown);
+            world.run_until("it stops", |world| world.nodes[&NEWEST].exit.is_some());
+        }
+    })
+}
+
+fn assert_newest_is_refilled(world: &mut World) {
+    world.run_for(10 * SECOND);
+    assert_eq!(world.nodes[&NEWEST].exit, None);
+    world.run_until_refilled(GROUP, 3);
+    assert_eq!(NODES.map(|node| given_up(world, node, GROUP).len()), [0, 0, 1]);
+}
+
 #[test]
-fn a_transactional_id_gets_a_new_producer_id_if_its_coordinator_is_older_than_a_partition() {
+fn a_transfer_does_not_resume_after_batches_of_the_lost_history() {
+    for has_checkpoint in [true, false] {
+        let mut world = restored_during_transfer(has_checkpoint);
+        write_and_compact(&mut world, 2);
+        world.start(NEWEST);
+        assert_newest_is_refilled(&mut world);
+    }
+}
+
+#[test]
+fn entries_are_not_applied_over_fetched_batches_of_the_lost_history() {
+    for has_checkpoint in [true, false] {
+        let mut world = restored_during_transfer(has_checkpoint);
+        write(&mut world, &["b"]);
+        world.start(NEWEST);
+        assert_newest_is_refilled(&mut world);
+        world.kill(NODES[0]);
+        assert_eq!(world.read_all(), ["a", "b"]);
+    }
+}
+
+#[test]
+fn a_replica_with_fetched_batches_of_the_lost_history_completes_no_majority() {
+    let mut world = restored_during_transfer(true);
+    world.kill(NODES[0]);
+    world.run_for(5 * SECOND);
+    world.start(NEWEST);
+    world.run_for(20 * SECOND);
+    assert_eq!(world.leader(GROUP), None);
+    assert!(world.inspect(NODES[1]).conflicting.contains(&GROUP));
+    world.start(NODES[0]);
+    assert_newest_is_refilled(&mut world);
+}
+
+/// A partition with one replica, and its node. The coordinators will have three replicas.
+fn single_replica() -> (World, NodeId) {
     let mut world = World::formed_with(3, |config| config.coordinator_partitions = 1);
     let leader = world.create_topic(1);
-    // An application starts, and tries to commit one record. Returns its producer id if it does.
-    let run = |world: &mut World| {
-        world.run_for(5 * SECOND);
-        let partition = world.connect(leader);
-        let request = FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() };
-        let coordinator = NodeId(world.call(partition, &request, 3).node_id);
-        let coordinator = world.connect(coordinator);
-        let started = world.call(coordinator, &transactions::init(30_000), 4);
-        let producer = (started.producer_id, started.producer_epoch);
-        let written = only_part(world.call(partition, &transactions::produce(producer, 0, "a"), 12));
-        (written.error_code == ErrorCode::None).then(|| {
-            assert_eq!(world.call(coordinator, &transactions::end(producer, true), 5).error_code, ErrorCode::None);
-            producer.0
-        })
-    };
-    let before = run(&mut world).unwrap();
+    (world, leader)
+}
+
+/// The metadata and the coordinators go back to before `lost`. The partition on `leader` does not.
+fn restore_others(world: &mut World, leader: NodeId, lost: impl FnOnce(&mut World)) {
     let others = NODES.into_iter().filter(|node| *node != leader);
     let copies: Vec<(NodeId, Disk)> = others.map(|node| (node, world.nodes[&node].disk.clone())).collect();
-    (0..5).for_each(|_| assert_eq!(run(&mut world), Some(before)));
+    lost(world);
     NODES.into_iter().for_each(|node| world.kill(node));
     for (node, copy) in copies {
         world.nodes.get_mut(&node).unwrap().disk = copy;
@@ -279,30 +339,140 @@ fn a_transactional_id_gets_a_new_producer_id_if_its_coordinator_is_older_than_a_
     }
     world.run_for(5 * SECOND);
     world.start(leader);
+    world.run_for(5 * SECOND);
+}
+
+/// One instance of the application with the transactional id "t".
+struct Producer {
+    identity: (i64, i16),
+    partition: ConnectionId,
+    coordinator: ConnectionId,
+}
+
+impl Producer {
+    fn start(world: &mut World, leader: NodeId) -> Self {
+        let partition = world.connect(leader);
+        let request = FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() };
+        let coordinator = NodeId(world.call(partition, &request, 3).node_id);
+        let coordinator = world.connect(coordinator);
+        let started = world.call(coordinator, &transactions::init(30_000), 4);
+        assert_eq!(started.error_code, ErrorCode::None);
+        Self { identity: (started.producer_id, started.producer_epoch), partition, coordinator }
+    }
+
+    /// The offset of its first record, if that is acknowledged. A leader may refuse a new connection once.
+    fn write(&self, world: &mut World, value: &str) -> Option<i64> {
+        let mut send = || only_part(world.call(self.partition, &transactions::produce(self.identity, 0, value), 12));
+        let response = Some(send()).filter(|first| !first.error_code.is_retriable()).unwrap_or_else(send);
+        (response.error_code == ErrorCode::None).then_some(response.base_offset)
+    }
+
+    /// From version 5 on, EndTxn raises the epoch.
+    fn commit(&self, world: &mut World, version: i16) {
+        let request = transactions::end(self.identity, true);
+        assert_eq!(world.call(self.coordinator, &request, version).error_code, ErrorCode::None);
+        world.run_for(SECOND);
+    }
+
+    /// An instance starts, and tries to commit one record. Returns its producer id and the offset if it does.
+    fn run(world: &mut World, leader: NodeId) -> Option<(i64, i64)> {
+        let producer = Self::start(world, leader);
+        let offset = producer.write(world, "a")?;
+        producer.commit(world, 5);
+        Some((producer.identity.0, offset))
+    }
+}
+
+/// The partition ends at `end`, has no open transaction, and has aborted those that begin at these offsets.
+fn assert_stable(world: &mut World, leader: NodeId, end: i64, aborted: &[i64]) {
+    let consumer = world.connect(leader);
+    let data = only_data(world.call(consumer, &FetchRequest { isolation_level: 1, ..fetch_request(0, 0, 0) }, 12));
+    assert_eq!((data.last_stable_offset, data.high_watermark), (end, end));
+    assert_eq!(data.aborted_transactions.iter().flatten().map(|it| it.first_offset).collect::<Vec<_>>(), aborted);
+}
+
+/// The coordinator loses `lost`, which gets a running instance and writes offset 0. At most one new instance fails then.
+fn assert_next_record_is_stored(aborted: &[i64], lost: impl FnOnce(&mut World, NodeId, Producer)) {
+    let (mut world, leader) = single_replica();
+    let producer = Producer::start(&mut world, leader);
+    restore_others(&mut world, leader, |world| lost(world, leader, producer));
+    let (_, offset) = (0..2).find_map(|_| Producer::run(&mut world, leader)).unwrap();
+    assert_eq!(offset, 2, "the record follows the marker of the lost transaction");
+    assert_stable(&mut world, leader, 4, aborted);
+}
+
+#[test]
+fn a_batch_is_no_duplicate_of_an_open_transaction_whose_epoch_is_given_out_again() {
+    assert_next_record_is_stored(&[0], |world, leader, _| {
+        Producer::start(world, leader).write(world, "lost").unwrap();
+    });
+}
+
+#[test]
+fn a_batch_is_no_duplicate_of_an_ended_transaction_whose_epoch_is_given_out_again() {
+    assert_next_record_is_stored(&[], |world, leader, _| {
+        let producer = Producer::start(world, leader);
+        producer.write(world, "lost").unwrap();
+        producer.commit(world, 4);
+    });
+}
+
+#[test]
+fn a_new_instance_does_not_continue_a_transaction_that_the_coordinator_lost() {
+    assert_next_record_is_stored(&[0], |world, _, producer| {
+        producer.write(world, "lost").unwrap();
+    });
+}
+
+#[test]
+fn a_transaction_that_the_coordinator_lost_does_not_get_the_result_of_a_later_one() {
+    let (mut world, leader) = single_replica();
+    let old = Producer::start(&mut world, leader);
+    restore_others(&mut world, leader, |world| assert_eq!(old.write(world, "lost"), Some(0)));
+    let new = Producer::start(&mut world, leader);
+    world.call(new.coordinator, &transactions::add_partition(new.identity), 3);
+    new.commit(&mut world, 4);
+    world.run_for(12 * SECOND);
+    assert_stable(&mut world, leader, 2, &[0]);
+}
+
+#[test]
+fn a_transaction_is_aborted_if_the_metadata_has_lost_its_coordinator() {
+    for is_group_id_reused in [false, true] {
+        let (mut world, leader) = single_replica();
+        restore_others(&mut world, leader, |world| {
+            Producer::start(world, leader).write(world, "lost").unwrap();
+        });
+        if is_group_id_reused {
+            assert_eq!(world.create_topics(leader, &["new"], 1, 3).topics[0].error_code, ErrorCode::None);
+        }
+        world.run_for(12 * SECOND);
+        assert_stable(&mut world, leader, 2, &[0]);
+    }
+}
+
+#[test]
+fn a_transactional_id_gets_a_new_producer_id_if_its_coordinator_is_older_than_a_partition() {
+    let (mut world, leader) = single_replica();
+    let run = |world: &mut World| {
+        world.run_for(5 * SECOND);
+        Producer::run(world, leader).map(|(id, _)| id)
+    };
+    let before = run(&mut world).unwrap();
+    restore_others(&mut world, leader, |world| (0..5).for_each(|_| assert_eq!(run(world), Some(before))));
     assert_eq!(run(&mut world), None, "the partition knows later epochs");
     assert!(run(&mut world).is_some_and(|id| id != before));
 }
 
 #[test]
 fn a_transaction_whose_marker_was_lost_in_a_restore_ends_soon() {
-    let mut world = World::formed_with(3, |config| config.coordinator_partitions = 1);
-    let leader = world.create_topic(1);
-    let partition = world.connect(leader);
-    let request = FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() };
-    let coordinator = NodeId(world.call(partition, &request, 3).node_id);
-    let coordinator = world.connect(coordinator);
-    let started = world.call(coordinator, &transactions::init(30_000), 4);
-    let producer = (started.producer_id, started.producer_epoch);
-    let written = only_part(world.call(partition, &transactions::produce(producer, 0, "a"), 12));
-    assert_eq!(written.error_code, ErrorCode::None);
+    let (mut world, leader) = single_replica();
+    let producer = Producer::start(&mut world, leader);
+    producer.write(&mut world, "a").unwrap();
     let copy = world.nodes[&leader].disk.clone();
-    assert_eq!(world.call(coordinator, &transactions::end(producer, true), 5).error_code, ErrorCode::None);
-    world.run_for(2 * SECOND);
+    producer.commit(&mut world, 5);
     world.nodes.get_mut(&leader).unwrap().disk = copy;
     restart_all(&mut world);
     world.run_for(12 * SECOND);
-    let consumer = world.connect(leader);
-    let data = only_data(world.call(consumer, &FetchRequest { isolation_level: 1, ..fetch_request(0, 0, 0) }, 12));
-    assert_eq!((data.last_stable_offset, data.high_watermark), (2, 2));
-    assert!(data.aborted_transactions.iter().flatten().next().is_none(), "it was committed");
+    assert_stable(&mut world, leader, 2, &[]);
 }
