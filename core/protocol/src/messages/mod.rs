@@ -148,6 +148,19 @@ macro_rules! declare_message_enums {
                 Self::$name(message)
             }
         })*
+
+        $(impl TryFrom<$enum> for $message {
+            /// The API that the message belongs to instead.
+            type Error = ApiKey;
+
+            #[inline]
+            fn try_from(message: $enum) -> Result<Self, ApiKey> {
+                match message {
+                    $enum::$name(message) => Ok(message),
+                    other => Err(other.api_key()),
+                }
+            }
+        })*
     };
 }
 with_api_table!(declare_message_enums);
