@@ -11,7 +11,10 @@ use kauri_protocol::{
     api::ApiKey,
     error::ErrorCode,
     header::{RequestHeader, ResponseHeader},
-    messages::{ApiVersionsRequest, ApiVersionsResponse, Message, Request, Response},
+    messages::{
+        ApiVersionsRequest, ApiVersionsResponse, DeleteTopicsRequest, FindCoordinatorRequest, LeaveGroupRequest,
+        Message, OffsetFetchRequest, Request, Response,
+    },
     schema::Versions,
     wire::{EncodeError, Reader, Str, Writer},
 };
@@ -79,6 +82,31 @@ pub(crate) fn api_versions_request() -> Request {
     })
 }
 
+/// Callers build the newest form of a request. This converts it for a version that has the same data in other fields.
+/// Brokers may differ while a cluster is upgraded, so each connection decides for itself.
+fn older_form(request: &Request, version: i16) -> Option<Request> {
+    Some(match request {
+        Request::FindCoordinator(request) if version < 4 => {
+            let [key] = &request.coordinator_keys[..] else { return None };
+            FindCoordinatorRequest { key: key.clone(), coordinator_keys: Vec::new(), ..request.clone() }.into()
+        }
+        Request::OffsetFetch(request) if version < 8 => {
+            let [group] = &request.groups[..] else { return None };
+            let (group_id, topics) = (group.group_id.clone(), group.topics.clone());
+            OffsetFetchRequest { group_id, topics, groups: Vec::new(), ..request.clone() }.into()
+        }
+        Request::LeaveGroup(request) if version < 3 => {
+            let [member] = &request.members[..] else { return None };
+            LeaveGroupRequest { member_id: member.member_id.clone(), members: Vec::new(), ..request.clone() }.into()
+        }
+        Request::DeleteTopics(request) if version < 6 && !request.topics.is_empty() => {
+            let topic_names = request.topics.iter().map(|topic| topic.name.clone()).collect::<Option<_>>()?;
+            DeleteTopicsRequest { topic_names, topics: Vec::new(), ..request.clone() }.into()
+        }
+        _ => return None,
+    })
+}
+
 impl Connection {
     pub fn new(client_id: Str) -> Self {
         Self { client_id, next_correlation: 0, waiting: VecDeque::new(), versions: None }
@@ -129,6 +157,8 @@ impl Connection {
     pub fn send(&mut self, call: CallId, request: &Request, expects_answer: bool) -> Result<Vec<Bytes>, SendError> {
         let api = request.api_key();
         let version = self.version(api).ok_or(SendError::Unsupported(api))?;
+        let older = older_form(request, version);
+        let request = older.as_ref().unwrap_or(request);
         let frame =
             self.encode(request, version, Some(call)).map_err(|error| SendError::Inexpressible(error.to_string()))?;
         if !expects_answer {
@@ -229,5 +259,33 @@ impl Connection {
     /// The calls that will not be answered any more.
     pub fn abandon(&mut self) -> impl Iterator<Item = CallId> + '_ {
         self.waiting.drain(..).filter_map(|waiting| waiting.call)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kauri_protocol::messages::{delete_topics::DeleteTopicState, leave_group::MemberIdentity};
+
+    use super::*;
+
+    #[test]
+    fn requests_whose_fields_moved_keep_their_data_in_every_version() {
+        let name = || Str::from("needle");
+        let members = vec![MemberIdentity { member_id: name(), ..Default::default() }];
+        let topics = vec![DeleteTopicState { name: Some(name()), ..Default::default() }];
+        let requests: [Request; 4] = [
+            FindCoordinatorRequest { coordinator_keys: vec![name()], ..Default::default() }.into(),
+            crate::group::fetch_request(name(), Some(Vec::new())).into(),
+            LeaveGroupRequest { members, ..Default::default() }.into(),
+            DeleteTopicsRequest { topics, ..Default::default() }.into(),
+        ];
+        for request in requests {
+            let (api, mut connection) = (request.api_key(), Connection::new(Str::default()));
+            for max in api.api().supported.min..=api.api().supported.max {
+                connection.versions = Some([(api, Versions { min: 0, max })].into());
+                let frame = connection.send(CallId(0), &request, true).unwrap().concat();
+                assert!(frame.windows(6).any(|bytes| bytes == b"needle"), "{api} version {max}");
+            }
+        }
     }
 }

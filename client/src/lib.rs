@@ -20,7 +20,7 @@
 //! | read with or without a consumer group | [`Client::subscribe`], [`Subscribe`] |
 //! | know what is committed; commit manually, seek or pause | [`Subscription`] |
 //! | write atomically, or copy exactly once | [`Transactions`] |
-//! | create topics, or look at consumer groups | [`Admin`] |
+//! | administer topics, consumer groups, ACLs or nodes | [`Admin`] |
 //! | decide what to do after a failure | [`Error`] |
 //! | stop without losing a record | [`Client::close`] |
 //!
@@ -83,11 +83,10 @@ pub use self::handle::record::Json;
 pub use self::tokio::connect;
 #[doc(inline)]
 pub use self::{
-    admin::NewTopic,
+    admin::{Admin, NewTopic},
     consumer::{ConsumedRecord as Record, OffsetReset, Start},
     group::Rebalance,
     handle::{
-        admin::Admin,
         builder::Builder,
         client::Client,
         error::{Error, ErrorKind, Result},

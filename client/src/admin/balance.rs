@@ -1,16 +1,13 @@
 //! Moves partitions, changes the intent of nodes, and describes the balance of a cluster.
 //!
-//! Reassignments and features are Kafka's (KIP-455, KIP-584). The other operations use APIs of Kauri's own, and end with
-//! [`AdminError::Unsendable`] on other brokers.
+//! Reassignments and features are Kafka's (KIP-455, KIP-584). Only Kauri supports the other operations.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_protocol::{
-    error::ErrorCode,
     messages::{
         AlterNodesRequest, AlterPartitionReassignmentsRequest, CheckStopRequest, DescribeBalanceRequest,
-        DescribeBalanceResponse, ListPartitionReassignmentsRequest, Request, Response, UnpinPartitionsRequest,
-        UpdateFeaturesRequest,
+        ListPartitionReassignmentsRequest, UnpinPartitionsRequest, UpdateFeaturesRequest,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
         describe_balance::{BalanceMove, BalanceNode},
         update_features::FeatureUpdateKey,
@@ -18,8 +15,12 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Admin, AdminAnswer, AdminError, OperationId, Task, security::AnyBroker};
-use crate::io::Now;
+use super::{
+    Admin,
+    call::{check, to_result},
+    dispatcher::Route,
+};
+use crate::{Error, Result};
 
 /// What an operator wants of a node. Only an active node gets new replicas, and only [`Self::Active`] ends a cordon or a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,14 +136,7 @@ pub struct Reassignment {
 /// By topic and partition.
 pub type Reassignments = BTreeMap<(Str, i32), Reassignment>;
 /// A result for each topic and partition.
-pub type Reassigned = BTreeMap<(Str, i32), Result<(), AdminError>>;
-
-/// Any broker names the controller, which is asked next.
-#[derive(Debug)]
-pub(super) struct DescribeBalance {
-    pub(super) request: DescribeBalanceRequest,
-    pub(super) controller: Option<i32>,
-}
+pub type Reassigned = BTreeMap<(Str, i32), Result<()>>;
 
 impl NodeIntent {
     pub const fn name(self) -> &'static str {
@@ -163,47 +157,67 @@ impl Outage {
 }
 
 impl Admin {
-    /// Ends with [`AdminAnswer::Reassigned`] when the moves have begun. Each partition gets these nodes, the preferred
-    /// leader first; `None` cancels its move. Kauri's balancer leaves such a partition alone until it is unpinned.
-    pub fn reassign_partitions<'a>(
-        &mut self,
-        now: Now,
+    /// Moves each partition to these nodes, the preferred leader first; `None` cancels its move. Returns when the moves
+    /// have begun. Kauri's balancer leaves such a partition alone until it is unpinned.
+    pub async fn reassign_partitions<'a>(
+        &self,
         targets: impl IntoIterator<Item = (&'a str, i32, Option<Vec<i32>>)>,
-        timeout: Duration,
-    ) -> OperationId {
+    ) -> Result<Reassigned> {
         let mut topics: BTreeMap<&str, Vec<ReassignablePartition>> = BTreeMap::new();
         for (topic, partition_index, replicas) in targets {
             topics.entry(topic).or_default().push(ReassignablePartition { partition_index, replicas });
         }
-        let topics = topics.into_iter().map(|(name, partitions)| ReassignableTopic { name: name.into(), partitions });
-        self.ask_any(
-            now,
-            AlterPartitionReassignmentsRequest { topics: topics.collect(), ..Default::default() },
-            timeout,
-        )
+        let topics =
+            topics.into_iter().map(|(name, partitions)| ReassignableTopic { name: name.into(), partitions }).collect();
+        self.call(Route::Any, AlterPartitionReassignmentsRequest { topics, ..Default::default() }, |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            let results = response.responses.iter().flat_map(|topic| {
+                let name = topic.name.detached();
+                topic.partitions.iter().map(move |it| {
+                    let result = to_result(it.error_code, it.error_message.as_ref()).map_err(Error::from);
+                    ((name.clone(), it.partition_index), result)
+                })
+            });
+            Ok(results.collect())
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::Reassignments`]: all moves under way.
-    pub fn list_reassignments(&mut self, now: Now, timeout: Duration) -> OperationId {
-        self.ask_any(now, ListPartitionReassignmentsRequest::default(), timeout)
+    /// All moves in progress.
+    pub async fn list_reassignments(&self) -> Result<Reassignments> {
+        self.call(Route::Any, ListPartitionReassignmentsRequest::default(), |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            let moves = response.topics.into_iter().flat_map(|topic| {
+                let name = topic.name.detached();
+                topic.partitions.into_iter().map(move |it| {
+                    let (replicas, adding, removing) = (it.replicas, it.adding_replicas, it.removing_replicas);
+                    ((name.clone(), it.partition_index), Reassignment { replicas, adding, removing })
+                })
+            });
+            Ok(moves.collect())
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::Unpinned`]. The balancer may move the partitions of these topics again; `None`: of all.
-    pub fn unpin_partitions(&mut self, now: Now, topics: Option<&[&str]>, timeout: Duration) -> OperationId {
+    /// Lets the balancer move the partitions of these topics again, or of all for `None`. Returns how many were pinned.
+    pub async fn unpin_partitions(&self, topics: Option<&[&str]>) -> Result<u64> {
         let topics = topics.map(|topics| topics.iter().copied().map(Str::from).collect());
-        self.ask_any(now, UnpinPartitionsRequest { topics }, timeout)
+        self.call(Route::Any, UnpinPartitionsRequest { topics }, |response| {
+            check(response.error_code, response.error_message.as_ref()).map(|()| unsigned(response.unpinned))
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::NodesAltered`] when all the nodes have the intent. [`Admin::describe_balance`] shows what
-    /// follows from it.
-    pub fn alter_nodes(&mut self, now: Now, change: NodeChange, timeout: Duration) -> OperationId {
+    /// Sets the intent of nodes. [`Admin::describe_balance`] shows the moves that follow.
+    pub async fn alter_nodes(&self, change: NodeChange) -> Result<()> {
         let NodeChange { nodes: node_ids, intent, lower_replicas, validate_only, successor } = change;
         let successor_id = successor.unwrap_or(-1);
         let intent = Str::from_static(intent.name());
-        self.ask_any(now, AlterNodesRequest { node_ids, intent, lower_replicas, validate_only, successor_id }, timeout)
+        let request = AlterNodesRequest { node_ids, intent, lower_replicas, validate_only, successor_id };
+        self.call(Route::Any, request, |response| check(response.error_code, response.error_message.as_ref())).await
     }
 
-    /// Ends with [`AdminAnswer::Outage`]: what a stop of these nodes would make unavailable. It changes nothing.
+    /// The Raft groups that a stop of these nodes would make unavailable. It changes nothing.
     ///
     /// Before a stop, check, set [`NodeIntent::Maintenance`], and check again. The first check finds replicas that are behind:
     /// the maintenance moves leaders, and a new leader needs up to 2 s to notice them. The second check finds nodes whose
@@ -213,98 +227,54 @@ impl Admin {
     /// That does not help with [`Outage::has_too_few_replicas`].
     ///
     /// A node that is no member is refused with BROKER_ID_NOT_REGISTERED.
-    pub fn check_stop(&mut self, now: Now, nodes: &[i32], timeout: Duration) -> OperationId {
-        self.ask_any(now, CheckStopRequest { node_ids: nodes.to_vec() }, timeout)
-    }
-
-    /// Ends with [`AdminAnswer::Balance`]. The plan is made as if the nodes of `assume_leaving` were leaving.
-    pub fn describe_balance(&mut self, now: Now, assume_leaving: &[i32], timeout: Duration) -> OperationId {
-        let request = DescribeBalanceRequest { assume_leaving: assume_leaving.to_vec() };
-        self.start(now, Task::DescribeBalance(DescribeBalance { request, controller: None }), timeout)
-    }
-
-    /// Ends with [`AdminAnswer::FeatureFinalized`] when the cluster has this level of the feature (KIP-584). It cannot be
-    /// undone.
-    pub fn finalize_feature(&mut self, now: Now, feature: &str, level: i16, timeout: Duration) -> OperationId {
-        let update = FeatureUpdateKey { feature: feature.into(), max_version_level: level, ..Default::default() };
-        self.ask_any(now, UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() }, timeout)
-    }
-
-    fn ask_any(&mut self, now: Now, request: impl Into<Request>, timeout: Duration) -> OperationId {
-        self.start(now, Task::AnyBroker(AnyBroker { request: Box::new(request.into()), interpret }), timeout)
-    }
-}
-
-fn check(error: ErrorCode, message: Option<&Str>) -> Result<(), AdminError> {
-    if error.is_ok() { Ok(()) } else { Err(AdminError::Refused { error, message: message.map(Str::detached) }) }
-}
-
-fn interpret(response: Response) -> Result<AdminAnswer, AdminError> {
-    Ok(match response {
-        Response::AlterPartitionReassignments(it) => {
-            check(it.error_code, it.error_message.as_ref())?;
-            let results = it.responses.iter().flat_map(|topic| {
-                let name = topic.name.detached();
-                topic.partitions.iter().map(move |it| {
-                    ((name.clone(), it.partition_index), check(it.error_code, it.error_message.as_ref()))
-                })
-            });
-            AdminAnswer::Reassigned(results.collect())
-        }
-        Response::ListPartitionReassignments(it) => {
-            check(it.error_code, it.error_message.as_ref())?;
-            let moves = it.topics.into_iter().flat_map(|topic| {
-                let name = topic.name.detached();
-                topic.partitions.into_iter().map(move |it| {
-                    let (replicas, adding, removing) = (it.replicas, it.adding_replicas, it.removing_replicas);
-                    ((name.clone(), it.partition_index), Reassignment { replicas, adding, removing })
-                })
-            });
-            AdminAnswer::Reassignments(moves.collect())
-        }
-        Response::UnpinPartitions(it) => {
-            check(it.error_code, it.error_message.as_ref())?;
-            AdminAnswer::Unpinned(unsigned(it.unpinned))
-        }
-        Response::AlterNodes(it) => {
-            check(it.error_code, it.error_message.as_ref())?;
-            AdminAnswer::NodesAltered
-        }
-        Response::CheckStop(it) => {
-            check(it.error_code, it.error_message.as_ref())?;
-            let partitions = it.topics.into_iter().flat_map(|topic| {
+    pub async fn check_stop(&self, nodes: &[i32]) -> Result<Outage> {
+        self.call(Route::Any, CheckStopRequest { node_ids: nodes.to_vec() }, |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            let partitions = response.topics.into_iter().flat_map(|topic| {
                 let name = topic.name.detached();
                 topic.partition_indexes.into_iter().map(move |index| (name.clone(), index))
             });
-            AdminAnswer::Outage(Outage {
-                includes_metadata: it.includes_metadata,
+            Ok(Outage {
+                includes_metadata: response.includes_metadata,
                 partitions: partitions.collect(),
-                missing_nodes: it.missing_node_ids,
-                has_too_few_replicas: it.has_too_few_replicas,
+                missing_nodes: response.missing_node_ids,
+                has_too_few_replicas: response.has_too_few_replicas,
             })
-        }
-        Response::UpdateFeatures(it) => {
-            check(it.error_code, it.error_message.as_ref())?;
-            it.results.iter().try_for_each(|it| check(it.error_code, it.error_message.as_ref()))?;
-            AdminAnswer::FeatureFinalized
-        }
-        _ => unreachable!("a response is decoded as its request's API"),
-    })
-}
-
-impl DescribeBalance {
-    pub(super) fn take(&mut self, response: DescribeBalanceResponse) -> Result<Balance, AdminError> {
-        self.controller = Some(response.controller_id).filter(|node| *node >= 0);
-        check(response.error_code, response.error_message.as_ref())?;
-        Ok(Balance {
-            controller: response.controller_id,
-            mode: response.mode.to_string(),
-            pinned_partitions: unsigned(response.pinned_partitions),
-            feature_level: response.feature_level,
-            upgraded_for: response.upgraded_ms.try_into().ok().map(Duration::from_millis),
-            nodes: response.nodes.iter().map(|node| (node.node_id, node_status(node))).collect(),
-            moves: response.moves.into_iter().map(move_status).collect(),
         })
+        .await
+    }
+
+    /// The controller's view of nodes and moves. It plans as if the nodes of `assume_leaving` were leaving.
+    pub async fn describe_balance(&self, assume_leaving: &[i32]) -> Result<Balance> {
+        let request = DescribeBalanceRequest { assume_leaving: assume_leaving.to_vec() };
+        self.call_with(Route::Any, request, |response, _, call| {
+            // Other brokers respond with NOT_CONTROLLER and name the controller.
+            if response.controller_id >= 0 {
+                call.redirect(response.controller_id);
+            }
+            check(response.error_code, response.error_message.as_ref())?;
+            Ok(Balance {
+                controller: response.controller_id,
+                mode: response.mode.to_string(),
+                pinned_partitions: unsigned(response.pinned_partitions),
+                feature_level: response.feature_level,
+                upgraded_for: response.upgraded_ms.try_into().ok().map(Duration::from_millis),
+                nodes: response.nodes.iter().map(|node| (node.node_id, node_status(node))).collect(),
+                moves: response.moves.into_iter().map(move_status).collect(),
+            })
+        })
+        .await
+    }
+
+    /// Raises the cluster's level of a feature (KIP-584). This cannot be undone.
+    pub async fn finalize_feature(&self, feature: &str, level: i16) -> Result<()> {
+        let update = FeatureUpdateKey { feature: feature.into(), max_version_level: level, ..Default::default() };
+        let request = UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() };
+        self.call(Route::Any, request, |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            response.results.iter().try_for_each(|it| check(it.error_code, it.error_message.as_ref()))
+        })
+        .await
     }
 }
 
@@ -330,17 +300,17 @@ fn node_status(node: &BalanceNode) -> NodeStatus {
     }
 }
 
-fn move_status(told: BalanceMove) -> Move {
+fn move_status(entry: BalanceMove) -> Move {
     Move {
-        topic: told.topic.to_string(),
-        partition: told.partition_index,
-        from: told.from,
-        to: told.to,
-        cause: told.cause.to_string(),
-        running_for: told.running_ms.try_into().ok().map(Duration::from_millis),
-        bytes: unsigned(told.bytes),
-        bytes_left: unsigned(told.bytes_left),
-        obstacle: told.obstacle.as_ref().map(Str::to_string),
+        topic: entry.topic.to_string(),
+        partition: entry.partition_index,
+        from: entry.from,
+        to: entry.to,
+        cause: entry.cause.to_string(),
+        running_for: entry.running_ms.try_into().ok().map(Duration::from_millis),
+        bytes: unsigned(entry.bytes),
+        bytes_left: unsigned(entry.bytes_left),
+        obstacle: entry.obstacle.as_ref().map(Str::to_string),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every change states its result and not a difference, so it is safe to repeat after a timeout.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -10,7 +10,7 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         AlterClientQuotasRequest, AlterUserScramCredentialsRequest, CreateAclsRequest, DeleteAclsRequest,
-        DescribeAclsRequest, DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest, Request, Response,
+        DescribeAclsRequest, DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest,
         alter_client_quotas::{QuotaAlteration, QuotaOperation},
         alter_user_scram_credentials::{ScramCredentialDeletion, ScramCredentialUpsertion},
         create_acls::AclCreation,
@@ -20,10 +20,14 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Admin, AdminAnswer, AdminError, OperationId, Task};
+use super::{
+    Admin, AdminError,
+    call::{Failure, check},
+    dispatcher::Route,
+};
 use crate::{
+    Result,
     connection::SendError,
-    io::Now,
     security::{AccessError, Hash, Secret},
 };
 
@@ -194,9 +198,9 @@ impl QuotaTarget {
 }
 
 impl Admin {
-    /// Ends with [`AdminAnswer::Changed`]. After an error some of the rules may exist.
-    pub fn create_acls(&mut self, now: Now, rules: impl IntoIterator<Item = Acl>, timeout: Duration) -> OperationId {
-        let creations = rules.into_iter().map(|rule| AclCreation {
+    /// Creates ACLs. After an error some of them may exist.
+    pub async fn create_acls(&self, rules: impl IntoIterator<Item = Acl>) -> Result<Changed> {
+        let creation = |rule: Acl| AclCreation {
             resource_type: rule.resource as i8,
             resource_name: rule.name,
             resource_pattern_type: rule.pattern as i8,
@@ -204,12 +208,16 @@ impl Admin {
             host: rule.host,
             operation: rule.operation as i8,
             permission_type: rule.permission as i8,
-        });
-        self.ask(now, CreateAclsRequest { creations: creations.collect() }, timeout)
+        };
+        let request = CreateAclsRequest { creations: rules.into_iter().map(creation).collect() };
+        self.call(Route::Any, request, |response| {
+            check_all(response.results.iter().map(|it| (it.error_code, &it.error_message)))
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::Acls`], sorted.
-    pub fn describe_acls(&mut self, now: Now, filter: AclFilter, timeout: Duration) -> OperationId {
+    /// The ACLs that match the filter, sorted.
+    pub async fn describe_acls(&self, filter: AclFilter) -> Result<Vec<Acl>> {
         let filter = filter.encode();
         let request = DescribeAclsRequest {
             resource_type_filter: filter.resource_type_filter,
@@ -220,28 +228,40 @@ impl Admin {
             operation: filter.operation,
             permission_type: filter.permission_type,
         };
-        self.ask(now, request, timeout)
+        self.call(Route::Any, request, |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            sorted(response.resources.iter().flat_map(|resource| {
+                resource.acls.iter().map(|it| {
+                    let codes = [resource.resource_type, resource.pattern_type, it.operation, it.permission_type];
+                    Acl::decode(&it.principal, &resource.resource_name, &it.host, codes)
+                })
+            }))
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::AclsDeleted`]. The list lacks rules that an attempt without a response deleted.
-    pub fn delete_acls(
-        &mut self,
-        now: Now,
-        filters: impl IntoIterator<Item = AclFilter>,
-        timeout: Duration,
-    ) -> OperationId {
-        self.ask(now, DeleteAclsRequest { filters: filters.into_iter().map(AclFilter::encode).collect() }, timeout)
+    /// Deletes the ACLs that match a filter and returns them. The list lacks the ACLs that were deleted by an attempt
+    /// whose response was lost.
+    pub async fn delete_acls(&self, filters: impl IntoIterator<Item = AclFilter>) -> Result<(Vec<Acl>, Changed)> {
+        let request = DeleteAclsRequest { filters: filters.into_iter().map(AclFilter::encode).collect() };
+        self.call(Route::Any, request, |response| {
+            let matching = || response.filter_results.iter().flat_map(|it| &it.matching_acls);
+            let of_filters = response.filter_results.iter().map(|it| (it.error_code, &it.error_message));
+            let changed = check_all(of_filters.chain(matching().map(|it| (it.error_code, &it.error_message))))?;
+            let rules = matching().map(|it| {
+                let codes = [it.resource_type, it.pattern_type, it.operation, it.permission_type];
+                Acl::decode(&it.principal, &it.resource_name, &it.host, codes)
+            });
+            Ok((sorted(rules)?, changed))
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::Changed`]. Creates a user or replaces these credentials. Needs TLS. Apache Kafka takes one
-    /// credential at a time.
-    pub fn set_user(
-        &mut self,
-        now: Now,
-        name: &str,
-        credentials: &[ScramCredential],
-        timeout: Duration,
-    ) -> OperationId {
+    /// Creates a user or replaces these credentials. Needs TLS. Apache Kafka takes one credential at a time.
+    pub async fn set_user(&self, name: &str, credentials: &[ScramCredential]) -> Result<Changed> {
+        if !self.has_tls {
+            return Err(AdminError::from(SendError::from(AccessError::NeedsTls("a new password"))).into());
+        }
         let upsertions = credentials.iter().map(|credential| ScramCredentialUpsertion {
             name: name.into(),
             mechanism: credential.hash as i8,
@@ -250,133 +270,84 @@ impl Admin {
             salted_password: Bytes::copy_from_slice(credential.salted_password.expose()),
         });
         let request = AlterUserScramCredentialsRequest { deletions: Vec::new(), upsertions: upsertions.collect() };
-        let id = self.ask(now, request, timeout);
-        if self.cluster.config().tls.is_none() {
-            self.finish(id, Err(SendError::from(AccessError::NeedsTls("a new password")).into()));
-        }
-        id
+        self.call(Route::Any, request, |response| {
+            check_all(response.results.iter().map(|it| (it.error_code, &it.error_message)))
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::Changed`]. A credential that does not exist is RESOURCE_NOT_FOUND, also if an attempt without
-    /// a response deleted it. The user's rules stay.
-    pub fn delete_user(&mut self, now: Now, name: &str, hashes: &[Hash], timeout: Duration) -> OperationId {
+    /// Deletes these credentials of a user, whose ACLs stay. A missing credential is RESOURCE_NOT_FOUND, also if it was
+    /// deleted by an attempt whose response was lost.
+    pub async fn delete_user(&self, name: &str, hashes: &[Hash]) -> Result<Changed> {
         let deletions = hashes.iter().map(|hash| ScramCredentialDeletion { name: name.into(), mechanism: *hash as i8 });
         let request = AlterUserScramCredentialsRequest { deletions: deletions.collect(), upsertions: Vec::new() };
-        self.ask(now, request, timeout)
+        self.call(Route::Any, request, |response| {
+            check_all(response.results.iter().map(|it| (it.error_code, &it.error_message)))
+        })
+        .await
     }
 
-    /// Ends with [`AdminAnswer::Users`]: all who have a password.
-    pub fn describe_users(&mut self, now: Now, timeout: Duration) -> OperationId {
-        self.ask(now, DescribeUserScramCredentialsRequest { users: None }, timeout)
-    }
-
-    /// Ends with [`AdminAnswer::Changed`]: each of these keys has the limit that is named, or none for `None`.
-    pub fn alter_quotas<'a>(
-        &mut self,
-        now: Now,
-        target: QuotaTarget,
-        changes: impl IntoIterator<Item = (&'a str, Option<f64>)>,
-        timeout: Duration,
-    ) -> OperationId {
-        let ops = changes.into_iter().map(|(key, value)| QuotaOperation {
-            key: key.into(),
-            value: value.unwrap_or_default(),
-            remove: value.is_none(),
-        });
-        let entries = vec![QuotaAlteration { entity: target.encode(), ops: ops.collect() }];
-        self.ask(now, AlterClientQuotasRequest { entries, validate_only: false }, timeout)
-    }
-
-    /// Ends with [`AdminAnswer::Quotas`]: those of all users and client ids.
-    pub fn describe_quotas(&mut self, now: Now, timeout: Duration) -> OperationId {
-        self.ask(now, DescribeClientQuotasRequest { components: Vec::new(), strict: false }, timeout)
-    }
-
-    fn ask(&mut self, now: Now, request: impl Into<Request>, timeout: Duration) -> OperationId {
-        self.start(now, Task::AnyBroker(AnyBroker { request: Box::new(request.into()), interpret }), timeout)
-    }
-}
-
-/// Sends one request to any broker until the response has no error that may pass.
-pub(super) struct AnyBroker {
-    pub(super) request: Box<Request>,
-    pub(super) interpret: fn(Response) -> Result<AdminAnswer, AdminError>,
-}
-
-impl std::fmt::Debug for AnyBroker {
-    /// The request may hold a salted password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "AnyBroker({})", self.request.api_key())
-    }
-}
-
-fn interpret(response: Response) -> Result<AdminAnswer, AdminError> {
-    Ok(match response {
-        Response::CreateAcls(it) => {
-            AdminAnswer::Changed(check(it.results.iter().map(|it| (it.error_code, &it.error_message)))?)
-        }
-        Response::AlterUserScramCredentials(it) => {
-            AdminAnswer::Changed(check(it.results.iter().map(|it| (it.error_code, &it.error_message)))?)
-        }
-        Response::AlterClientQuotas(it) => {
-            AdminAnswer::Changed(check(it.entries.iter().map(|it| (it.error_code, &it.error_message)))?)
-        }
-        Response::DeleteAcls(it) => {
-            let matching = || it.filter_results.iter().flat_map(|it| &it.matching_acls);
-            let of_filters = it.filter_results.iter().map(|it| (it.error_code, &it.error_message));
-            let changed = check(of_filters.chain(matching().map(|it| (it.error_code, &it.error_message))))?;
-            let rules = matching().map(|it| {
-                let codes = [it.resource_type, it.pattern_type, it.operation, it.permission_type];
-                Acl::decode(&it.principal, &it.resource_name, &it.host, codes)
-            });
-            AdminAnswer::AclsDeleted(sorted(rules)?, changed)
-        }
-        Response::DescribeAcls(it) => {
-            check([(it.error_code, &it.error_message)])?;
-            AdminAnswer::Acls(sorted(it.resources.iter().flat_map(|resource| {
-                resource.acls.iter().map(|it| {
-                    let codes = [resource.resource_type, resource.pattern_type, it.operation, it.permission_type];
-                    Acl::decode(&it.principal, &resource.resource_name, &it.host, codes)
-                })
-            }))?)
-        }
-        Response::DescribeUserScramCredentials(it) => {
-            check([(it.error_code, &it.error_message)])?;
-            check(it.results.iter().map(|it| (it.error_code, &it.error_message)))?;
-            let users = it.results.iter().map(|user| {
+    /// All users that have a password.
+    pub async fn describe_users(&self) -> Result<Users> {
+        self.call(Route::Any, DescribeUserScramCredentialsRequest { users: None }, |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            check_all(response.results.iter().map(|it| (it.error_code, &it.error_message)))?;
+            let users = response.results.iter().map(|user| {
                 let infos = user.credential_infos.iter();
                 let known = infos.filter_map(|it| Some((Hash::from_code(it.mechanism)?, it.iterations)));
                 (user.user.detached(), known.collect())
             });
-            AdminAnswer::Users(users.collect())
-        }
-        Response::DescribeClientQuotas(it) => {
-            check([(it.error_code, &it.error_message)])?;
-            let quotas = it.entries.iter().flatten().filter_map(|entry| {
+            Ok(users.collect())
+        })
+        .await
+    }
+
+    /// Sets the limits of these keys, or removes them for `None`.
+    pub async fn alter_quotas<'a>(
+        &self,
+        target: QuotaTarget,
+        changes: impl IntoIterator<Item = (&'a str, Option<f64>)>,
+    ) -> Result<Changed> {
+        let operation = |(key, value): (&str, Option<f64>)| QuotaOperation {
+            key: key.into(),
+            value: value.unwrap_or_default(),
+            remove: value.is_none(),
+        };
+        let ops = changes.into_iter().map(operation).collect();
+        let entries = vec![QuotaAlteration { entity: target.encode(), ops }];
+        let request = AlterClientQuotasRequest { entries, validate_only: false };
+        self.call(Route::Any, request, |response| {
+            check_all(response.entries.iter().map(|it| (it.error_code, &it.error_message)))
+        })
+        .await
+    }
+
+    /// The quotas of all users and client ids.
+    pub async fn describe_quotas(&self) -> Result<Quotas> {
+        self.call(Route::Any, DescribeClientQuotasRequest { components: Vec::new(), strict: false }, |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            let quotas = response.entries.iter().flatten().filter_map(|entry| {
                 let limits = entry.values.iter().map(|it| (it.key.detached(), it.value));
                 Some((QuotaTarget::decode(&entry.entity)?, limits.collect()))
             });
-            AdminAnswer::Quotas(quotas.collect())
-        }
-        _ => unreachable!("a response is decoded as its request's API"),
-    })
+            Ok(quotas.collect())
+        })
+        .await
+    }
 }
 
 /// The first error among these codes and messages, or else the first message.
-fn check<'a>(results: impl IntoIterator<Item = (ErrorCode, &'a Option<Str>)>) -> Result<Changed, AdminError> {
+fn check_all<'a>(results: impl Iterator<Item = (ErrorCode, &'a Option<Str>)>) -> Result<Changed, Failure> {
     let mut note = None;
     for (error, message) in results {
-        let message = message.as_ref().filter(|message| !message.is_empty()).map(Str::detached);
-        if error.is_error() {
-            return Err(AdminError::Refused { error, message });
-        }
-        note = note.or(message);
+        check(error, message.as_ref())?;
+        note = note.or(message.as_ref().filter(|message| !message.is_empty()));
     }
-    Ok(Changed { note })
+    Ok(Changed { note: note.map(Str::detached) })
 }
 
-fn sorted(rules: impl Iterator<Item = Result<Acl, AdminError>>) -> Result<Vec<Acl>, AdminError> {
-    let mut rules = rules.collect::<Result<Vec<_>, _>>()?;
+fn sorted(rules: impl Iterator<Item = Result<Acl, AdminError>>) -> Result<Vec<Acl>, Failure> {
+    let mut rules = rules.collect::<Result<Vec<_>, _>>().map_err(Failure::Final)?;
     rules.sort();
     rules.dedup();
     Ok(rules)

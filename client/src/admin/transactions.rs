@@ -1,17 +1,18 @@
-//! Transactions: which there are, what they have written to, and aborting one (KIP-664).
+//! Lists, describes and aborts transactions (KIP-664).
 
 use std::{collections::BTreeSet, time::Duration};
 
 use kauri_protocol::{
-    error::ErrorCode,
-    messages::{
-        DescribeTransactionsRequest, InitProducerIdRequest, ListTransactionsResponse, Request,
-        describe_transactions::TransactionState,
-    },
+    messages::{DescribeTransactionsRequest, InitProducerIdRequest, ListTransactionsRequest},
     wire::Str,
 };
 
-use super::{AdminAnswer, AdminError, Progress, done_or_again};
+use super::{
+    Admin,
+    call::{check, only},
+    dispatcher::Route,
+};
+use crate::Result;
 
 /// A transactional id, as the broker that coordinates it lists it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,39 +38,53 @@ pub struct TransactionDescription {
     pub partitions: BTreeSet<(Str, i32)>,
 }
 
-pub(super) fn describe(id: Str) -> Request {
-    DescribeTransactionsRequest { transactional_ids: vec![id] }.into()
-}
-
-/// Starts as a producer that never writes, so any timeout will do.
-pub(super) fn fence(id: Str) -> Request {
-    InitProducerIdRequest { transactional_id: Some(id), transaction_timeout_ms: 1, ..Default::default() }.into()
-}
-
-pub(super) fn description(told: TransactionState) -> TransactionDescription {
-    let partitions = told.topics.into_iter().flat_map(|topic| {
-        let name = topic.topic.detached();
-        topic.partitions.into_iter().map(move |partition| (name.clone(), partition))
-    });
-    TransactionDescription {
-        id: told.transactional_id.detached(),
-        state: told.transaction_state.detached(),
-        producer_id: told.producer_id,
-        producer_epoch: told.producer_epoch,
-        timeout: Duration::from_millis(told.transaction_timeout_ms.try_into().unwrap_or(0)),
-        started: Some(told.transaction_start_time_ms).filter(|started| *started >= 0),
-        partitions: partitions.collect(),
+impl Admin {
+    /// The transactional ids that one broker coordinates. If `states` is not empty, only ids in these states.
+    pub async fn list_transactions_on(&self, node: i32, states: &[&str]) -> Result<Vec<TransactionListing>> {
+        let state_filters = states.iter().copied().map(Str::from).collect();
+        self.call(Route::Node(node), ListTransactionsRequest { state_filters, ..Default::default() }, |response| {
+            check(response.error_code, None)?;
+            let listings = response.transaction_states.into_iter().map(|state| TransactionListing {
+                id: state.transactional_id.detached(),
+                producer_id: state.producer_id,
+                state: state.transaction_state.detached(),
+            });
+            Ok(listings.collect())
+        })
+        .await
     }
-}
 
-pub(super) fn take_list(response: ListTransactionsResponse) -> Progress {
-    if response.error_code != ErrorCode::None {
-        return done_or_again(AdminError::Refused { error: response.error_code, message: None });
+    /// The current or last transaction of a transactional id.
+    pub async fn describe_transaction(&self, id: &str) -> Result<TransactionDescription> {
+        let request = DescribeTransactionsRequest { transactional_ids: vec![id.into()] };
+        self.call(Route::transaction(id), request, |response| {
+            let state = only(response.transaction_states)?;
+            check(state.error_code, None)?;
+            let partitions = state.topics.into_iter().flat_map(|topic| {
+                let name = topic.topic.detached();
+                topic.partitions.into_iter().map(move |partition| (name.clone(), partition))
+            });
+            Ok(TransactionDescription {
+                id: state.transactional_id.detached(),
+                state: state.transaction_state.detached(),
+                producer_id: state.producer_id,
+                producer_epoch: state.producer_epoch,
+                timeout: Duration::from_millis(state.transaction_timeout_ms.try_into().unwrap_or(0)),
+                started: Some(state.transaction_start_time_ms).filter(|started| *started >= 0),
+                partitions: partitions.collect(),
+            })
+        })
+        .await
     }
-    let listings = response.transaction_states.into_iter().map(|told| TransactionListing {
-        id: told.transactional_id.detached(),
-        producer_id: told.producer_id,
-        state: told.transaction_state.detached(),
-    });
-    Progress::Done(Ok(AdminAnswer::Transactions(listings.collect())))
+
+    /// Fences the producer with this transactional id, and aborts its transaction unless the commit was decided.
+    pub async fn fence_producer(&self, id: &str) -> Result<()> {
+        // The new epoch never writes, so any timeout will do.
+        let request = InitProducerIdRequest {
+            transactional_id: Some(id.into()),
+            transaction_timeout_ms: 1,
+            ..Default::default()
+        };
+        self.call(Route::transaction(id), request, |response| check(response.error_code, None)).await
+    }
 }

@@ -14,7 +14,6 @@ use kauri_protocol::{
 use super::GroupError;
 use crate::{
     cluster::{CallError, CallId, Cluster, Target},
-    connection::SendError,
     io::{Monotonic, Now},
 };
 
@@ -24,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// See the module head.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Coordinator {
     key: Str,
     key_type: i8,
@@ -32,9 +31,6 @@ pub(crate) struct Coordinator {
     call: Option<CallId>,
     not_before: Monotonic,
     pause: Duration,
-    /// Whether brokers read `key`, which version 4 replaced. They may differ while a cluster is upgraded.
-    by_key: bool,
-    misunderstood: Misunderstood,
     /// Whether somebody waits for it.
     sought: bool,
     /// Why it is not found or not reached, for people.
@@ -50,8 +46,6 @@ impl Coordinator {
             call: None,
             not_before: Monotonic::default(),
             pause: PAUSE,
-            by_key: false,
-            misunderstood: Misunderstood::default(),
             sought: false,
             last: None,
         }
@@ -104,12 +98,8 @@ impl Coordinator {
         if self.call.is_some() || self.not_before > now.monotonic {
             return;
         }
-        let mut request = FindCoordinatorRequest { key_type: self.key_type, ..Default::default() };
-        if self.by_key {
-            request.key = self.key.clone();
-        } else {
-            request.coordinator_keys = vec![self.key.clone()];
-        }
+        let coordinator_keys = vec![self.key.clone()];
+        let request = FindCoordinatorRequest { key_type: self.key_type, coordinator_keys, ..Default::default() };
         self.call = Some(cluster.call_within(now, Target::Any, request, TIMEOUT.min(cluster.config().request_timeout)));
     }
 
@@ -141,18 +131,13 @@ impl Coordinator {
         let response = match answer {
             Ok(Response::FindCoordinator(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
-            Err(CallError::Send(SendError::Inexpressible(_))) if self.misunderstood.may_try_again() => {
-                self.by_key = !self.by_key;
-                return Ok(());
-            }
             Err(CallError::Send(error)) => return Err(error.into()),
             Err(error @ (CallError::Disconnected | CallError::TimedOut | CallError::Unreachable(_))) => {
                 self.last = Some(error.to_string());
                 return Ok(());
             }
         };
-        self.misunderstood = Misunderstood::default();
-        let (error, endpoint) = self.found(response);
+        let (error, endpoint) = Self::found(response);
         match error {
             ErrorCode::None => {
                 if let Some(old) = self.node.replace(endpoint.node_id).filter(|old| *old != endpoint.node_id) {
@@ -170,8 +155,9 @@ impl Coordinator {
         }
     }
 
-    fn found(&self, response: FindCoordinatorResponse) -> (ErrorCode, NodeEndpoint) {
-        if self.by_key {
+    fn found(response: FindCoordinatorResponse) -> (ErrorCode, NodeEndpoint) {
+        // Versions before 4 have no list.
+        if response.error_code.is_error() || !response.host.is_empty() {
             let FindCoordinatorResponse { error_code, node_id, host, port, .. } = response;
             return (error_code, NodeEndpoint { node_id, host, port, ..Default::default() });
         }
@@ -182,17 +168,5 @@ impl Coordinator {
             ),
             None => (ErrorCode::CoordinatorNotAvailable, NodeEndpoint::default()),
         }
-    }
-}
-
-/// Counts requests that the broker's version cannot express. What one broker understands in one form only, the next one may
-/// in another only; a request that nobody understands is given up.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Misunderstood(u8);
-
-impl Misunderstood {
-    pub(crate) fn may_try_again(&mut self) -> bool {
-        self.0 += 1;
-        self.0 < 10
     }
 }

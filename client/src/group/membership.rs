@@ -24,7 +24,7 @@ use super::{
     GroupError,
     assignor::{self, Assignor, Member},
     config::GroupConfig,
-    coordinator::{Coordinator, Misunderstood},
+    coordinator::Coordinator,
     protocol::{PROTOCOL_TYPE, Place, Subscription, decode_assignment, encode_assignment, encode_sticky},
 };
 use crate::{
@@ -130,9 +130,6 @@ pub(super) struct Membership {
     topics: BTreeSet<Str>,
     /// When the leader asks again for topics that do not exist.
     look_at: Monotonic,
-    /// Whether brokers read one `member_id`, which version 3 replaced by a list.
-    leaves_by_id: bool,
-    misunderstood: Misunderstood,
     /// For sticky members, who forget what they have before they join.
     last_assignment: (BTreeSet<Place>, i32),
     last: Option<String>,
@@ -159,8 +156,6 @@ impl Membership {
             protocol: None,
             topics: BTreeSet::new(),
             look_at: Monotonic::default(),
-            leaves_by_id: false,
-            misunderstood: Misunderstood::default(),
             last_assignment: (BTreeSet::new(), -1),
             last: None,
         }
@@ -395,12 +390,8 @@ impl Membership {
 
     fn leaving(&self) -> Request {
         let Identity { group, member_id, .. } = self.identity.clone();
-        let (member_id, members) = if self.leaves_by_id {
-            (member_id, Vec::new())
-        } else {
-            (Str::default(), vec![MemberIdentity { member_id, ..Default::default() }])
-        };
-        LeaveGroupRequest { group_id: group, member_id, members }.into()
+        let members = vec![MemberIdentity { member_id, ..Default::default() }];
+        LeaveGroupRequest { group_id: group, members, ..Default::default() }.into()
     }
 
     pub(super) fn is_asked_by(&self, call: CallId) -> bool {
@@ -443,12 +434,6 @@ impl Membership {
             Ok(Response::Heartbeat(response)) => response.error_code,
             Ok(Response::LeaveGroup(response)) => response.error_code,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
-            Err(CallError::Send(SendError::Inexpressible(_)))
-                if step == Step::Leave && self.misunderstood.may_try_again() =>
-            {
-                self.leaves_by_id = !self.leaves_by_id;
-                return Ok(None);
-            }
             Err(CallError::Send(error)) => return Err(error.into()),
             Err(error @ (CallError::Disconnected | CallError::TimedOut | CallError::Unreachable(_))) => {
                 coordinator.forget(error.to_string());

@@ -27,7 +27,7 @@ pub use self::{
 };
 pub(crate) use self::{
     commits::commit_topics,
-    coordinator::{Coordinator, Misunderstood},
+    coordinator::Coordinator,
     protocol::decode_assignment,
     starts::{fetch_request, fetched_offsets},
 };

@@ -14,15 +14,9 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{
-    GroupError,
-    coordinator::{Coordinator, Misunderstood},
-    membership::Identity,
-    protocol::Place,
-};
+use super::{GroupError, coordinator::Coordinator, membership::Identity, protocol::Place};
 use crate::{
     cluster::{CallError, CallId, Cluster},
-    connection::SendError,
     io::{Monotonic, Now},
 };
 
@@ -33,9 +27,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub(super) struct Starts {
     call: Option<CallId>,
     not_before: Monotonic,
-    /// Whether brokers read one group's fields, which version 8 replaced by a list.
-    by_group: bool,
-    misunderstood: Misunderstood,
     /// Waits for the offsets of open transactions (KIP-447).
     require_stable: bool,
 }
@@ -68,7 +59,7 @@ impl Starts {
             ..Default::default()
         };
         let topics = Some(topics.into_iter().map(topic).collect());
-        let request = fetch_request(identity.group.clone(), topics, self.by_group);
+        let request = fetch_request(identity.group.clone(), topics);
         let request = OffsetFetchRequest { require_stable: self.require_stable, ..request };
         self.call = Some(cluster.call(now, target, request));
     }
@@ -99,17 +90,12 @@ impl Starts {
         let response = match answer {
             Ok(Response::OffsetFetch(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
-            Err(CallError::Send(SendError::Inexpressible(_))) if self.misunderstood.may_try_again() => {
-                self.by_group = !self.by_group;
-                return Ok(nothing);
-            }
             Err(CallError::Send(error)) => return Err(error.into()),
             Err(error @ (CallError::Disconnected | CallError::TimedOut | CallError::Unreachable(_))) => {
                 coordinator.forget(error.to_string());
                 return Ok(nothing);
             }
         };
-        self.misunderstood = Misunderstood::default();
         let (offsets, errors) = fetched_offsets(response);
         for error in errors {
             match error {
@@ -123,15 +109,8 @@ impl Starts {
     }
 }
 
-/// Asks for these topics, or for all that the group has committed. `by_group`: in the form before version 8.
-pub(crate) fn fetch_request(
-    group_id: Str,
-    topics: Option<Vec<OffsetFetchRequestTopic>>,
-    by_group: bool,
-) -> OffsetFetchRequest {
-    if by_group {
-        return OffsetFetchRequest { group_id, topics, ..Default::default() };
-    }
+/// Asks for these topics, or for all that the group has committed.
+pub(crate) fn fetch_request(group_id: Str, topics: Option<Vec<OffsetFetchRequestTopic>>) -> OffsetFetchRequest {
     let group = OffsetFetchRequestGroup { group_id, topics, ..Default::default() };
     OffsetFetchRequest { groups: vec![group], ..Default::default() }
 }

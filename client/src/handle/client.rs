@@ -12,10 +12,7 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    operations::{AdminTask, Operations},
-    producer::{Deliveries, ProducerTask, Sending},
-};
+use super::producer::{Deliveries, ProducerTask, Sending};
 use crate::{
     Admin, Builder, Delivered, Error, Metrics, NewRecord, Result, StartTransactions, Subscribe,
     cluster::ClusterConfig,
@@ -36,7 +33,7 @@ pub(super) struct Inner {
     pub(super) settings: Settings,
     pub(super) drivers: Drivers,
     producer: OnceLock<Owner<ProducerTask>>,
-    admin: OnceLock<Arc<Owner<AdminTask>>>,
+    admin: OnceLock<Admin>,
     /// How many failed records some clone has reported.
     reported: AtomicU64,
 }
@@ -152,7 +149,7 @@ impl Client {
 
     /// Creates and describes topics, consumer groups and the rest of the cluster.
     pub fn admin(&self) -> Admin {
-        super::admin::Admin(self.inner.operations())
+        self.inner.admin().clone()
     }
 
     /// The counters as of now.
@@ -167,6 +164,7 @@ impl Client {
     ///   last record that each handed out is not committed; call [`Subscription::close`](crate::Subscription::close) first if
     ///   it was processed.
     /// - Open transactions abort, and those that are committing finish.
+    /// - Operations of [`Admin`] finish their current attempt, and are not retried.
     ///
     /// # Errors
     /// As [`Client::flush`].
@@ -185,10 +183,8 @@ impl Client {
 }
 
 impl Inner {
-    pub(super) fn operations(&self) -> Operations {
-        let task =
-            self.admin.get_or_init(|| Arc::new(self.drivers.start(AdminTask::new(self.settings.cluster.clone()))));
-        Operations { task: Arc::clone(task), timeout: self.settings.timeout }
+    pub(super) fn admin(&self) -> &Admin {
+        self.admin.get_or_init(|| Admin::start(&self.drivers, self.settings.cluster.clone(), self.settings.timeout))
     }
 }
 

@@ -3,12 +3,10 @@
 //! Each handle shares a state machine with a [driver](crate::driver). Invariant: nothing here uses a runtime, a timer or a
 //! socket, so that the simulator polls the same futures as applications do.
 
-pub(crate) mod admin;
 pub(crate) mod builder;
 pub(crate) mod client;
 pub(crate) mod error;
 pub(crate) mod metrics;
-pub(crate) mod operations;
 pub(crate) mod producer;
 mod reader;
 pub(crate) mod record;

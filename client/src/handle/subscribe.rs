@@ -8,12 +8,12 @@ use kauri_protocol::wire::Str;
 
 use super::{
     BoxFuture,
-    admin::topic_error,
     client::Inner,
     reader::{ReaderTask, Source},
 };
 use crate::{
     Error, OffsetReset, Result, Start, Subscription,
+    admin::take_topic,
     consumer::{Consumer, ConsumerConfig},
     group::{CommitMode, GroupConfig, GroupConsumer},
 };
@@ -167,14 +167,11 @@ impl Subscribe {
 
     /// The partitions to read without a group.
     async fn find_partitions(&self) -> Result<Vec<(Str, i32)>> {
-        let admin = self.client.operations();
-        let names: Vec<&str> = self.group.topics.iter().map(Str::as_str).collect();
-        let mut topics = admin.wait_for_topics(names, self.client.settings.producer.create_topics).await?;
+        let creates = self.client.settings.producer.create_topics;
+        let mut topics = self.client.admin().wait_for_topics(&self.group.topics, creates).await?;
         let mut places = Vec::new();
         for name in &self.group.topics {
-            let topic = topics.remove(name).ok_or_else(|| Error::NoTopic(name.clone()))?;
-            let known: BTreeSet<i32> =
-                topic.map_err(|error| topic_error(name, error))?.partitions.into_keys().collect();
+            let known: BTreeSet<i32> = take_topic(name, &mut topics)?.partitions.into_keys().collect();
             let wanted = self.partitions.as_ref().unwrap_or(&known);
             if let Some(&partition) = wanted.difference(&known).next() {
                 return Err(Error::NoPartition { topic: name.clone(), partition, partitions: known.len() });

@@ -1,184 +1,213 @@
-//! Stories of administration.
+//! Administration: routing, retries, timeouts and cancellation.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use kauri_client::{
-    admin::{Admin, AdminAnswer, AdminError, ConfigResource, NewTopic, OperationId},
+    Admin, Builder, Error, ErrorCode, ErrorKind, NewTopic, Result,
+    admin::{AdminError, ConfigResource},
     offsets::{OffsetAt, OffsetError},
 };
-use kauri_protocol::error::ErrorCode;
 
-use crate::support::{cluster_config, world::World};
+use crate::support::{
+    cluster_config,
+    coordinator::Group,
+    host::{Stage, run},
+    world::World,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-fn world() -> World {
+fn administer(test: impl AsyncFnOnce(&Stage, Admin)) {
     let mut world = World::new(&[1, 2, 3]);
     world.brokers.create("t", 3);
-    world
-}
-
-fn finish(world: &mut World, admin: &mut Admin, id: OperationId) -> Result<AdminAnswer, AdminError> {
-    let mut result = None;
-    world.run_until(admin, 2 * TIMEOUT, |admin, _| {
-        result = admin.next_result();
-        result.is_some()
+    run(world, async |stage| {
+        let client = Builder::from(cluster_config()).timeout(TIMEOUT).connect_lazy_on(stage.host.clone()).unwrap();
+        test(stage, client.admin()).await;
     });
-    let (of, result) = result.unwrap();
-    assert_eq!(of, id);
-    result
 }
 
-fn refusal<T>(result: &Result<T, AdminError>) -> Option<ErrorCode> {
-    match result {
-        Err(AdminError::Refused { error, .. }) => Some(*error),
-        Ok(_) | Err(AdminError::TimedOut { .. } | AdminError::Unsendable(_) | AdminError::Closed) => None,
+fn refusal<T>(result: &Result<T>) -> Option<ErrorCode> {
+    result.as_ref().err()?.code()
+}
+
+/// Breaks the controller's connections as soon as the operation has changed topic `a`.
+async fn lose_response<T>(stage: &Stage, operation: impl Future<Output = T>) -> T {
+    let partitions = || stage.world().brokers.topics.get("a").map(Vec::len);
+    let (before, mut operation) = (partitions(), pin!(operation));
+    while partitions() == before {
+        assert!(stage.timeout(Duration::from_micros(10), &mut operation).await.is_none());
     }
+    stage.world().cut(1);
+    operation.await
+}
+
+#[test]
+fn errors_mention_an_attempt_whose_response_was_lost() {
+    administer(async |stage, admin| {
+        let created = lose_response(stage, admin.create_topic("a")).await;
+        let grown = lose_response(stage, admin.grow_topic("a", 2)).await;
+        let deleted = lose_response(stage, admin.delete_topics(["a"])).await.unwrap()["a"].clone();
+        let codes = ["TOPIC_ALREADY_EXISTS", "INVALID_PARTITIONS", "UNKNOWN_TOPIC_OR_PARTITION"];
+        for (result, code) in [created, grown, deleted].into_iter().zip(codes) {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains(code) && error.contains("earlier attempt"), "{error}");
+        }
+        assert!(!admin.create_topic("t").await.unwrap_err().to_string().contains("earlier attempt"));
+    });
 }
 
 #[test]
 fn topics_are_created_by_the_controller_whoever_is_asked_first() {
-    let mut world = world();
-    world.brokers.controller = 3;
-    let mut admin = Admin::new(cluster_config());
-    let topics = [NewTopic { partitions: Some(4), ..NewTopic::new("new") }, NewTopic::new("t")];
-    let id = admin.create_topics(world.now, topics, false, TIMEOUT);
-    let Ok(AdminAnswer::Created(created)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert_eq!(created["new"].as_ref().unwrap().partitions, Some(4));
-    assert_eq!(refusal(&created["t"]), Some(ErrorCode::TopicAlreadyExists));
-    assert_eq!(world.brokers.topics["new"].len(), 4);
+    administer(async |stage, admin| {
+        stage.world().brokers.controller = 3;
+        let topics = [NewTopic { partitions: Some(4), ..NewTopic::new("new") }, NewTopic::new("t")];
+        let created = admin.create_topics(topics, false).await.unwrap();
+        assert_eq!(created["new"].as_ref().unwrap().partitions, Some(4));
+        assert_eq!(refusal(&created["t"]), Some(ErrorCode::TopicAlreadyExists));
+        assert_eq!(stage.world().brokers.topics["new"].len(), 4);
+    });
 }
 
 #[test]
 fn a_controller_that_moves_or_dies_is_followed() {
-    let mut world = world();
-    let mut admin = Admin::new(cluster_config());
-    let id = admin.list_topics(world.now, TIMEOUT);
-    assert!(finish(&mut world, &mut admin, id).is_ok());
-    world.brokers.controller = 2;
-    world.down(1);
-    let id = admin.create_topics(world.now, [NewTopic::new("a")], false, TIMEOUT);
-    let Ok(AdminAnswer::Created(created)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert!(created["a"].is_ok(), "{created:?}");
-    world.brokers.controller = 3;
-    let id = admin.delete_topics(world.now, ["a", "b"], TIMEOUT);
-    let Ok(AdminAnswer::Deleted(deleted)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert!(deleted["a"].is_ok(), "{deleted:?}");
-    assert_eq!(refusal(&deleted["b"]), Some(ErrorCode::UnknownTopicOrPartition));
-}
-
-#[test]
-fn an_attempt_without_an_answer_is_mentioned() {
-    let mut world = world();
-    let mut admin = Admin::new(cluster_config());
-    let id = admin.create_topics(world.now, [NewTopic::new("a")], false, TIMEOUT);
-    world.run_until(&mut admin, TIMEOUT, |_, world| world.brokers.topics.contains_key("a"));
-    world.cut(1);
-    let Ok(AdminAnswer::Created(created)) = finish(&mut world, &mut admin, id) else { panic!() };
-    let error = created["a"].as_ref().unwrap_err().to_string();
-    assert!(error.contains("TOPIC_ALREADY_EXISTS") && error.contains("earlier attempt"), "{error}");
+    administer(async |stage, admin| {
+        assert!(admin.describe_all_topics().await.is_ok());
+        stage.world().brokers.controller = 2;
+        stage.world().down(1);
+        let created = admin.create_topics([NewTopic::new("a")], false).await.unwrap();
+        assert!(created["a"].is_ok(), "{created:?}");
+        stage.world().brokers.controller = 3;
+        let deleted = admin.delete_topics(["a", "b"]).await.unwrap();
+        assert!(deleted["a"].is_ok(), "{deleted:?}");
+        assert_eq!(refusal(&deleted["b"]), Some(ErrorCode::UnknownTopicOrPartition));
+    });
 }
 
 #[test]
 fn a_check_creates_nothing() {
-    let mut world = world();
-    let mut admin = Admin::new(cluster_config());
-    let id = admin.create_topics(world.now, [NewTopic::new("a")], true, TIMEOUT);
-    let Ok(AdminAnswer::Created(created)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert!(created["a"].is_ok());
-    assert!(!world.brokers.topics.contains_key("a"));
+    administer(async |stage, admin| {
+        let created = admin.create_topics([NewTopic::new("a")], true).await.unwrap();
+        assert!(created["a"].is_ok());
+        assert!(!stage.world().brokers.topics.contains_key("a"));
+    });
 }
 
 #[test]
 fn topics_configs_and_the_cluster_are_described() {
-    let mut world = world();
-    world.brokers.create("u", 1);
-    let mut admin = Admin::new(cluster_config());
-    let id = admin.list_topics(world.now, TIMEOUT);
-    let Ok(AdminAnswer::Topics(topics)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert_eq!(topics.keys().map(|name| name.to_string()).collect::<Vec<_>>(), ["t", "u"]);
+    administer(async |stage, admin| {
+        stage.world().brokers.create("u", 1);
+        let topics = admin.describe_all_topics().await.unwrap();
+        assert_eq!(topics.keys().map(|name| name.to_string()).collect::<Vec<_>>(), ["t", "u"]);
 
-    let id = admin.describe_topics(world.now, ["t", "nowhere"], TIMEOUT);
-    let Ok(AdminAnswer::Topics(topics)) = finish(&mut world, &mut admin, id) else { panic!() };
-    let leaders: Vec<Option<i32>> = topics["t"].as_ref().unwrap().partitions.values().map(|it| it.leader).collect();
-    assert_eq!(leaders, [Some(1), Some(2), Some(3)]);
-    assert_eq!(refusal(&topics["nowhere"]), Some(ErrorCode::UnknownTopicOrPartition));
+        let topics = admin.describe_topics(["t", "nowhere"]).await.unwrap();
+        let leaders: Vec<Option<i32>> = topics["t"].as_ref().unwrap().partitions.values().map(|it| it.leader).collect();
+        assert_eq!(leaders, [Some(1), Some(2), Some(3)]);
+        assert_eq!(refusal(&topics["nowhere"]), Some(ErrorCode::UnknownTopicOrPartition));
 
-    let id = admin.describe_configs(world.now, ConfigResource::Topic("t".to_owned()), TIMEOUT);
-    let Ok(AdminAnswer::Configs(configs)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert_eq!(configs["retention.ms"].value.as_deref(), Some("604800000"));
-    assert!(configs["retention.ms"].is_default);
-    let id = admin.describe_configs(world.now, ConfigResource::Topic("nowhere".to_owned()), TIMEOUT);
-    assert_eq!(refusal(&finish(&mut world, &mut admin, id)), Some(ErrorCode::UnknownTopicOrPartition));
+        let configs = admin.describe_configs(ConfigResource::Topic("t".to_owned())).await.unwrap();
+        assert_eq!(configs["retention.ms"].value.as_deref(), Some("604800000"));
+        assert!(configs["retention.ms"].is_default);
+        assert_eq!(
+            refusal(&admin.describe_configs(ConfigResource::Topic("nowhere".to_owned())).await),
+            Some(ErrorCode::UnknownTopicOrPartition)
+        );
 
-    let id = admin.describe_cluster(world.now, TIMEOUT);
-    let Ok(AdminAnswer::Cluster(cluster)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert_eq!((&*cluster.cluster_id, cluster.controller, cluster.nodes.len()), ("c", Some(1), 3));
+        let cluster = admin.describe_cluster().await.unwrap();
+        assert_eq!((&*cluster.cluster_id, cluster.controller, cluster.nodes.len()), ("c", Some(1), 3));
+    });
 }
 
 #[test]
 fn offsets_of_many_partitions_come_together() {
-    let mut world = world();
-    let mut admin = Admin::new(cluster_config());
-    let wanted = [("t", 0, OffsetAt::Latest), ("t", 2, OffsetAt::Earliest), ("t", 9, OffsetAt::Latest)];
-    let id = admin.list_offsets(world.now, wanted, TIMEOUT);
-    let Ok(AdminAnswer::Offsets(offsets)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert_eq!(offsets.len(), 3);
-    for partition in [0, 2] {
-        assert_eq!(offsets[&("t".into(), partition)].as_ref().unwrap().unwrap().offset, 0);
-    }
-    assert!(matches!(offsets[&("t".into(), 9)], Err(OffsetError::TimedOut { .. })));
-    let id = admin.list_offsets(world.now, [], TIMEOUT);
-    assert_eq!(finish(&mut world, &mut admin, id), Ok(AdminAnswer::Offsets(BTreeMap::new())));
+    administer(async |_, admin| {
+        let wanted = [("t", 0, OffsetAt::Latest), ("t", 2, OffsetAt::Earliest), ("t", 9, OffsetAt::Latest)];
+        let offsets = admin.list_offsets(wanted).await.unwrap();
+        assert_eq!(offsets.len(), 3);
+        for partition in [0, 2] {
+            assert_eq!(offsets[&("t".into(), partition)].as_ref().unwrap().unwrap().offset, 0);
+        }
+        assert!(matches!(offsets[&("t".into(), 9)], Err(OffsetError::TimedOut { .. })));
+        assert_eq!(admin.list_offsets([]).await, Ok(BTreeMap::new()));
+    });
 }
 
 #[test]
 fn configurations_are_set_and_reset() {
-    let mut world = world();
-    let mut admin = Admin::new(cluster_config());
-    let topic = |name: &str| ConfigResource::Topic(name.to_owned());
-    let changes = [("retention.ms", Some("5")), ("segment.ms", None)];
-    let id = admin.alter_configs(world.now, topic("t"), changes, TIMEOUT);
-    assert_eq!(finish(&mut world, &mut admin, id), Ok(AdminAnswer::ConfigsAltered));
-    let expected = [("retention.ms".into(), 0, Some("5".into())), ("segment.ms".into(), 1, None)];
-    assert_eq!(world.brokers.altered, expected);
-    let id = admin.alter_configs(world.now, topic("nowhere"), changes, TIMEOUT);
-    assert_eq!(refusal(&finish(&mut world, &mut admin, id)), Some(ErrorCode::UnknownTopicOrPartition));
+    administer(async |stage, admin| {
+        let topic = |name: &str| ConfigResource::Topic(name.to_owned());
+        let changes = [("retention.ms", Some("5")), ("segment.ms", None)];
+        assert_eq!(admin.alter_configs(topic("t"), changes).await, Ok(()));
+        let expected = [("retention.ms".into(), 0, Some("5".into())), ("segment.ms".into(), 1, None)];
+        assert_eq!(stage.world().brokers.altered, expected);
+        assert_eq!(
+            refusal(&admin.alter_configs(topic("nowhere"), changes).await),
+            Some(ErrorCode::UnknownTopicOrPartition)
+        );
+    });
 }
 
 #[test]
 fn without_a_broker_every_operation_ends_in_time_and_says_why() {
-    let mut world = world();
-    for node in 1..=3 {
-        world.down(node);
-    }
-    let mut admin = Admin::new(cluster_config());
-    let start = world.now.monotonic;
-    let id = admin.list_topics(world.now, TIMEOUT);
-    let error = finish(&mut world, &mut admin, id).unwrap_err();
-    assert!(matches!(error, AdminError::TimedOut { .. }), "{error}");
-    let id = admin.create_topics(world.now, [NewTopic::new("a")], false, TIMEOUT);
-    let Ok(AdminAnswer::Created(created)) = finish(&mut world, &mut admin, id) else { panic!() };
-    assert!(matches!(created["a"], Err(AdminError::TimedOut { .. })));
-    assert_eq!(world.now.monotonic.since(start).as_secs(), 10);
+    administer(async |stage, admin| {
+        for node in 1..=3 {
+            stage.world().down(node);
+        }
+        let start = stage.world().now.monotonic;
+        let error = admin.describe_all_topics().await.unwrap_err();
+        assert!(matches!(error, Error::Admin(AdminError::TimedOut { .. })), "{error}");
+        let created = admin.create_topics([NewTopic::new("a")], false).await.unwrap();
+        assert!(matches!(created["a"], Err(Error::Admin(AdminError::TimedOut { .. }))));
+        assert_eq!(stage.world().now.monotonic.since(start).as_secs(), 10);
+    });
 }
 
 #[test]
 fn a_topic_gets_more_partitions() {
-    let mut world = world();
-    let mut admin = Admin::new(cluster_config());
-    let id = admin.add_partitions(world.now, "t", 5, TIMEOUT);
-    assert_eq!(finish(&mut world, &mut admin, id), Ok(AdminAnswer::PartitionsAdded));
-    assert_eq!(world.brokers.topics["t"].len(), 5);
-    let id = admin.add_partitions(world.now, "t", 4, TIMEOUT);
-    assert_eq!(refusal(&finish(&mut world, &mut admin, id)), Some(ErrorCode::InvalidPartitions));
+    administer(async |stage, admin| {
+        assert_eq!(admin.grow_topic("t", 5).await, Ok(()));
+        assert_eq!(stage.world().brokers.topics["t"].len(), 5);
+        assert_eq!(refusal(&admin.grow_topic("t", 4).await), Some(ErrorCode::InvalidPartitions));
+    });
 }
 
 #[test]
 fn an_isolated_broker_does_not_get_every_retry() {
-    let mut world = world();
-    world.brokers.isolated = Some(1);
-    let mut admin = Admin::new(cluster_config());
-    let id = admin.describe_cluster(world.now, TIMEOUT);
-    assert!(matches!(finish(&mut world, &mut admin, id), Ok(AdminAnswer::Cluster(_))));
+    administer(async |stage, admin| {
+        stage.world().brokers.isolated = Some(1);
+        admin.describe_cluster().await.unwrap();
+    });
+}
+
+#[test]
+fn a_loading_coordinator_is_retried_and_followed_to_another_broker() {
+    administer(async |stage, admin| {
+        stage.world().brokers.group.insert(Group::new(2)).loads = true;
+        let error = admin.group_offsets("g").await.unwrap_err().to_string();
+        assert!(error.contains("not done in time: COORDINATOR_LOAD_IN_PROGRESS"), "{error}");
+        let mut offsets = pin!(admin.group_offsets("g"));
+        assert_eq!(stage.timeout(TIMEOUT / 5, &mut offsets).await, None);
+        stage.world().down(2);
+        stage.world().brokers.group = Some(Group::new(3));
+        assert_eq!(offsets.await, Ok(BTreeMap::new()));
+    });
+}
+
+#[test]
+fn dropping_the_future_or_closing_the_client_ends_the_retries() {
+    run(World::new(&[1, 2]), async |stage| {
+        stage.world().brokers.controller = 2;
+        stage.world().down(2);
+        let client = stage.connect(|builder| builder).await;
+        let admin = client.admin();
+        assert_eq!(stage.timeout(TIMEOUT, admin.create_topic("dropped")).await, None);
+        stage.world().up(2);
+        stage.sleep(TIMEOUT).await;
+        assert!(stage.world().brokers.topics.is_empty());
+
+        stage.world().brokers.group.insert(Group::new(2)).loads = true;
+        let mut idle = pin!(admin.group_offsets("g"));
+        assert_eq!(stage.timeout(TIMEOUT, &mut idle).await, None);
+        assert_eq!(stage.timeout(TIMEOUT, client.close()).await, Some(Ok(())));
+        assert_eq!(idle.await.unwrap_err().kind(), ErrorKind::Closed);
+    });
 }

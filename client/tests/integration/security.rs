@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use kauri_client::{
-    admin::{Admin, AdminError},
-    cluster::ClusterConfig,
+    Builder, Error,
+    admin::AdminError,
+    cluster::{Cluster, ClusterConfig, Target},
     connection::SendError,
     consumer::{ConsumeError, Consumer, ConsumerConfig, Start},
     group::{GroupConfig, GroupConsumer, GroupError},
@@ -16,13 +17,17 @@ use kauri_client::{
     },
     security::{AccessError, Hash, Login, Mechanism, Secret, Tls, TokenSource},
 };
-use kauri_protocol::{error::ErrorCode, messages::Request};
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{DescribeClusterRequest, Request},
+};
 
 use crate::support::{
     Machine, cluster_config,
     coordinator::Group,
     fill,
     gate::{Gate, PASSWORD},
+    host::run,
     world::World,
 };
 
@@ -67,10 +72,13 @@ fn soon<M: Machine, T>(world: &mut World, machine: &mut M, mut look: impl FnMut(
 }
 
 fn describe(world: &mut World, config: ClusterConfig) -> Result<(), AccessError> {
-    let mut admin = seeded(Admin::new(config));
-    admin.describe_cluster(world.now, MINUTE);
-    soon(world, &mut admin, Admin::next_result).1.map(drop).map_err(|error| match error {
-        AdminError::Unsendable(SendError::Access(error)) => error,
+    let mut described = None;
+    *world = run(std::mem::replace(world, World::new(&[1])), async |stage| {
+        let admin = Builder::from(config).connect_lazy_on(stage.host.clone()).unwrap().admin();
+        described = stage.timeout(AT_ONCE, admin.describe_cluster()).await;
+    });
+    described.expect("it ends at once").map(drop).map_err(|error| match error {
+        Error::Admin(AdminError::Unsendable(SendError::Access(error))) => error,
         other => panic!("{other}"),
     })
 }
@@ -228,18 +236,19 @@ fn a_throttled_producer_waits_before_its_next_request() {
 
 #[test]
 fn a_broker_that_keeps_hanging_up_is_taken_to_expect_tls() {
-    let mut admin = Admin::new(ClusterConfig { hang_up_patience: Some(Duration::from_secs(3)), ..cluster_config() });
+    let mut cluster =
+        Cluster::new(ClusterConfig { hang_up_patience: Some(Duration::from_secs(3)), ..cluster_config() });
     let mut now = Now::default();
-    admin.describe_cluster(now, MINUTE);
+    cluster.call(now, Target::Any, DescribeClusterRequest::default());
     let result = loop {
         let mut effects = Effects::default();
-        admin.poll(now, &mut effects);
-        if let Some((_, result)) = admin.next_result() {
+        cluster.poll(now, &mut effects);
+        if let Some((_, result)) = cluster.next_answer() {
             break result;
         }
         for dial in effects.dials {
-            admin.handle(now, Input::Connected(dial.connection));
-            admin.handle(now, Input::Closed(dial.connection));
+            cluster.handle(now, Input::Connected(dial.connection));
+            cluster.handle(now, Input::Closed(dial.connection));
         }
         now.monotonic = now.monotonic + Duration::from_millis(10);
     };

@@ -11,6 +11,7 @@ use std::{
 
 use clap::{Args, ValueEnum};
 use kauri_client::{
+    Error, ErrorKind,
     admin::AdminError,
     connection::SendError,
     consumer::{ConsumeError, PartitionError},
@@ -19,7 +20,6 @@ use kauri_client::{
     security::{AccessError, ClientCertificate, Hash, Login, Secret, Tls, TokenSource},
 };
 use kauri_core::config::Endpoint;
-use kauri_protocol::error::ErrorCode;
 
 use super::failure::Failure;
 use crate::{
@@ -200,44 +200,31 @@ fn dialable(listen: Endpoint) -> Endpoint {
     }
 }
 
-/// Whether the cluster's access rules have refused the command.
-fn is_denied(failure: &Failure) -> bool {
-    let (Failure::Cluster(AdminError::Refused { error, .. })
-    | Failure::Topic { error: AdminError::Refused { error, .. }, .. }
-    | Failure::Group { error: AdminError::Refused { error, .. }, .. }
-    | Failure::Transaction { error: AdminError::Refused { error, .. }, .. }
-    | Failure::Administration { error: AdminError::Refused { error, .. }, .. }
-    | Failure::NoEnd { error: OffsetError::Refused(error), .. }
-    | Failure::NotRead(PartitionError { error: ConsumeError::Refused(error), .. })
-    | Failure::NotWritten { error: ProduceFailure { reason: FailureReason::Refused { error, .. }, .. }, .. }) = failure
-    else {
-        return false;
-    };
-    matches!(
-        error,
-        ErrorCode::TopicAuthorizationFailed
-            | ErrorCode::GroupAuthorizationFailed
-            | ErrorCode::ClusterAuthorizationFailed
-            | ErrorCode::TransactionalIdAuthorizationFailed
-    )
+/// The SDK's error behind a failure.
+fn client_error(failure: &Failure) -> Option<Error> {
+    Some(match failure {
+        Failure::Cluster(error)
+        | Failure::Topic { error, .. }
+        | Failure::Group { error, .. }
+        | Failure::Transaction { error, .. }
+        | Failure::Administration { error, .. } => error.clone(),
+        Failure::NoEnd { error, .. } => error.clone().into(),
+        Failure::NotRead(error) => error.clone().into(),
+        Failure::NotWritten { error, .. } => error.clone().into(),
+        _ => return None,
+    })
 }
 
 /// What helps, to be appended to the failure; empty unless the cluster has refused the command's login or its request.
 pub(super) fn hint(failure: &Failure) -> &'static str {
-    if is_denied(failure) {
+    let Some(error) = &client_error(failure) else { return "" };
+    if error.kind() == ErrorKind::AccessDenied && error.code().is_some() {
         return "\nAn administrator sees the user's rules with `kauri acl list USER`, and adds some with `kauri acl allow`.";
     }
-    let (Failure::Cluster(AdminError::Unsendable(SendError::Access(error)))
-    | Failure::Topic { error: AdminError::Unsendable(SendError::Access(error)), .. }
-    | Failure::Group { error: AdminError::Unsendable(SendError::Access(error)), .. }
-    | Failure::Transaction { error: AdminError::Unsendable(SendError::Access(error)), .. }
-    | Failure::Administration { error: AdminError::Unsendable(SendError::Access(error)), .. }
-    | Failure::NoEnd { error: OffsetError::Unsendable(SendError::Access(error)), .. }
-    | Failure::NotRead(PartitionError { error: ConsumeError::Unsendable(SendError::Access(error)), .. })
-    | Failure::NotWritten {
-        error: ProduceFailure { reason: FailureReason::Unsendable(SendError::Access(error)), .. },
-        ..
-    }) = failure
+    let (Error::Admin(AdminError::Unsendable(SendError::Access(error)))
+    | Error::Offset(OffsetError::Unsendable(SendError::Access(error)))
+    | Error::Partition(PartitionError { error: ConsumeError::Unsendable(SendError::Access(error)), .. })
+    | Error::Produce(ProduceFailure { reason: FailureReason::Unsendable(SendError::Access(error)), .. })) = error
     else {
         return "";
     };

@@ -1,7 +1,10 @@
 //! `kauri balance`: what moves and why, and the balancer's mode.
 
 use clap::Args;
-use kauri_client::admin::{Balance, ConfigResource, NodeIntent, Operations};
+use kauri_client::{
+    Admin,
+    admin::{Balance, ConfigResource, NodeIntent},
+};
 use kauri_core::{config::BalanceMode, metadata::MoveCause};
 use tokio::time::sleep;
 
@@ -66,7 +69,7 @@ impl BalanceCommand {
         })
     }
 
-    async fn change(&self, admin: &Operations) -> Result<(), Failure> {
+    async fn change(&self, admin: &Admin) -> Result<(), Failure> {
         let rate = self.rate.map(|rate| (rate > 0).then(|| rate.to_string()));
         let mode = self.mode.map(|mode| ("balance.mode", Some(mode.name())));
         let rate = rate.as_ref().map(|rate| ("follower.replication.throttled.rate", rate.as_deref()));

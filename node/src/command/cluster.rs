@@ -9,11 +9,11 @@ use std::{
 
 use clap::Args;
 use kauri_client::{
-    admin::{AdminError, Changed, Operations, TopicDescription},
+    Admin, Error,
+    admin::{AdminError, Changed, TopicDescription},
     cluster::ClusterConfig,
 };
 use kauri_core::config::Endpoint;
-use kauri_protocol::error::ErrorCode;
 use tokio::{runtime::Builder, task::JoinSet};
 
 use super::{
@@ -75,13 +75,13 @@ impl Cluster {
     }
 
     /// To be called within a runtime.
-    pub(super) fn admin(&self) -> Result<Operations, Failure> {
+    pub(super) fn admin(&self) -> Result<Admin, Failure> {
         self.admin_within(self.timeout())
     }
 
     /// The same, for calls that may take so long each.
-    pub(super) fn admin_within(&self, timeout: Duration) -> Result<Operations, Failure> {
-        Ok(self.builder()?.timeout(timeout).connect_lazy()?.admin().operations())
+    pub(super) fn admin_within(&self, timeout: Duration) -> Result<Admin, Failure> {
+        Ok(self.builder()?.timeout(timeout).connect_lazy()?.admin())
     }
 
     /// What all nodes list, sorted, and the nodes that may know more and do not answer. Whoever leads a partition of the
@@ -89,11 +89,11 @@ impl Cluster {
     pub(super) async fn list_from_coordinators<T, F>(
         &self,
         topic: &str,
-        list: impl Fn(Operations, i32) -> F,
+        list: impl Fn(Admin, i32) -> F,
     ) -> Result<(Vec<T>, BTreeSet<i32>), Failure>
     where
         T: Ord + Send + 'static,
-        F: Future<Output = Result<Vec<T>, AdminError>> + Send + 'static,
+        F: Future<Output = Result<Vec<T>, Error>> + Send + 'static,
     {
         let admin = self.admin()?;
         let nodes = admin.describe_cluster().await.map_err(Failure::Cluster)?.nodes;
@@ -118,7 +118,7 @@ impl Cluster {
                     silent.remove(&node);
                     all.extend(more);
                 }
-                (_, Err(AdminError::TimedOut { .. })) => {}
+                (_, Err(Error::Admin(AdminError::TimedOut { .. }))) => {}
                 (_, Err(error)) => return Err(Failure::Cluster(error)),
             }
         }
@@ -137,21 +137,15 @@ impl Cluster {
 
     /// A topic that must exist.
     pub(super) async fn topic(&self, name: &str) -> Result<TopicDescription, Failure> {
-        let missing = || Failure::NoTopic(name.to_owned());
-        let failure = |error| Failure::Topic { action: "found", topic: name.to_owned(), error };
-        let mut topics = self.admin()?.describe_topics([name]).await.map_err(failure)?;
-        topics.remove(name).ok_or_else(missing)?.map_err(|error| match error {
-            AdminError::Refused { error: ErrorCode::UnknownTopicOrPartition, .. } => missing(),
-            error @ (AdminError::Refused { .. }
-            | AdminError::TimedOut { .. }
-            | AdminError::Unsendable(_)
-            | AdminError::Closed) => failure(error),
+        self.admin()?.describe_topic(name).await.map_err(|error| match error {
+            Error::NoTopic(_) => Failure::NoTopic(name.to_owned()),
+            error => Failure::Topic { action: "found", topic: name.to_owned(), error },
         })
     }
 }
 
 /// Makes a failure of an operation's error; `what` says what could not be done.
-pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(AdminError) -> Failure {
+pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(Error) -> Failure {
     |error| Failure::Administration { what: what.into(), error }
 }
 

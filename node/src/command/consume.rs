@@ -140,7 +140,7 @@ pub(super) fn subscribe(cluster: &Cluster, topic: &str, partitions: &[i32]) -> R
 fn not_read(error: Error) -> Failure {
     match error {
         Error::Partition(error) => Failure::NotRead(error),
-        Error::Admin(error) => Failure::Cluster(error),
+        Error::Admin(_) => Failure::Cluster(error),
         error => error.into(),
     }
 }

@@ -10,14 +10,17 @@ use std::{
 };
 
 use clap::Args;
-use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations};
+use kauri_client::{
+    Admin, Error,
+    admin::{AdminError, Balance, NodeIntent},
+};
 use kauri_protocol::messages::describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::Failure,
+    failure::{Failure, reason},
     moves::{list, span},
     say, transaction,
 };
@@ -123,12 +126,12 @@ impl Doctor {
         findings.filter(|finding| !finding.partitions.is_empty()).collect()
     }
 
-    async fn look(&self, admin: &Operations, nodes: &Operations) -> Result<Seen, Failure> {
+    async fn look(&self, admin: &Admin, nodes: &Admin) -> Result<Seen, Failure> {
         let cluster = admin.describe_cluster().await.map_err(Failure::Cluster)?;
         let topics = match &self.topic {
             Some(topic) => vec![self.cluster.topic(topic).await?],
             None => {
-                let topics = admin.list_topics().await.map_err(Failure::Cluster)?;
+                let topics = admin.describe_all_topics().await.map_err(Failure::Cluster)?;
                 topics.into_values().filter_map(Result::ok).collect()
             }
         };
@@ -162,13 +165,13 @@ impl Doctor {
                     }
                     NodeSeen::Up { disk_is_full: response.is_disk_full }
                 }
-                Err(error @ (AdminError::Refused { .. } | AdminError::Unsendable(_))) => {
+                Err(error @ Error::Admin(AdminError::Refused { .. } | AdminError::Unsendable(_))) => {
                     return Err(Failure::Administration {
                         what: format!("node {id} does not describe its replicas"),
                         error,
                     });
                 }
-                Err(error) => NodeSeen::OutOfReach { address, error: error.to_string() },
+                Err(error) => NodeSeen::OutOfReach { address, error: reason(&error) },
             };
             seen.nodes.insert(id, node);
         }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, path::PathBuf, process::ExitCode};
 
 use kauri_client::{
-    admin::AdminError,
+    Error,
     consumer::PartitionError,
     offsets::OffsetError,
     producer::{ProduceFailure, SendError},
@@ -58,12 +58,12 @@ pub(crate) enum Failure {
     NotStopped { seconds: u64 },
     #[error("a second signal aborted the shutdown; nothing that was acknowledged is lost")]
     Hurried,
-    #[error("--bootstrap: {0}")]
-    Cluster(AdminError),
-    #[error("topic {topic} could not be {action}: {error}")]
-    Topic { action: &'static str, topic: String, error: AdminError },
-    #[error("{what}: {error}")]
-    Administration { what: String, error: AdminError },
+    #[error("--bootstrap: {}", reason(.0))]
+    Cluster(Error),
+    #[error("topic {topic} could not be {action}: {}", reason(.error))]
+    Topic { action: &'static str, topic: String, error: Error },
+    #[error("{what}: {}", reason(.error))]
+    Administration { what: String, error: Error },
     #[error("{0}")]
     AccessFlags(#[from] AccessFlagError),
     #[error("{0}")]
@@ -88,14 +88,14 @@ pub(crate) enum Failure {
     NoConfig { name: String, nearest: Option<String> },
     #[error("--set and --reset both name {0}: leave one of them out")]
     SetAndReset(String),
-    #[error("group {group} could not be {action}: {error}")]
-    Group { action: &'static str, group: String, error: AdminError },
+    #[error("group {group} could not be {action}: {}", reason(.error))]
+    Group { action: &'static str, group: String, error: Error },
     #[error("group {0} does not exist")]
     NoGroup(String),
     #[error("{what} may be missing, because these nodes do not answer: {}; start them, or ask `kauri doctor`", list(.nodes))]
     ListIncomplete { what: &'static str, nodes: BTreeSet<i32> },
-    #[error("the transaction of {id} could not be {action}: {error}")]
-    Transaction { action: &'static str, id: String, error: AdminError },
+    #[error("the transaction of {id} could not be {action}: {}", reason(.error))]
+    Transaction { action: &'static str, id: String, error: Error },
     #[error("transactional id {0} does not exist; `kauri transaction list` shows those that do")]
     NoTransactionalId(String),
     #[error("nothing was changed; give --yes to abort the transaction and fence its producer")]
@@ -135,7 +135,7 @@ pub(crate) enum Failure {
     )]
     NotReadInTime { topic: String, partition: i32, seconds: u64, last: String },
     #[error(transparent)]
-    Client(#[from] kauri_client::Error),
+    Client(#[from] Error),
     #[error("{0} records were not written")]
     BenchFailures(u64),
     #[error("{} cannot be read: {error}", path.display())]
@@ -184,6 +184,15 @@ pub(crate) enum Failure {
     StopNotChecked,
     #[error("--replication-factor {factor}: only {nodes} nodes can have a replica; add, start or activate nodes first")]
     TooFewNodes { factor: usize, nodes: usize },
+}
+
+/// The message of an administrative error without the SDK's advice, because commands give their own.
+pub(super) fn reason(error: &Error) -> String {
+    match error {
+        Error::Admin(error) => error.to_string(),
+        Error::NoTopic(_) => "it does not exist".to_owned(),
+        error => error.to_string(),
+    }
 }
 
 impl Failure {
@@ -281,10 +290,10 @@ impl From<IdentityError> for Failure {
 
 impl Failure {
     /// Of the record with this number, counted from 1.
-    pub(super) fn of_record(number: u64, error: kauri_client::Error) -> Self {
+    pub(super) fn of_record(number: u64, error: Error) -> Self {
         match error {
-            kauri_client::Error::Send(error) => Self::NotSent { number, error },
-            kauri_client::Error::Produce(error) => Self::NotWritten { number, error },
+            Error::Send(error) => Self::NotSent { number, error },
+            Error::Produce(error) => Self::NotWritten { number, error },
             error => error.into(),
         }
     }

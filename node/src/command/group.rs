@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::{
-    admin::{AdminError, GroupDescription, GroupListing, GroupOffsets, Operations},
+    Admin, Error,
+    admin::{GroupDescription, GroupListing, GroupOffsets},
     offsets::OffsetAt,
 };
 use kauri_core::coordinator::group::GROUPS_TOPIC;
@@ -138,7 +139,7 @@ impl Group {
 
 impl List {
     async fn run(self) -> Result<(), Failure> {
-        let list = |admin: Operations, node| async move { admin.list_groups(node).await };
+        let list = |admin: Admin, node| async move { admin.list_groups_on(node).await };
         let (mut groups, silent) = self.cluster.list_from_coordinators(GROUPS_TOPIC, list).await?;
         groups.dedup_by(|a, b| a.group == b.group);
         if self.json {
@@ -186,7 +187,7 @@ impl Describe {
     }
 }
 
-async fn progress(admin: &Operations, group: &GroupDescription) -> Result<BTreeMap<(Str, i32), Progress>, AdminError> {
+async fn progress(admin: &Admin, group: &GroupDescription) -> Result<BTreeMap<(Str, i32), Progress>, Error> {
     let mut partitions: BTreeMap<(Str, i32), Progress> = BTreeMap::new();
     for (place, offset) in admin.group_offsets(&group.group).await? {
         partitions.entry(place).or_default().committed = Some(offset);
@@ -272,7 +273,7 @@ impl ResetOffsets {
         }
         let before = match admin.group_offsets(&self.name).await {
             // Offsets may be set before a group ever begins.
-            Err(AdminError::Refused { error: ErrorCode::GroupIdNotFound, .. }) => GroupOffsets::new(),
+            Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => GroupOffsets::new(),
             result => result.map_err(failure)?,
         };
         let mut after = GroupOffsets::new();
@@ -282,7 +283,8 @@ impl ResetOffsets {
         }
         self.show(&before, &after)?;
         if self.yes {
-            admin.set_group_offsets(&self.name, after).await.map_err(failure)
+            let offsets = after.iter().map(|((topic, partition), offset)| (topic.as_str(), *partition, *offset));
+            admin.set_group_offsets(&self.name, offsets).await.map_err(failure)
         } else if self.dry_run {
             Ok(())
         } else {
@@ -290,7 +292,7 @@ impl ResetOffsets {
         }
     }
 
-    async fn offset(&self, admin: &Operations, topic: &str, partition: i32) -> Result<i64, Failure> {
+    async fn offset(&self, admin: &Admin, topic: &str, partition: i32) -> Result<i64, Failure> {
         let find = async |at| {
             let mut found = admin.list_offsets([(topic, partition, at)]).await.map_err(Failure::Cluster)?;
             let found = found.remove(&(Str::from(topic), partition)).expect("it was asked for");
@@ -335,13 +337,13 @@ impl Delete {
     }
 }
 
-fn group_failure(action: &'static str, group: &str, error: AdminError) -> Failure {
-    match error {
-        AdminError::Refused { error: ErrorCode::GroupIdNotFound, .. } => Failure::NoGroup(group.to_owned()),
+fn group_failure(action: &'static str, group: &str, error: Error) -> Failure {
+    match error.code() {
+        Some(ErrorCode::GroupIdNotFound) => Failure::NoGroup(group.to_owned()),
         // A client that is no member is not let in among members.
-        AdminError::Refused { error: ErrorCode::NonEmptyGroup | ErrorCode::UnknownMemberId, .. } => {
+        Some(ErrorCode::NonEmptyGroup | ErrorCode::UnknownMemberId) => {
             Failure::GroupHasMembers { action, group: group.to_owned() }
         }
-        error => Failure::Group { action, group: group.to_owned(), error },
+        _ => Failure::Group { action, group: group.to_owned(), error },
     }
 }

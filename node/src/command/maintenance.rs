@@ -4,7 +4,10 @@
 //! unless the operator has accepted the opposite. Does not stop anything, and does not decide: it sends CheckStop.
 
 use clap::Args;
-use kauri_client::admin::{AdminError, Balance, NodeIntent, Operations, Outage};
+use kauri_client::{
+    Admin, Error,
+    admin::{AdminError, Balance, NodeIntent, Outage},
+};
 use kauri_protocol::error::ErrorCode;
 use tokio::time::{Instant, sleep};
 
@@ -58,7 +61,7 @@ impl Maintenance {
         self.nodes.print(&admin).await
     }
 
-    async fn drain(&self, admin: &Operations) -> Result<(), Failure> {
+    async fn drain(&self, admin: &Admin) -> Result<(), Failure> {
         let started = Instant::now();
         loop {
             let leaders = leaders_left(&describe(admin, &[]).await?, &self.nodes.nodes);
@@ -73,17 +76,15 @@ impl Maintenance {
     }
 
     /// Waits while other nodes can still prevent it: in a rolling restart, the last node is catching up.
-    async fn outage(&self, admin: &Operations) -> Result<Outage, Failure> {
+    async fn outage(&self, admin: &Admin) -> Result<Outage, Failure> {
         let (started, mut has_told) = (Instant::now(), false);
         loop {
             let outage = admin.check_stop(&self.nodes.nodes).await.map_err(|error| match error {
-                AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) } => {
+                Error::Admin(AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) }) => {
                     Failure::NoNode(why.to_string())
                 }
-                AdminError::Unsendable(_) => Failure::StopNotChecked,
-                AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Closed => {
-                    Failure::Administration { what: "the stop could not be checked".to_owned(), error }
-                }
+                Error::Admin(AdminError::Unsendable(_)) => Failure::StopNotChecked,
+                error => Failure::Administration { what: "the stop could not be checked".to_owned(), error },
             })?;
             let can_wait = !self.allow_unavailable && started.elapsed() < self.nodes.cluster.timeout();
             if outage.is_empty() || outage.has_too_few_replicas || !can_wait {

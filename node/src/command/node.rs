@@ -6,7 +6,10 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use kauri_client::admin::{AdminError, Balance, NodeChange, NodeIntent, NodeStatus, Operations};
+use kauri_client::{
+    Admin, Error,
+    admin::{AdminError, Balance, NodeChange, NodeIntent, NodeStatus},
+};
 use kauri_protocol::error::ErrorCode;
 use tokio::time::sleep;
 
@@ -165,12 +168,12 @@ impl Nodes {
         self.print(&admin).await
     }
 
-    pub(super) async fn alter(&self, admin: &Operations, intent: NodeIntent) -> Result<(), Failure> {
+    pub(super) async fn alter(&self, admin: &Admin, intent: NodeIntent) -> Result<(), Failure> {
         let nodes = self.nodes.clone();
         alter(admin, NodeChange { nodes, intent, lower_replicas: false, validate_only: false, successor: None }).await
     }
 
-    pub(super) async fn print(&self, admin: &Operations) -> Result<(), Failure> {
+    pub(super) async fn print(&self, admin: &Admin) -> Result<(), Failure> {
         if self.json { say(&format!("{:#}\n", moves::nodes_json(&describe(admin, &[]).await?))) } else { Ok(()) }
     }
 }
@@ -254,7 +257,7 @@ impl Replace {
 }
 
 /// Shows the progress until the nodes are removed.
-async fn watch_removal(admin: &Operations, nodes: &[i32]) -> Result<(), Failure> {
+async fn watch_removal(admin: &Admin, nodes: &[i32]) -> Result<(), Failure> {
     let mut progress = Progress::new();
     loop {
         let balance = admin.describe_balance(&[]).await;
@@ -283,22 +286,20 @@ fn moves_of(mut balance: Balance, nodes: &[i32]) -> Balance {
     balance
 }
 
-pub(super) async fn describe(admin: &Operations, leaving: &[i32]) -> Result<Balance, Failure> {
+pub(super) async fn describe(admin: &Admin, leaving: &[i32]) -> Result<Balance, Failure> {
     admin.describe_balance(leaving).await.map_err(failed("the request to the controller failed"))
 }
 
-async fn alter(admin: &Operations, change: NodeChange) -> Result<(), Failure> {
+async fn alter(admin: &Admin, change: NodeChange) -> Result<(), Failure> {
     let nodes = named(&change.nodes);
     admin.alter_nodes(change).await.map_err(|error| match error {
-        AdminError::Refused { error: ErrorCode::PolicyViolation, message: Some(why) } => {
+        Error::Admin(AdminError::Refused { error: ErrorCode::PolicyViolation, message: Some(why) }) => {
             Failure::RemovalRefused { nodes, why: why.to_string() }
         }
-        AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) } => {
+        Error::Admin(AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) }) => {
             Failure::NoNode(why.to_string())
         }
-        AdminError::Refused { .. } | AdminError::TimedOut { .. } | AdminError::Unsendable(_) | AdminError::Closed => {
-            Failure::Administration { what: format!("{nodes} could not be changed"), error }
-        }
+        error => Failure::Administration { what: format!("{nodes} could not be changed"), error },
     })
 }
 

@@ -12,13 +12,16 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use kauri_client::admin::{AdminError, ClusterDescription, Operations, PartitionDescription, TopicDescription};
+use kauri_client::{
+    Admin, Error,
+    admin::{AdminError, ClusterDescription, PartitionDescription, TopicDescription},
+};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::Failure,
+    failure::{Failure, reason},
     say, say_bytes,
 };
 
@@ -82,8 +85,8 @@ impl Show {
                 (Ok(status), false, _) => status.text(),
                 (Err(error), _, None) => return Err(Failure::Cluster(error)),
                 // Whoever watches wants to see it come back.
-                (Err(error), true, Some(_)) => format!("{}\n", json!({ "error": error.to_string() })),
-                (Err(error), false, Some(_)) => format!("could not get the cluster status: {error}\n"),
+                (Err(error), true, Some(_)) => format!("{}\n", json!({ "error": reason(&error) })),
+                (Err(error), false, Some(_)) => format!("could not get the cluster status: {}\n", reason(&error)),
             };
             if clears {
                 // `say` would escape the sequence.
@@ -96,8 +99,8 @@ impl Show {
     }
 }
 
-async fn look(admin: &Operations, nodes: &Operations) -> Result<Status, AdminError> {
-    let (cluster, topics) = (admin.describe_cluster().await?, admin.list_topics().await?);
+async fn look(admin: &Admin, nodes: &Admin) -> Result<Status, Error> {
+    let (cluster, topics) = (admin.describe_cluster().await?, admin.describe_all_topics().await?);
     let topics: Vec<TopicDescription> = topics.into_values().filter_map(Result::ok).collect();
     let mut answers = JoinSet::new();
     for node in cluster.nodes.keys().copied() {
@@ -107,7 +110,7 @@ async fn look(admin: &Operations, nodes: &Operations) -> Result<Status, AdminErr
     let mut silent = BTreeSet::new();
     while let Some(answer) = answers.join_next().await {
         // Whoever refuses to answer is there.
-        if let (node, Err(AdminError::TimedOut { .. })) = answer.expect("asking a node does not panic") {
+        if let (node, Err(Error::Admin(AdminError::TimedOut { .. }))) = answer.expect("asking a node does not panic") {
             silent.insert(node);
         }
     }

@@ -194,17 +194,13 @@ impl Create {
             assignments: BTreeMap::new(),
             configs: self.config.into_iter().collect(),
         };
-        let mut created = self.cluster.admin()?.create_topics([topic], false).await.map_err(failure)?;
-        match created.remove(self.name.as_str()) {
-            Some(result) => result.map(drop).map_err(failure),
-            None => Err(Failure::NoTopic(self.name)),
-        }
+        self.cluster.admin()?.create_topic(topic).await.map_err(failure)
     }
 }
 
 impl List {
     async fn run(self) -> Result<(), Failure> {
-        let topics = self.cluster.admin()?.list_topics().await.map_err(Failure::Cluster)?;
+        let topics = self.cluster.admin()?.describe_all_topics().await.map_err(Failure::Cluster)?;
         let topics = topics.into_iter().filter_map(|(name, topic)| Some((name, topic.ok()?)));
         let topics = topics.filter(|(_, topic)| !topic.is_internal);
         let text = if self.json {
@@ -265,7 +261,7 @@ impl Configure {
 
 impl AddPartitions {
     async fn run(self) -> Result<(), Failure> {
-        let added = self.cluster.admin()?.add_partitions(&self.name, self.to).await;
+        let added = self.cluster.admin()?.grow_topic(&self.name, self.to).await;
         added.map_err(|error| Failure::Topic { action: "given more partitions", topic: self.name, error })
     }
 }

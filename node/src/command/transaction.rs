@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use kauri_client::admin::{AdminError, TransactionDescription, TransactionListing};
+use kauri_client::{
+    Admin, Error,
+    admin::{TransactionDescription, TransactionListing},
+};
 use kauri_core::coordinator::transaction::TRANSACTIONS_TOPIC;
 use kauri_protocol::error::ErrorCode;
 use serde_json::{Value, json};
@@ -139,8 +142,7 @@ impl Abort {
 
 /// The transactional ids in these states, and the nodes that may know more and do not answer.
 async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<TransactionListing>, BTreeSet<i32>), Failure> {
-    let list =
-        |admin: kauri_client::admin::Operations, node| async move { admin.list_transactions(node, states).await };
+    let list = |admin: Admin, node| async move { admin.list_transactions_on(node, states).await };
     let (mut all, silent) = cluster.list_from_coordinators(TRANSACTIONS_TOPIC, list).await?;
     all.dedup_by(|a, b| a.id == b.id);
     Ok((all, silent))
@@ -164,12 +166,10 @@ pub(super) fn age_seconds(found: &TransactionDescription) -> Option<i64> {
     Some((now - started).max(0) / 1000)
 }
 
-fn failure(action: &'static str, id: &str, error: AdminError) -> Failure {
-    match error {
-        AdminError::Refused { error: ErrorCode::TransactionalIdNotFound, .. } => {
-            Failure::NoTransactionalId(id.to_owned())
-        }
-        error => Failure::Transaction { action, id: id.to_owned(), error },
+fn failure(action: &'static str, id: &str, error: Error) -> Failure {
+    match error.code() {
+        Some(ErrorCode::TransactionalIdNotFound) => Failure::NoTransactionalId(id.to_owned()),
+        _ => Failure::Transaction { action, id: id.to_owned(), error },
     }
 }
 

@@ -3,7 +3,10 @@
 //! The controller decides whether a level may be raised. This command does not replace any binary.
 
 use clap::{Args, Subcommand};
-use kauri_client::admin::{AdminError, Balance};
+use kauri_client::{
+    Error,
+    admin::{AdminError, Balance},
+};
 use kauri_protocol::{error::ErrorCode, messages::update_features::KAURI_VERSION};
 use serde_json::{Value, json};
 
@@ -77,7 +80,7 @@ async fn finalize(level: Option<i16>, Options { json, cluster }: Options) -> Res
     let before = describe(&admin, &[]).await?;
     let level = level.unwrap_or(newest_level(&before));
     admin.finalize_feature(KAURI_VERSION, level).await.map_err(|error| match error {
-        AdminError::Refused { error: ErrorCode::InvalidUpdateVersion, message: Some(why) } => {
+        Error::Admin(AdminError::Refused { error: ErrorCode::InvalidUpdateVersion, message: Some(why) }) => {
             Failure::LevelRefused(why.to_string())
         }
         error => Failure::Administration { what: format!("feature level {level} could not be finalized"), error },

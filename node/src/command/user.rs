@@ -8,7 +8,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
-use kauri_client::admin::{Acl, AclFilter, AdminError, Changed, Operations, ScramCredential, Users};
+use kauri_client::{
+    Admin,
+    admin::{Acl, AclFilter, Changed, ScramCredential, Users},
+};
 use kauri_core::security::ADMIN;
 use kauri_protocol::{
     acl::Permission,
@@ -158,7 +161,7 @@ impl Remove {
         if !hashes.is_empty() {
             let changed = match admin.delete_user(name, &hashes).await {
                 // An attempt without a response has done it.
-                Err(AdminError::Refused { error: ErrorCode::ResourceNotFound, .. }) => Changed::default(),
+                Err(error) if error.code() == Some(ErrorCode::ResourceNotFound) => Changed::default(),
                 deleted => deleted.map_err(failed(format!("user {name} could not be removed")))?,
             };
             tell(&format!("removed the password of {name}"), &changed);
@@ -216,11 +219,11 @@ fn changeable(name: &str) -> Result<&str, Failure> {
     }
 }
 
-async fn users(admin: &Operations) -> Result<Users, Failure> {
+async fn users(admin: &Admin) -> Result<Users, Failure> {
     admin.describe_users().await.map_err(failed("users could not be listed"))
 }
 
-async fn set_password(admin: &Operations, name: &str, file: Option<&Path>) -> Result<Changed, Failure> {
+async fn set_password(admin: &Admin, name: &str, file: Option<&Path>) -> Result<Changed, Failure> {
     let random = || scram::printable(&random_bytes());
     let password = file.map_or_else(|| Ok(Secret::new(random())), read_secret)?;
     if let Some(path) = file.filter(|_| password.expose().is_empty()) {

@@ -122,7 +122,7 @@ pub(super) fn rest(extent: Extent) {
     println!("replicas and MiB of each node: {:?}", shares(&cluster));
     let placement = |cluster: &Cluster| -> Vec<Vec<i32>> {
         let runtime = runtime();
-        let topics = runtime.block_on(sdk_client(&runtime, cluster).admin().operations().list_topics());
+        let topics = runtime.block_on(sdk_client(&runtime, cluster).admin().describe_all_topics());
         let topics = topics.expect("the cluster answers").into_values().filter_map(Result::ok);
         topics.flat_map(|topic| topic.partitions.into_values()).map(|partition| partition.replicas).collect()
     };
@@ -465,7 +465,7 @@ fn verify(cluster: &mut Cluster, mut writer: Writer) {
 
 fn balance(cluster: &Cluster) -> Balance {
     let runtime = runtime();
-    let admin = sdk_client(&runtime, cluster).admin().timeout(PATIENCE).operations();
+    let admin = sdk_client(&runtime, cluster).admin().timeout(PATIENCE);
     runtime.block_on(admin.describe_balance(&[])).expect("the cluster has a controller")
 }
 

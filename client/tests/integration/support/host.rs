@@ -16,7 +16,7 @@ use std::{
 };
 
 use kauri_client::{
-    Builder, Client,
+    Builder, Client, Secret,
     driver::{Driver, Host},
     io::{ConnectionId, Effects, Input, Monotonic, Now},
 };
@@ -31,7 +31,8 @@ impl Host for TestHost {
         self.0.lock().unwrap().0
     }
 
-    fn spawn(&self, driver: Driver) {
+    fn spawn(&self, mut driver: Driver) {
+        driver.handle(Input::Random(Secret::new([7; 32])));
         self.0.lock().unwrap().1.push(driver);
     }
 }

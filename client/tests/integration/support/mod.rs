@@ -8,7 +8,6 @@ pub mod host;
 pub mod world;
 
 use kauri_client::{
-    admin::Admin,
     cluster::ClusterConfig,
     consumer::Consumer,
     group::GroupConsumer,
@@ -43,7 +42,7 @@ macro_rules! machines {
         }
     )*};
 }
-machines! { Producer TransactionalProducer Consumer GroupConsumer Admin kauri_client::cluster::Cluster }
+machines! { Producer TransactionalProducer Consumer GroupConsumer kauri_client::cluster::Cluster }
 
 /// So many records, whose values count from `first` on and whose timestamps are ten times that.
 pub fn batch(first: u64, count: u64, compression: Compression) -> BatchView {

@@ -3,11 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use clap::Args;
-use kauri_client::{
-    Delivery,
-    admin::{AdminError, NewTopic},
-};
-use kauri_protocol::error::ErrorCode;
+use kauri_client::{Delivery, admin::NewTopic};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
@@ -111,13 +107,7 @@ impl Produce {
             assignments: BTreeMap::new(),
             configs: BTreeMap::new(),
         };
-        let created = self.cluster.admin()?.create_topics([topic], false).await.map_err(failure)?;
-        for result in created.into_values() {
-            match result {
-                Ok(_) | Err(AdminError::Refused { error: ErrorCode::TopicAlreadyExists, .. }) => {}
-                Err(error) => return Err(failure(error)),
-            }
-        }
+        self.cluster.admin()?.ensure_topic(topic).await.map_err(failure)?;
         Ok(self.cluster.topic(&self.topic).await?.partitions.len())
     }
 }

@@ -18,7 +18,7 @@ pub(super) async fn isolation(bootstrap: &str) -> Result<()> {
     let mut transaction = transactions.begin().await?;
     transaction.send(NAME, "aborted").await?;
     assert_eq!(next(&mut all).await?.text()?, "aborted");
-    let described = client.admin().operations().describe_transaction(NAME).await?;
+    let described = client.admin().describe_transaction(NAME).await?;
     assert_eq!((described.state.as_str(), described.partitions.len()), ("Ongoing", 1));
     transaction.abort().await?;
 

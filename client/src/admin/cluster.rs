@@ -1,0 +1,74 @@
+//! Describes the cluster, and the disk and replicas of one broker.
+
+use std::collections::BTreeMap;
+
+use kauri_protocol::{
+    messages::{DescribeClusterRequest, DescribeLogDirsRequest, DescribeReplicasRequest, DescribeReplicasResponse},
+    wire::Str,
+};
+
+use super::{Admin, call::check, dispatcher::Route};
+use crate::{Result, metadata::Node};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterDescription {
+    pub cluster_id: Str,
+    pub controller: Option<i32>,
+    pub nodes: BTreeMap<i32, Node>,
+}
+
+/// A directory that a broker keeps partitions in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogDirectory {
+    pub path: Str,
+    /// Bytes on disk, by topic and partition.
+    pub partitions: BTreeMap<(Str, i32), u64>,
+    /// Bytes that can still be written there, if the broker says so. Kauri says 0 when its writes fail for lack of space.
+    pub usable_bytes: Option<u64>,
+}
+
+impl Admin {
+    /// The cluster's id, its brokers and its controller.
+    pub async fn describe_cluster(&self) -> Result<ClusterDescription> {
+        self.call(Route::Any, DescribeClusterRequest::default(), |response| {
+            check(response.error_code, response.error_message.as_ref())?;
+            let nodes = response.brokers.into_iter().filter_map(|broker| {
+                let port = u16::try_from(broker.port).ok()?;
+                let rack = broker.rack.as_ref().map(Str::detached);
+                Some((broker.broker_id, Node { id: broker.broker_id, host: broker.host.to_string(), port, rack }))
+            });
+            Ok(ClusterDescription {
+                cluster_id: response.cluster_id.detached(),
+                controller: Some(response.controller_id).filter(|id| *id >= 0),
+                nodes: nodes.collect(),
+            })
+        })
+        .await
+    }
+
+    /// The log directories of one broker.
+    pub async fn describe_log_dirs(&self, node: i32) -> Result<Vec<LogDirectory>> {
+        self.call(Route::Node(node), DescribeLogDirsRequest { topics: None }, |response| {
+            check(response.error_code, None)?;
+            let directories = response.results.into_iter().map(|directory| {
+                check(directory.error_code, None)?;
+                let partitions = directory.topics.into_iter().flat_map(|topic| {
+                    let (name, partitions) = (topic.name.detached(), topic.partitions.into_iter());
+                    let size = |bytes| u64::try_from(bytes).unwrap_or(0);
+                    partitions.map(move |it| ((name.clone(), it.partition_index), size(it.partition_size)))
+                });
+                let usable_bytes = directory.usable_bytes.try_into().ok();
+                Ok(LogDirectory { path: directory.log_dir.detached(), partitions: partitions.collect(), usable_bytes })
+            });
+            directories.collect()
+        })
+        .await
+    }
+
+    /// The Raft state of one node's replicas, of one topic or of all. It needs `Describe` on the cluster, and only
+    /// Kauri supports it.
+    pub async fn describe_replicas(&self, node: i32, topic: Option<&str>) -> Result<DescribeReplicasResponse> {
+        let request = DescribeReplicasRequest { topic: topic.map(Str::from) };
+        self.call(Route::Node(node), request, |response| check(response.error_code, None).map(|()| response)).await
+    }
+}

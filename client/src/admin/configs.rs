@@ -1,0 +1,119 @@
+//! Describes and changes the configurations of topics and brokers.
+
+use std::collections::BTreeMap;
+
+use kauri_protocol::{
+    messages::{
+        DescribeConfigsRequest, IncrementalAlterConfigsRequest,
+        describe_configs::DescribeConfigsResource,
+        incremental_alter_configs::{ChangedConfig, ChangedResource},
+    },
+    wire::Str,
+};
+
+use super::{
+    Admin,
+    call::{check, only},
+    dispatcher::Route,
+    topics::topic_error,
+};
+use crate::Result;
+
+/// Kafka's codes for the operations of IncrementalAlterConfigs.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+/// Kafka's `config_source` of a default value.
+const SOURCE_DEFAULT: i8 = 5;
+
+/// What has a configuration.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ConfigResource {
+    Topic(String),
+    Broker(i32),
+    /// What is set for every broker of the cluster.
+    AllBrokers,
+}
+
+impl ConfigResource {
+    const fn code(&self) -> i8 {
+        match self {
+            Self::Topic(_) => 2,
+            Self::Broker(_) | Self::AllBrokers => 4,
+        }
+    }
+
+    fn name(&self) -> Str {
+        match self {
+            Self::Topic(name) => name.into(),
+            Self::Broker(id) => id.to_string().into(),
+            Self::AllBrokers => Str::default(),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigEntry {
+    /// Not told if it is sensitive.
+    pub value: Option<Str>,
+    pub is_default: bool,
+    pub is_read_only: bool,
+    pub is_sensitive: bool,
+}
+
+impl Admin {
+    /// A topic's configuration, defaults included.
+    pub async fn topic_config(&self, topic: &str) -> Result<BTreeMap<Str, ConfigEntry>> {
+        self.describe_configs(ConfigResource::Topic(topic.into())).await.map_err(|error| topic_error(topic, error))
+    }
+
+    /// Sets one key of a topic's configuration. `None` restores the default.
+    pub async fn set_topic_config(&self, topic: &str, key: &str, value: Option<&str>) -> Result<()> {
+        let altered = self.alter_configs(ConfigResource::Topic(topic.into()), [(key, value)]).await;
+        altered.map_err(|error| topic_error(topic, error))
+    }
+
+    /// The configuration of a topic or broker, by key.
+    pub async fn describe_configs(&self, resource: ConfigResource) -> Result<BTreeMap<Str, ConfigEntry>> {
+        let route = if let ConfigResource::Broker(node) = resource { Route::Node(node) } else { Route::Any };
+        let (resource_type, resource_name) = (resource.code(), resource.name());
+        let resources = vec![DescribeConfigsResource { resource_type, resource_name, configuration_keys: None }];
+        self.call(route, DescribeConfigsRequest { resources, ..Default::default() }, |response| {
+            let result = only(response.results)?;
+            check(result.error_code, result.error_message.as_ref())?;
+            let entries = result.configs.into_iter().map(|config| {
+                let entry = ConfigEntry {
+                    value: config.value.as_ref().map(Str::detached),
+                    is_default: config.config_source == SOURCE_DEFAULT,
+                    is_read_only: config.read_only,
+                    is_sensitive: config.is_sensitive,
+                };
+                (config.name.detached(), entry)
+            });
+            Ok(entries.collect())
+        })
+        .await
+    }
+
+    /// Sets these keys, or restores their defaults for `None`. Other keys keep their values.
+    pub async fn alter_configs<'a>(
+        &self,
+        resource: ConfigResource,
+        changes: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
+    ) -> Result<()> {
+        let route = if let ConfigResource::Broker(node) = resource { Route::Node(node) } else { Route::Controller };
+        let config = |(name, value): (&str, Option<&str>)| ChangedConfig {
+            name: name.into(),
+            config_operation: if value.is_some() { SET } else { DELETE },
+            value: value.map(Str::from),
+        };
+        // Brokers refuse duplicate keys, so the last value wins.
+        let configs = BTreeMap::from_iter(changes).into_iter().map(config).collect();
+        let resources =
+            vec![ChangedResource { resource_type: resource.code(), resource_name: resource.name(), configs }];
+        self.call(route, IncrementalAlterConfigsRequest { resources, ..Default::default() }, |response| {
+            let result = only(response.responses)?;
+            check(result.error_code, result.error_message.as_ref())
+        })
+        .await
+    }
+}

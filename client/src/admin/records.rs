@@ -1,0 +1,73 @@
+//! Looks up the offsets of partitions and deletes their oldest records. The partition's leader serves both.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use kauri_protocol::{
+    messages::{
+        DeleteRecordsRequest,
+        delete_records::{DeleteRecordsPartition, DeleteRecordsTopic},
+    },
+    wire::Str,
+};
+
+use super::{
+    Admin, AdminError,
+    call::{check, only},
+    dispatcher::Route,
+};
+use crate::{
+    Error, Result,
+    offsets::{OffsetAt, SearchResult},
+};
+
+impl Admin {
+    /// For each partition of a topic: from its first offset to its high watermark.
+    pub async fn offsets(&self, topic: &str) -> Result<BTreeMap<i32, Range<i64>>> {
+        let partitions: Vec<i32> = self.describe_topic(topic).await?.partitions.into_keys().collect();
+        let mut ranges = BTreeMap::new();
+        for at in [OffsetAt::Earliest, OffsetAt::Latest] {
+            let wanted: Vec<_> = partitions.iter().map(|partition| (topic, *partition, at)).collect();
+            for ((_, partition), found) in self.list_offsets(wanted).await? {
+                let offset = found?.map_or(0, |found| found.offset);
+                ranges.entry(partition).or_insert(offset..offset).end = offset;
+            }
+        }
+        Ok(ranges)
+    }
+
+    /// Looks up one offset in each partition, with one request per leader. A timeout is reported per partition.
+    pub async fn list_offsets<'a>(
+        &self,
+        partitions: impl IntoIterator<Item = (&'a str, i32, OffsetAt)>,
+    ) -> Result<BTreeMap<(Str, i32), SearchResult>> {
+        let mut searches = Vec::new();
+        self.dispatch(|dispatcher| {
+            let now = self.dispatcher.now();
+            for (topic, partition, at) in partitions {
+                let topic = Str::from(topic);
+                searches.push((dispatcher.search(now, &topic, partition, at, self.timeout), (topic, partition)));
+            }
+        })?;
+        let mut results = BTreeMap::new();
+        for (search, partition) in searches {
+            results.insert(partition, search.await.map_err(|_| AdminError::Closed)?);
+        }
+        Ok(results)
+    }
+
+    /// Deletes a partition's records before an offset. Returns the first offset that is left.
+    pub async fn delete_records(&self, topic: &str, partition: i32, before: i64) -> Result<i64> {
+        // -1 means the high watermark when the request arrives, so a retry would delete more.
+        if before < 0 {
+            return Err(Error::Config(format!("{before} is no offset; Admin::offsets knows where the partition ends")));
+        }
+        let partitions = vec![DeleteRecordsPartition { partition_index: partition, offset: before }];
+        let topics = vec![DeleteRecordsTopic { name: topic.into(), partitions }];
+        let request = DeleteRecordsRequest { topics, ..Default::default() };
+        self.call(Route::Leader(topic.into(), partition), request, |response| {
+            let result = only(only(response.topics)?.partitions)?;
+            check(result.error_code, None).map(|()| result.low_watermark)
+        })
+        .await
+    }
+}

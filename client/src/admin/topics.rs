@@ -1,0 +1,321 @@
+//! Creates, deletes, grows and describes topics.
+//!
+//! Invariant: a retry of a change names only the topics that have no result yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest, MetadataRequest, MetadataResponse,
+        create_partitions::CreatePartitionsTopic,
+        create_topics::{CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
+        delete_topics::DeleteTopicState,
+        metadata::{MetadataRequestTopic, MetadataResponseTopic},
+    },
+    wire::{Str, Uuid},
+};
+
+use super::{
+    Admin, AdminError,
+    call::{Call, Failure, check, only, to_result},
+    dispatcher::Route,
+};
+use crate::{Error, Result};
+
+/// Kafka reports a topic as unknown while it creates it. These attempts take about a second.
+const CREATION_ATTEMPTS: u8 = 10;
+
+/// A result for each topic.
+pub type TopicResults<T> = BTreeMap<Str, Result<T>>;
+
+/// A topic to be created.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NewTopic {
+    pub name: String,
+    /// The broker's default if not given.
+    pub partitions: Option<i32>,
+    /// The broker's default if not given.
+    pub replication_factor: Option<i16>,
+    /// The brokers of each partition, instead of the two numbers; the broker chooses if empty.
+    pub assignments: BTreeMap<i32, Vec<i32>>,
+    pub configs: BTreeMap<String, String>,
+}
+
+impl NewTopic {
+    pub fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn partitions(self, count: i32) -> Self {
+        Self { partitions: Some(count), ..self }
+    }
+
+    #[must_use]
+    pub fn replication_factor(self, replicas: i16) -> Self {
+        Self { replication_factor: Some(replicas), ..self }
+    }
+
+    /// Sets a key of the topic's configuration, such as `cleanup.policy`.
+    #[must_use]
+    pub fn config(mut self, key: &str, value: &str) -> Self {
+        self.configs.insert(key.to_owned(), value.to_owned());
+        self
+    }
+}
+
+impl From<&str> for NewTopic {
+    fn from(name: &str) -> Self {
+        Self::new(name)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CreatedTopic {
+    pub name: Str,
+    /// Zero if the broker does not say.
+    pub id: Uuid,
+    pub partitions: Option<i32>,
+    pub replication_factor: Option<i16>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicDescription {
+    pub name: Str,
+    /// Zero if the broker does not say.
+    pub id: Uuid,
+    pub is_internal: bool,
+    pub partitions: BTreeMap<i32, PartitionDescription>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionDescription {
+    pub leader: Option<i32>,
+    /// -1 if the broker does not say.
+    pub leader_epoch: i32,
+    pub replicas: Vec<i32>,
+    pub in_sync: Vec<i32>,
+    pub offline: Vec<i32>,
+}
+
+impl Admin {
+    /// Creates a topic from a name or a [`NewTopic`]. Fails with
+    /// [`ErrorKind::AlreadyExists`](crate::ErrorKind::AlreadyExists) if there is one.
+    pub async fn create_topic(&self, topic: impl Into<NewTopic>) -> Result<()> {
+        let topic = topic.into();
+        let name = topic.name.clone();
+        take_topic(&name, &mut self.create_topics([topic], false).await?).map(drop)
+    }
+
+    /// Creates a topic unless it exists. One that exists keeps its settings.
+    pub async fn ensure_topic(&self, topic: impl Into<NewTopic>) -> Result<()> {
+        match self.create_topic(topic).await {
+            Err(error) if error.code() == Some(ErrorCode::TopicAlreadyExists) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Deletes a topic with all its records.
+    pub async fn delete_topic(&self, topic: &str) -> Result<()> {
+        take_topic(topic, &mut self.delete_topics([topic]).await?)
+    }
+
+    /// The names of all topics that this client may see, sorted; internal ones are left out.
+    pub async fn list_topics(&self) -> Result<Vec<Str>> {
+        let topics = self.describe_all_topics().await?.into_iter();
+        Ok(topics.filter(|(_, topic)| !topic.as_ref().is_ok_and(|it| it.is_internal)).map(|(name, _)| name).collect())
+    }
+
+    /// A topic's partitions, with their leaders and replicas.
+    pub async fn describe_topic(&self, topic: &str) -> Result<TopicDescription> {
+        take_topic(topic, &mut self.describe_topics([topic]).await?)
+    }
+
+    /// Adds partitions until the topic has `count`. Keys then map to other partitions than before.
+    pub async fn grow_topic(&self, topic: &str, count: i32) -> Result<()> {
+        let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments: None }];
+        let request = CreatePartitionsRequest { topics, ..Default::default() };
+        let grown = self.call_with(Route::Controller, request, |response, _, call| {
+            let result = only(response.results)?;
+            call.check_repeat(result.error_code, ErrorCode::InvalidPartitions, "added them")?;
+            check(result.error_code, result.error_message.as_ref())
+        });
+        grown.await.map_err(|error| topic_error(topic, error))
+    }
+
+    /// Creates several topics in one request; with `validate_only` it only checks them. A timeout is reported per topic.
+    pub async fn create_topics(
+        &self,
+        topics: impl IntoIterator<Item = NewTopic>,
+        validate_only: bool,
+    ) -> Result<TopicResults<CreatedTopic>> {
+        let topics: BTreeMap<_, _> =
+            topics.into_iter().map(|topic| (Str::from(&topic.name), creatable(topic))).collect();
+        let mut progress = Progress { open: topics.keys().cloned().collect(), done: BTreeMap::new() };
+        let request =
+            CreateTopicsRequest { topics: topics.into_values().collect(), validate_only, ..Default::default() };
+        let call = self.call_with(Route::Controller, request, |response, request, call| {
+            let outcome = progress.record(response.topics.iter().map(|topic| (&topic.name, created(topic, call))));
+            request.topics.retain(|topic| progress.open.contains(&topic.name));
+            outcome
+        });
+        let outcome = call.await;
+        progress.finish(outcome)
+    }
+
+    /// Deletes several topics in one request. A timeout is reported per topic.
+    pub async fn delete_topics<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Result<TopicResults<()>> {
+        let mut progress = Progress { open: names.into_iter().map(Str::from).collect(), done: BTreeMap::new() };
+        let topic = |name: &Str| DeleteTopicState { name: Some(name.clone()), ..Default::default() };
+        let request = DeleteTopicsRequest { topics: progress.open.iter().map(topic).collect(), ..Default::default() };
+        let call = self.call_with(Route::Controller, request, |response, request, call| {
+            let outcome = progress.record(response.responses.iter().filter_map(|it| {
+                let repeat = call.check_repeat(it.error_code, ErrorCode::UnknownTopicOrPartition, "deleted it");
+                Some((it.name.as_ref()?, repeat.and(check(it.error_code, it.error_message.as_ref()))))
+            }));
+            request.topics = progress.open.iter().map(topic).collect();
+            outcome
+        });
+        let outcome = call.await;
+        progress.finish(outcome)
+    }
+
+    /// Describes all topics that this client may see, internal ones included.
+    pub async fn describe_all_topics(&self) -> Result<TopicResults<TopicDescription>> {
+        let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
+        self.call(Route::Any, request, |response| Ok(descriptions(response))).await
+    }
+
+    /// Describes several topics in one request.
+    pub async fn describe_topics<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<TopicResults<TopicDescription>> {
+        let names = names.into_iter().map(Str::from).collect();
+        self.find_topics(&names, false, 1).await
+    }
+
+    /// As [`Admin::describe_topics`], but retries missing topics for about a second, because a broker may lag behind
+    /// their creation. With `creates`, the broker creates them if it is configured to.
+    pub(crate) async fn wait_for_topics(
+        &self,
+        names: &BTreeSet<Str>,
+        creates: bool,
+    ) -> Result<TopicResults<TopicDescription>> {
+        self.find_topics(names, creates, CREATION_ATTEMPTS).await
+    }
+
+    async fn find_topics(
+        &self,
+        names: &BTreeSet<Str>,
+        creates: bool,
+        mut attempts: u8,
+    ) -> Result<TopicResults<TopicDescription>> {
+        let topic = |name: &Str| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
+        let topics = Some(names.iter().map(topic).collect());
+        let request = MetadataRequest { topics, allow_auto_topic_creation: creates, ..Default::default() };
+        self.call(Route::Any, request, |response| {
+            attempts = attempts.saturating_sub(1);
+            for error in response.topics.iter().map(|topic| topic.error_code) {
+                if error.is_retriable() && (error != ErrorCode::UnknownTopicOrPartition || attempts > 0) {
+                    return Err(Failure::Retriable(error));
+                }
+            }
+            Ok(descriptions(response))
+        })
+        .await
+    }
+}
+
+/// The results of a change to several topics, collected over its attempts.
+struct Progress<T> {
+    open: BTreeSet<Str>,
+    done: TopicResults<T>,
+}
+
+impl<T> Progress<T> {
+    /// Keeps the final results, and asks for a retry while topics are open.
+    fn record<'a>(&mut self, results: impl Iterator<Item = (&'a Str, Result<T, Failure>)>) -> Result<(), Failure> {
+        let mut retry = Failure::Incomplete;
+        for (name, result) in results {
+            match result {
+                Ok(value) => self.done.extend(self.open.take(name).zip(Some(Ok(value)))),
+                Err(Failure::Final(error)) => self.done.extend(self.open.take(name).zip(Some(Err(error.into())))),
+                // The call must learn of a timeout, because that attempt may still take effect.
+                Err(_) if matches!(retry, Failure::Retriable(ErrorCode::RequestTimedOut)) => {}
+                Err(failure) => retry = failure,
+            }
+        }
+        if self.open.is_empty() { Ok(()) } else { Err(retry) }
+    }
+
+    fn finish(mut self, outcome: Result<()>) -> Result<TopicResults<T>> {
+        match outcome {
+            Err(error @ Error::Admin(AdminError::TimedOut { .. })) => {
+                self.done.extend(self.open.into_iter().map(|name| (name, Err(error.clone()))));
+            }
+            outcome => outcome?,
+        }
+        Ok(self.done)
+    }
+}
+
+fn creatable(topic: NewTopic) -> CreatableTopic {
+    let assignment = |(partition_index, broker_ids)| CreatableReplicaAssignment { partition_index, broker_ids };
+    let config = |(name, value)| CreatableTopicConfig { name: Str::from(name), value: Some(Str::from(value)) };
+    CreatableTopic {
+        name: topic.name.into(),
+        num_partitions: topic.partitions.unwrap_or(-1),
+        replication_factor: topic.replication_factor.unwrap_or(-1),
+        assignments: topic.assignments.into_iter().map(assignment).collect(),
+        configs: topic.configs.into_iter().map(config).collect(),
+    }
+}
+
+fn created(topic: &CreatableTopicResult, call: &Call) -> Result<CreatedTopic, Failure> {
+    call.check_repeat(topic.error_code, ErrorCode::TopicAlreadyExists, "created it")?;
+    check(topic.error_code, topic.error_message.as_ref())?;
+    Ok(CreatedTopic {
+        name: topic.name.detached(),
+        id: topic.topic_id,
+        partitions: Some(topic.num_partitions).filter(|count| *count >= 0),
+        replication_factor: Some(topic.replication_factor).filter(|count| *count >= 0),
+    })
+}
+
+fn descriptions(response: MetadataResponse) -> TopicResults<TopicDescription> {
+    let named = response.topics.into_iter().filter_map(|topic| Some((topic.name.as_ref()?.detached(), topic)));
+    named.map(|(name, topic)| (name.clone(), description(name, topic))).collect()
+}
+
+fn description(name: Str, topic: MetadataResponseTopic) -> Result<TopicDescription> {
+    to_result(topic.error_code, None)?;
+    let partitions = topic.partitions.into_iter().map(|partition| {
+        let description = PartitionDescription {
+            leader: Some(partition.leader_id).filter(|id| *id >= 0),
+            leader_epoch: partition.leader_epoch,
+            replicas: partition.replica_nodes,
+            in_sync: partition.isr_nodes,
+            offline: partition.offline_replicas,
+        };
+        (partition.partition_index, description)
+    });
+    Ok(TopicDescription { name, id: topic.topic_id, is_internal: topic.is_internal, partitions: partitions.collect() })
+}
+
+/// Removes one topic's result from `results`.
+pub(crate) fn take_topic<T>(topic: &str, results: &mut TopicResults<T>) -> Result<T> {
+    results.remove(topic).ok_or_else(|| Error::NoTopic(topic.into()))?.map_err(|error| topic_error(topic, error))
+}
+
+/// Adds the topic's name to an error.
+pub(super) fn topic_error(topic: &str, error: Error) -> Error {
+    match error {
+        error if error.code() == Some(ErrorCode::UnknownTopicOrPartition) => Error::NoTopic(topic.into()),
+        Error::Admin(AdminError::Refused { error, message: None }) => {
+            AdminError::Refused { error, message: Some(format!("topic {topic}: {}", error.message()).into()) }.into()
+        }
+        error => error,
+    }
+}
