@@ -77,9 +77,10 @@ pub struct Send {
 
 /// The earlier of two deadlines.
 pub fn earliest(a: Option<Monotonic>, b: Option<Monotonic>) -> Option<Monotonic> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, None) => a,
-        (None, b) => b,
-    }
+    a.into_iter().chain(b).min()
+}
+
+/// A duration as the protocol's milliseconds, saturating.
+pub(crate) fn milliseconds(duration: Duration) -> i32 {
+    duration.as_millis().try_into().unwrap_or(i32::MAX)
 }

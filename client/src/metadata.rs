@@ -70,22 +70,10 @@ impl Metadata {
         Some(Leading { node, epoch: partition.leader_epoch, topic_id: topic.id })
     }
 
-    /// -1 if it is not known.
-    pub fn leader_epoch(&self, topic: &str, partition: i32) -> i32 {
-        let topic = self.topics.get(topic);
-        topic.and_then(|topic| topic.partitions.get(&partition)).map_or(-1, |partition| partition.leader_epoch)
-    }
-
     /// Learns where brokers are from an error that names a leader (KIP-951). What is known already stays.
     pub fn learn_nodes(&mut self, endpoints: &[NodeEndpoint]) {
-        for endpoint in endpoints {
-            let Ok(port) = u16::try_from(endpoint.port) else { continue };
-            self.nodes.entry(endpoint.node_id).or_insert_with(|| Node {
-                id: endpoint.node_id,
-                host: endpoint.host.to_string(),
-                port,
-                rack: endpoint.rack.as_ref().map(Str::detached),
-            });
+        for node in endpoints.iter().filter_map(|it| Node::new(it.node_id, &it.host, it.port, it.rack.as_ref())) {
+            self.nodes.entry(node.id).or_insert(node);
         }
     }
 
@@ -104,19 +92,8 @@ impl Metadata {
 
     /// Takes in an answer.
     pub fn update(&mut self, response: MetadataResponse) {
-        let nodes = response.brokers.into_iter().filter_map(|broker| {
-            let port = u16::try_from(broker.port).ok()?;
-            Some((
-                broker.node_id,
-                Node {
-                    id: broker.node_id,
-                    host: broker.host.to_string(),
-                    port,
-                    rack: broker.rack.as_ref().map(Str::detached),
-                },
-            ))
-        });
-        self.nodes = nodes.collect();
+        let nodes = response.brokers.iter().filter_map(|it| Node::new(it.node_id, &it.host, it.port, it.rack.as_ref()));
+        self.nodes = nodes.map(|node| (node.id, node)).collect();
         self.cluster_id = response.cluster_id.as_ref().map(Str::detached).or(self.cluster_id.take());
         self.controller = Some(response.controller_id).filter(|id| *id >= 0);
         for topic in response.topics {
@@ -124,6 +101,13 @@ impl Metadata {
             let before = self.topics.remove(&name).filter(|before| before.id == topic.topic_id);
             self.topics.insert(name, Topic::new(topic, before));
         }
+    }
+}
+
+impl Node {
+    /// `None` if the port is out of range.
+    pub(crate) fn new(id: i32, host: &str, port: i32, rack: Option<&Str>) -> Option<Self> {
+        Some(Self { id, host: host.to_owned(), port: port.try_into().ok()?, rack: rack.map(Str::detached) })
     }
 }
 

@@ -32,15 +32,12 @@ impl Admin {
     pub async fn describe_cluster(&self) -> Result<ClusterDescription> {
         self.call(Route::Any, DescribeClusterRequest::default(), |response| {
             check(response.error_code, response.error_message.as_ref())?;
-            let nodes = response.brokers.into_iter().filter_map(|broker| {
-                let port = u16::try_from(broker.port).ok()?;
-                let rack = broker.rack.as_ref().map(Str::detached);
-                Some((broker.broker_id, Node { id: broker.broker_id, host: broker.host.to_string(), port, rack }))
-            });
+            let brokers = response.brokers.iter();
+            let nodes = brokers.filter_map(|it| Node::new(it.broker_id, &it.host, it.port, it.rack.as_ref()));
             Ok(ClusterDescription {
                 cluster_id: response.cluster_id.detached(),
                 controller: Some(response.controller_id).filter(|id| *id >= 0),
-                nodes: nodes.collect(),
+                nodes: nodes.map(|node| (node.id, node)).collect(),
             })
         })
         .await

@@ -18,7 +18,7 @@ use crate::{
     connection::SendError,
     driver::Machine,
     group::{Coordinator, GroupError},
-    io::{Effects, Input, Monotonic, Now},
+    io::{Effects, Input, Monotonic, Now, milliseconds},
     offsets::{OffsetAt, Offsets, SearchId, SearchResult},
 };
 
@@ -237,5 +237,5 @@ fn set_timeout(request: &mut Request, left: Duration) {
         Request::DeleteRecords(request) => &mut request.timeout_ms,
         _ => return,
     };
-    *timeout_ms = left.as_millis().try_into().unwrap_or(i32::MAX);
+    *timeout_ms = milliseconds(left);
 }

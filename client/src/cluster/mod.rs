@@ -356,11 +356,7 @@ impl Cluster {
 
     /// The version in which a request would go to a broker that is connected.
     pub(crate) fn version_at(&self, target: Target, api: kauri_protocol::api::ApiKey) -> Option<i16> {
-        let place = match target {
-            Target::Any => return None,
-            Target::Node(node) => Place::Node(node),
-            Target::Coordinator(node) => Place::Coordinator(node),
-        };
+        let Route::To(place) = target.into() else { return None };
         self.links[self.by_place.get(&place)?].connection.version(api)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::{Cluster, ClusterConfig, Place};
 use crate::{
+    driver::Machine,
     io::{Effects, Input, Monotonic, Now},
     security::AccessError,
 };
@@ -41,12 +42,14 @@ impl Probe {
     pub(crate) fn result(&self) -> Option<&Result<(), ProbeError>> {
         self.result.as_ref()
     }
+}
 
-    pub(crate) fn handle(&mut self, now: Now, input: Input) {
+impl Machine for Probe {
+    fn handle(&mut self, now: Now, input: Input) {
         self.cluster.handle(now, input);
     }
 
-    pub(crate) fn poll(&mut self, now: Now, effects: &mut Effects) {
+    fn poll(&mut self, now: Now, effects: &mut Effects) {
         if self.result.is_some() {
             return;
         }
@@ -75,7 +78,11 @@ impl Probe {
         }
     }
 
-    pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
+    fn is_done(&self) -> bool {
+        true
+    }
+
+    fn next_deadline(&self) -> Option<Monotonic> {
         let own = [self.patient_until, self.deadline].into_iter().filter(|at| *at > self.cluster.polled);
         own.chain(self.cluster.next_deadline()).min().filter(|_| self.result.is_none())
     }

@@ -35,7 +35,7 @@ use self::{
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
     connection::SendError,
-    io::{Effects, Input, Monotonic, Now},
+    io::{Effects, Input, Monotonic, Now, milliseconds},
     offsets::{OffsetAt, Offsets, SearchId, SearchResult},
 };
 
@@ -556,7 +556,7 @@ impl Consumer {
             self.fetches += 1;
             broker.asked = self.fetches;
             let mut request = FetchRequest {
-                max_wait_ms: i32::try_from(self.config.wait_max.as_millis()).unwrap_or(i32::MAX),
+                max_wait_ms: milliseconds(self.config.wait_max),
                 min_bytes: self.config.bytes_min,
                 max_bytes: to_i32(bytes),
                 isolation_level: i8::from(self.config.read_committed),

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     cluster::{CallError, CallId, Cluster, SILENCE_CHECK},
     connection::SendError,
-    io::{Monotonic, Now},
+    io::{Monotonic, Now, milliseconds},
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -597,8 +597,4 @@ impl Lead {
 
 fn inexpressible(error: EncodeError) -> GroupError {
     SendError::Inexpressible(error.to_string()).into()
-}
-
-fn milliseconds(duration: Duration) -> i32 {
-    i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }

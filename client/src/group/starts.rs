@@ -109,7 +109,7 @@ impl Starts {
     }
 }
 
-/// Asks for these topics, or for all that the group has committed.
+/// Requests the committed offsets of these topics, or of all topics for `None`.
 pub(crate) fn fetch_request(group_id: Str, topics: Option<Vec<OffsetFetchRequestTopic>>) -> OffsetFetchRequest {
     let group = OffsetFetchRequestGroup { group_id, topics, ..Default::default() };
     OffsetFetchRequest { groups: vec![group], ..Default::default() }

@@ -11,8 +11,7 @@ use crate::{
     Client, Error, Result,
     cluster::{ClusterConfig, Probe, ProbeError},
     consumer::ConsumerConfig,
-    driver::{Host, Machine},
-    io::{Effects, Input, Monotonic, Now},
+    driver::Host,
     producer::{IN_FLIGHT_LIMIT, ProducerConfig},
     security::{Login, Tls},
 };
@@ -196,24 +195,6 @@ fn address(text: &str) -> Result<(String, u16)> {
     match port {
         Some(port @ 1..) if !host.is_empty() && !host.contains(char::is_whitespace) => Ok((host.to_owned(), port)),
         Some(_) | None => Err(malformed("write host:port, and separate addresses by commas")),
-    }
-}
-
-impl Machine for Probe {
-    fn handle(&mut self, now: Now, input: Input) {
-        Self::handle(self, now, input);
-    }
-
-    fn poll(&mut self, now: Now, effects: &mut Effects) {
-        Self::poll(self, now, effects);
-    }
-
-    fn next_deadline(&self) -> Option<Monotonic> {
-        Self::next_deadline(self)
-    }
-
-    fn is_done(&self) -> bool {
-        true
     }
 }
 

@@ -45,7 +45,7 @@ use self::{
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
-    io::{Effects, Input, Monotonic, Now},
+    io::{Effects, Input, Monotonic, Now, milliseconds},
 };
 
 /// What a record takes that waits for its partition, beside its bytes.
@@ -549,7 +549,7 @@ impl Producer {
         let timeout = self.cluster.config().request_timeout / 4 * 3;
         ProduceRequest {
             acks: self.config.acks.code(),
-            timeout_ms: i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX),
+            timeout_ms: milliseconds(timeout),
             topic_data: topics
                 .into_iter()
                 .map(|(name, partition_data)| TopicProduceData { name, partition_data, ..Default::default() })

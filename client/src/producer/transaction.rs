@@ -27,7 +27,7 @@ use crate::{
     cluster::{CallError, CallId, ClusterConfig},
     connection::SendError as CallSendError,
     group::{Coordinator, GroupError, GroupMetadata},
-    io::{Effects, Input, Monotonic, Now},
+    io::{Effects, Input, Monotonic, Now, milliseconds},
 };
 
 /// The first version of EndTxn that gives the next transaction its own epoch.
@@ -286,7 +286,7 @@ impl TransactionalProducer {
         let transactional_id = self.id.clone();
         let (request, group): (Request, _) = match (&self.stage, self.offsets.values().next()) {
             (Stage::Starting, _) => {
-                let transaction_timeout_ms = i32::try_from(self.timeout.as_millis()).unwrap_or(i32::MAX);
+                let transaction_timeout_ms = milliseconds(self.timeout);
                 let transactional_id = Some(transactional_id);
                 (InitProducerIdRequest { transactional_id, transaction_timeout_ms, ..Default::default() }.into(), None)
             }

@@ -43,12 +43,6 @@ const FINISH_MAX: Duration = Duration::from_secs(5);
 /// Slices per write; more are of no use to most systems.
 const SLICES_MAX: usize = 64;
 
-/// Bytes handed over and not written yet, over all connections.
-#[derive(Debug, Default)]
-struct Unsent {
-    bytes: AtomicUsize,
-}
-
 #[derive(Debug)]
 struct Socket {
     frames: mpsc::UnboundedSender<Vec<Bytes>>,
@@ -61,7 +55,8 @@ struct Socket {
 pub(super) struct Sockets {
     sockets: BTreeMap<ConnectionId, Socket>,
     inputs: mpsc::Sender<Input>,
-    unsent: Arc<Unsent>,
+    /// The queued, unwritten bytes of all connections.
+    unsent: Arc<AtomicUsize>,
     /// Told when there is room for more to send.
     wake: Arc<Notify>,
     tls: Option<Result<Connector, AccessError>>,
@@ -74,7 +69,7 @@ impl Sockets {
 
     /// Whether more should be sent.
     pub(super) fn have_room(&self) -> bool {
-        self.unsent.bytes.load(Ordering::Acquire) < UNSENT_BYTES_MAX
+        self.unsent.load(Ordering::Acquire) < UNSENT_BYTES_MAX
     }
 
     pub(super) fn apply(&mut self, effects: &mut Effects) {
@@ -86,11 +81,11 @@ impl Sockets {
             if let Some(socket) = self.sockets.get(&connection) {
                 let bytes = slices.iter().map(Bytes::len).sum();
                 // First to the sum, so that it is never below what its parts say.
-                self.unsent.bytes.fetch_add(bytes, Ordering::AcqRel);
+                self.unsent.fetch_add(bytes, Ordering::AcqRel);
                 socket.unsent.fetch_add(bytes, Ordering::AcqRel);
                 if socket.frames.send(slices).is_err() {
                     let never_written = socket.unsent.swap(0, Ordering::AcqRel);
-                    self.unsent.bytes.fetch_sub(never_written, Ordering::AcqRel);
+                    self.unsent.fetch_sub(never_written, Ordering::AcqRel);
                     self.forget(connection);
                 }
             }
@@ -151,7 +146,7 @@ impl Drop for Sockets {
 #[derive(Debug)]
 struct Account {
     socket: Arc<AtomicUsize>,
-    all: Arc<Unsent>,
+    all: Arc<AtomicUsize>,
     wake: Arc<Notify>,
 }
 
@@ -162,7 +157,7 @@ impl Account {
     }
 
     fn take_off(&self, bytes: usize) {
-        let before = self.all.bytes.fetch_sub(bytes, Ordering::AcqRel);
+        let before = self.all.fetch_sub(bytes, Ordering::AcqRel);
         if before >= UNSENT_BYTES_MAX && before - bytes < UNSENT_BYTES_MAX {
             self.wake.notify_one();
         }

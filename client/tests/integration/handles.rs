@@ -572,6 +572,12 @@ fn futures_are_send(kauri: Client) -> impl Future<Output = kauri_client::Result<
         let admin = kauri.admin();
         admin.delete_topic("t").await?;
         admin.offsets("t").await?;
+        admin.ensure_topic("t").await?;
+        admin.reassign_partitions([("t", 0, None)]).await?;
+        admin.create_acls([]).await?;
+        admin.set_user("bob", &[]).await?;
+        admin.delete_user("bob", &[]).await?;
+        admin.alter_quotas(Default::default(), [("k", None)]).await?;
         admin.set_topic_config("t", "k", None).await?;
         admin.set_group_offsets("g", [("t", 0, 0)]).await?;
         records.close().await
