@@ -5,6 +5,7 @@
 //!
 //! Exit codes: 0 success, 1 it failed, 2 the command line or the configuration is wrong, 3 refused, because going on
 //! would endanger data.
+#![allow(clippy::result_large_err, reason = "a command fails at most once")]
 
 mod access;
 mod acl;
