@@ -3,6 +3,8 @@
 //! Invariant: whoever draws owns the stream of its own name, so that removing one fault, node or client from a plan
 //! leaves every other draw as it was. Whole numbers only: no draw depends on a platform's floating point.
 
+use std::fmt;
+
 use kauri_core::{ids::NodeId, rng::Stream};
 
 use crate::time::Span;
@@ -20,6 +22,12 @@ impl Chance {
 
     pub const fn percent(percent: u32) -> Self {
         Self(percent * 10_000)
+    }
+}
+
+impl fmt::Display for Chance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }
 

@@ -11,11 +11,7 @@ use std::{
 };
 
 use kauri_sim::{
-    cluster,
-    json::Object,
-    plan::{Plan, ProducerPlan},
-    report::trace::Trace,
-    time::Span,
+    cluster, json::Object, plan::Plan, report::trace::Trace, time::Span, workload::producer::ProducerPlan,
 };
 use slog::{Logger, o};
 

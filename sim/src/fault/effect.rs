@@ -5,167 +5,149 @@
 
 use std::collections::BTreeMap;
 
-use crate::plan::{CrashKind, DiskFault, Fault, Operation};
+use crate::plan::{CrashKind, DiskFault, Fault, Operation, line::named_enum};
 
-macro_rules! kinds {
-    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
-        /// One kind of fault, or one way in which a fault bites.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum FaultEffect {
-            $($(#[$doc])* $kind,)*
-        }
-
-        impl FaultEffect {
-            pub const ALL: &'static [Self] = &[$(Self::$kind,)*];
-
-            /// As summaries print it.
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Self::$kind => $name,)*
-                }
-            }
-        }
-    };
-}
-
-kinds! {
-    /// A way between two sites was cut while bytes were on it.
-    Partition = "partition",
-    /// Bytes waited because their way was clogged.
-    Clog = "clog",
-    /// A segment was lost, and all behind it waited for its retransmission.
-    Loss = "loss",
-    /// A connection with bytes in flight was reset.
-    Reset = "reset",
-    /// A connection ended after a part of a frame.
-    TornFrame = "torn_frame",
-    /// An end gave up because its bytes were not acknowledged for too long.
-    SendTimeout = "send_timeout",
-    /// Bytes of a connection arrived after its sender had closed it.
-    LateBytes = "late_bytes",
-    /// A dial found nobody.
-    DialFailed = "dial_failed",
-    /// A sender had to wait because the buffer of its connection was full.
-    BufferFull = "buffer_full",
-    /// A frame waited because its receiver had given no credit. No client of a plan has the eight mebibytes under way that this
-    /// takes; the tests of the network show that it works, and a client of one's own may come to it.
-    CreditExhausted = "credit_exhausted",
-    /// A crash of the plan killed a process that was running.
-    Kill = "kill",
-    /// A crash of the plan took the power of a node that was running.
-    PowerOff = "power_off",
-    /// A process that was asked to stop did.
-    Shutdown = "shutdown",
-    /// A process was killed while it was running, for whatever reason.
-    ProcessCrash = "process_crash",
-    /// A node lost its power, for whatever reason.
-    PowerLoss = "power_loss",
-    /// A crash fell on an operation of the disk that it had been aimed at.
-    AimedCrash = "aimed_crash",
-    /// All nodes crashed at once.
-    CrashAll = "crash_all",
-    /// Most disks were gone at once, and `kauri recover` went on with the rest.
-    Disaster = "disaster",
-/// Several disks were put back from copies during a full stop.
-Restore = "restore",
-/// A node found that a replica has another history than its group.
-Diverged = "diverged",
-    /// Inputs waited for a paused process.
-    Pause = "pause",
-    /// A turn took longer because its node was slow.
-    SlowNode = "slow_node",
-    /// A turn found more than 100 inputs.
-    Backlog = "backlog",
-    /// An operation was in flight when its process was killed, and was carried out only in part.
-    OperationCut = "operation_cut",
-    /// Unsynced operations were lost with the power.
-    UnsyncedLost = "unsynced_lost",
-    /// An operation survived a power loss although an earlier one did not.
-    Reordered = "reordered",
-    /// A write survived a power loss in part.
-    TornWrite = "torn_write",
-    /// A sector that was being written when the power went holds neither the old nor the new.
-    SectorGarbage = "sector_garbage",
-    /// A file had grown when the power went, and what it had grown by is not what was written.
-    SizeWithoutData = "size_without_data",
-    /// The bytes that made a file grow survived a power loss, and its size did not.
-    DataWithoutSize = "data_without_size",
-    /// A change of a directory survived a power loss although an earlier one in it did not.
-    NamesReordered = "names_reordered",
-    /// An unsynced entry of a directory was lost with the power.
-    DirectoryEntryLost = "directory_entry_lost",
-    /// An operation waited for a stalled disk.
-    DiskStall = "disk_stall",
-    /// An operation took longer because its disk was slow.
-    SlowDisk = "slow_disk",
-    /// A sync failed, and what it had to make durable was dropped.
-    SyncError = "sync_error",
-    /// A sync reported what an earlier one had dropped.
-    LateSyncError = "late_sync_error",
-    /// A broken or read-only disk refused to change.
-    BrokenDisk = "broken_disk",
-    /// A full disk refused to take more.
-    FullDisk = "full_disk",
-    /// A read met a sector that cannot be read.
-    SectorError = "sector_error",
-    /// Bits of a file flipped.
-    BitRot = "bit_rot",
-    /// Bits of a segment flipped, in a byte that may be damaged on another node, too.
-    TwinRot = "twin_rot",
-    /// Two headers of a write-ahead log in a row were damaged.
-    HeadRot = "head_rot",
-    /// A write landed elsewhere.
-    MisdirectedWrite = "misdirected_write",
-    /// A read returned what lies elsewhere.
-    MisdirectedRead = "misdirected_read",
-    /// A sync succeeded and made nothing durable.
-    PhantomWrite = "phantom_write",
-    /// A read returned what was there once.
-    StaleRead = "stale_read",
-    /// A disk was empty when its node started again.
-    Wipe = "wipe",
-    /// A disk was an older one when its node started again.
-    Rollback = "rollback",
-    /// A node that could not know any more what it had promised began anew, under another directory id.
-    IncarnationBegan = "incarnation_began",
-    /// A replica missed so much that it had to fetch the state.
-    StateTransfer = "state_transfer",
-    /// A replica got an entry that its disk had lost from another one.
-    EntryRepaired = "entry_repaired",
-    /// A replica was held before an entry that its build could not apply.
-    Held = "held",
-    /// A wall clock jumped.
-    ClockJump = "clock_jump",
-    /// A node was told that its disk has little free space.
-    LowDisk = "low_disk",
-    /// The operator gave a partition another target.
-    Reassigned = "reassigned",
-    /// A move was cancelled.
-    Cancelled = "cancelled",
-    /// A partition is not pinned any more.
-    Unpinned = "unpinned",
-    /// The balancer gave a partition another target.
-    Balanced = "balanced",
-    /// It did so for traffic.
-    TrafficBalanced = "traffic_balanced",
-    /// A partition has regained a replica that a removal took.
-    FactorRestored = "factor_restored",
-    /// A node was cordoned.
-    Cordoned = "cordoned",
-    /// The maintenance of a node began.
-    Maintenance = "maintenance",
-    /// A node began to leave.
-    Leaving = "leaving",
-    /// A node was given a successor.
-    Replaced = "replaced",
-    /// A node started with another build than before.
-    BuildChanged = "build_changed",
-    /// The operator raised the feature level.
-    LevelFinalized = "level_finalized",
-    /// A node joined a cluster that had formed.
-    NodeJoined = "node_joined",
-    /// A node was removed from its cluster.
-    NodeRemoved = "node_removed",
+named_enum! {
+    /// One kind of fault, or one way in which a fault changes a run.
+    pub enum FaultEffect {
+        /// A way between two sites was cut while bytes were on it.
+        Partition = "partition",
+        /// Bytes waited because their way was clogged.
+        Clog = "clog",
+        /// A segment was lost, and all behind it waited for its retransmission.
+        Loss = "loss",
+        /// A connection with bytes in flight was reset.
+        Reset = "reset",
+        /// A connection ended after a part of a frame.
+        TornFrame = "torn_frame",
+        /// An end gave up because its bytes were not acknowledged for too long.
+        SendTimeout = "send_timeout",
+        /// Bytes of a connection arrived after its sender had closed it.
+        LateBytes = "late_bytes",
+        /// A dial found nobody.
+        DialFailed = "dial_failed",
+        /// A sender had to wait because the buffer of its connection was full.
+        BufferFull = "buffer_full",
+        /// A frame waited because its receiver had given no credit. No client of a plan has the eight mebibytes under way that this
+        /// takes; the tests of the network show that it works, and a client of one's own may come to it.
+        CreditExhausted = "credit_exhausted",
+        /// A crash of the plan killed a process that was running.
+        Kill = "kill",
+        /// A crash of the plan took the power of a node that was running.
+        PowerOff = "power_off",
+        /// A process that was asked to stop did.
+        Shutdown = "shutdown",
+        /// A process was killed while it was running, for whatever reason.
+        ProcessCrash = "process_crash",
+        /// A node lost its power, for whatever reason.
+        PowerLoss = "power_loss",
+        /// A crash fell on an operation of the disk that it had been aimed at.
+        AimedCrash = "aimed_crash",
+        /// All nodes crashed at once.
+        CrashAll = "crash_all",
+        /// Most disks were gone at once, and `kauri recover` went on with the rest.
+        Disaster = "disaster",
+        /// Several disks were put back from copies during a full stop.
+        Restore = "restore",
+        /// A node found that a replica has another history than its group.
+        Diverged = "diverged",
+        /// Inputs waited for a paused process.
+        Pause = "pause",
+        /// A turn took longer because its node was slow.
+        SlowNode = "slow_node",
+        /// A turn found more than 100 inputs.
+        Backlog = "backlog",
+        /// An operation was in flight when its process was killed, and was carried out only in part.
+        OperationCut = "operation_cut",
+        /// Unsynced operations were lost with the power.
+        UnsyncedLost = "unsynced_lost",
+        /// An operation survived a power loss although an earlier one did not.
+        Reordered = "reordered",
+        /// A write survived a power loss in part.
+        TornWrite = "torn_write",
+        /// A sector that was being written when the power went holds neither the old nor the new.
+        SectorGarbage = "sector_garbage",
+        /// A file had grown when the power went, and what it had grown by is not what was written.
+        SizeWithoutData = "size_without_data",
+        /// The bytes that made a file grow survived a power loss, and its size did not.
+        DataWithoutSize = "data_without_size",
+        /// A change of a directory survived a power loss although an earlier one in it did not.
+        NamesReordered = "names_reordered",
+        /// An unsynced entry of a directory was lost with the power.
+        DirectoryEntryLost = "directory_entry_lost",
+        /// An operation waited for a stalled disk.
+        DiskStall = "disk_stall",
+        /// An operation took longer because its disk was slow.
+        SlowDisk = "slow_disk",
+        /// A sync failed, and what it had to make durable was dropped.
+        SyncError = "sync_error",
+        /// A sync reported what an earlier one had dropped.
+        LateSyncError = "late_sync_error",
+        /// A broken or read-only disk refused to change.
+        BrokenDisk = "broken_disk",
+        /// A full disk refused to take more.
+        FullDisk = "full_disk",
+        /// A read met a sector that cannot be read.
+        SectorError = "sector_error",
+        /// Bits of a file flipped.
+        BitRot = "bit_rot",
+        /// Bits of a segment flipped, in a byte that may be damaged on another node, too.
+        TwinRot = "twin_rot",
+        /// Two headers of a write-ahead log in a row were damaged.
+        HeadRot = "head_rot",
+        /// A write landed elsewhere.
+        MisdirectedWrite = "misdirected_write",
+        /// A read returned what lies elsewhere.
+        MisdirectedRead = "misdirected_read",
+        /// A sync succeeded and made nothing durable.
+        PhantomWrite = "phantom_write",
+        /// A read returned what was there once.
+        StaleRead = "stale_read",
+        /// A disk was empty when its node started again.
+        Wipe = "wipe",
+        /// A disk was an older one when its node started again.
+        Rollback = "rollback",
+        /// A node that could not know any more what it had promised began anew, under another directory id.
+        IncarnationBegan = "incarnation_began",
+        /// A replica missed so much that it had to fetch the state.
+        StateTransfer = "state_transfer",
+        /// A replica got an entry that its disk had lost from another one.
+        EntryRepaired = "entry_repaired",
+        /// A replica was held before an entry that its build could not apply.
+        Held = "held",
+        /// A wall clock jumped.
+        ClockJump = "clock_jump",
+        /// A node was told that its disk has little free space.
+        LowDisk = "low_disk",
+        /// The operator gave a partition another target.
+        Reassigned = "reassigned",
+        /// A move was cancelled.
+        Cancelled = "cancelled",
+        /// A partition is not pinned any more.
+        Unpinned = "unpinned",
+        /// The balancer gave a partition another target.
+        Balanced = "balanced",
+        /// It did so for traffic.
+        TrafficBalanced = "traffic_balanced",
+        /// A partition has regained a replica that a removal took.
+        FactorRestored = "factor_restored",
+        /// A node was cordoned.
+        Cordoned = "cordoned",
+        /// The maintenance of a node began.
+        Maintenance = "maintenance",
+        /// A node began to leave.
+        Leaving = "leaving",
+        /// A node was given a successor.
+        Replaced = "replaced",
+        /// A node started with another build than before.
+        BuildChanged = "build_changed",
+        /// The operator raised the feature level.
+        LevelFinalized = "level_finalized",
+        /// A node joined a cluster that had formed.
+        NodeJoined = "node_joined",
+        /// A node was removed from its cluster.
+        NodeRemoved = "node_removed",
+    }
 }
 
 impl Fault {
@@ -283,8 +265,7 @@ mod tests {
         for seed in 0..200 {
             let plan = Plan::draw_with(seed, &"all".parse().expect("a name of a swarm"));
             for TimedFault { fault, .. } in plan.faults {
-                let text = fault.to_string();
-                let name = text.split_whitespace().next().expect("a fault has a name").to_owned();
+                let name = fault.name().to_owned();
                 let kind = if let Fault::Crash { kind, .. } = fault { format!("{name} {kind:?}") } else { name };
                 let same = kinds.insert(fault.effect(), kind.clone()).is_none_or(|before| before == kind);
                 assert!(same, "{kind} has no counter of its own");

@@ -11,18 +11,59 @@ use kauri_core::{
     metadata::topic::TopicName,
 };
 
-use super::{
-    Configuration, Fault, Plan, PlanError, ProducerPlan, TimedFault, Workload,
-    limits::{self, BATCH_BYTES_MAX, REQUEST_BYTES},
-};
+use super::{Configuration, Fault, LineError, OutOfRange, Plan, TimedFault, limits};
 use crate::time::Span;
 
 /// The smallest WAL files of any seed. Those of real nodes are larger, and make for fewer edges.
-pub(super) const WAL_FILE_BYTES_MIN: u64 = 64 << 10;
+const WAL_FILE_BYTES_MIN: u64 = 64 << 10;
 /// Nodes may still come back from the last fault so long after the chaos.
 const LATE_MAX: Span = Span::seconds(10);
-/// Clients that have topics of their own call them so, with a number behind it.
-const CLIENT_TOPICS: [&str; 5] = ["keeper-", "trimmer-", "updater-", "pipelined-", "transactor-"];
+
+/// Why a text is no plan.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    #[error("line {line}: {error}")]
+    Line { line: usize, error: LineError },
+    #[error("no line begins with \"{0}\"")]
+    Missing(&'static str),
+    #[error("\"{line}\" names node or site {site}, which does not exist")]
+    NoSuchSite { site: usize, line: String },
+    #[error("\"{0}\" names a node twice")]
+    NodeTwice(String),
+    #[error("\"path way={from}>{to}\" is there twice")]
+    PathTwice { from: usize, to: usize },
+    #[error("a plan needs at least one node that votes, one topic, one producer and one consumer")]
+    Empty,
+    #[error("topic \"{0}\" has no legal name, or more replicas than there are nodes")]
+    Topic(String),
+    #[error(
+        "the name \"{0}\" is taken: by another topic, from which it may differ in '.' and '_' alone, by the cluster itself, or by \
+         the topics that a workload creates"
+    )]
+    TopicNameTaken(String),
+    #[error(
+        "no node can run with such files: use a wal_file_bytes that is a multiple of {WAL_BLOCK_BYTES} and at least \
+         {WAL_FILE_BYTES_MIN}, a wal_budget_bytes of at least {WAL_FILES_MIN} times as much, and a segment_bytes of at least \
+         {SEGMENT_CHUNK_BYTES}"
+    )]
+    Files,
+    #[error("the fault at {0} would outlast the chaos: nothing can be judged while it lasts")]
+    Late(Span),
+    #[error("{0} nodes vote for the metadata, and {METADATA_VOTERS_MAX} may: give the others voter=false")]
+    Voters(usize),
+    #[error("{part}: {error}")]
+    OutOfRange { part: String, error: OutOfRange },
+    #[error("node {0}: sector must be 512 or 4096")]
+    Sector(usize),
+    #[error("{word} {number}: {reason}")]
+    Client { word: &'static str, number: usize, reason: String },
+    #[error("one disaster is all that a run can judge")]
+    Disasters,
+    #[error("joining nodes, low-disk and the operator's entries need a line that begins with \"elastic\"")]
+    NotElastic,
+    #[error("an elastic plan has no disaster and is not over budget, and a node that joins has voter=false")]
+    Elastic,
+}
 
 impl Plan {
     /// The first reason why it cannot be run, or nobody could learn anything from that, if there is one. A text is checked
@@ -30,7 +71,7 @@ impl Plan {
     pub fn check(&self) -> Result<(), PlanError> {
         let workload = &self.workload;
         let voters = self.nodes.iter().filter(|node| node.voter).count();
-        let lacks_clients = workload.producers.is_empty() || workload.consumers.is_empty();
+        let lacks_clients = workload.kinds().any(|(kind, lines)| kind.is_required && lines == 0);
         if voters == 0 || workload.topics.is_empty() || lacks_clients {
             return Err(PlanError::Empty);
         }
@@ -47,16 +88,15 @@ impl Plan {
         if voters > METADATA_VOTERS_MAX {
             return Err(PlanError::Voters(voters));
         }
-        let request_bytes = |producer: &ProducerPlan| producer.records * (producer.value_bytes as u64 + REQUEST_BYTES);
-        if workload.producers.iter().any(|producer| request_bytes(producer) > BATCH_BYTES_MAX) {
-            return Err(PlanError::Request);
+        if let Some(node) = self.nodes.iter().position(|node| !matches!(node.disk.sector_bytes, 512 | 4_096)) {
+            return Err(PlanError::Sector(node));
         }
         self.check_topics()?;
         self.check_faults()?;
+        self.check_clients()?;
         self.check_elastic()?;
         let mut paths = BTreeSet::new();
-        for (from, to, _) in &self.network.delays {
-            let (from, to) = (*from, *to);
+        for (from, to) in self.network.delays.iter().map(|path| path.way) {
             if from.max(to) >= self.sites() {
                 return Err(PlanError::NoSuchSite { site: from.max(to), line: format!("path way={from}>{to}") });
             }
@@ -74,7 +114,8 @@ impl Plan {
             if topic.replicas as usize > self.founders() {
                 return Err(PlanError::Topic(topic.name.clone()));
             }
-            let is_of_a_client = CLIENT_TOPICS.iter().any(|begins| topic.name.starts_with(begins));
+            let prefix = topic.name.split_once('-').map(|(prefix, _)| prefix);
+            let is_of_a_client = self.workload.kinds().any(|(kind, _)| kind.owns_topics && prefix == Some(kind.word));
             if is_of_a_client || !names.insert(name.collision_key()) {
                 return Err(PlanError::TopicNameTaken(topic.name.clone()));
             }
@@ -96,68 +137,46 @@ impl Plan {
         Ok(())
     }
 
+    fn check_clients(&self) -> Result<(), PlanError> {
+        let has_disaster = self.faults.iter().any(|timed| timed.fault.loses_records());
+        self.workload.lines().try_for_each(|(kind, number, line)| {
+            let checked = if has_disaster && !kind.survives_disaster {
+                Err("its checks do not hold after a disaster or a restore: remove the line or the fault".to_owned())
+            } else if self.configuration.offsets_expire.is_some() && line.relies_on_offsets() {
+                Err("it relies on committed offsets: remove the line or offsets_expire".to_owned())
+            } else {
+                line.check(self)
+            };
+            checked.map_err(|reason| PlanError::Client { word: kind.word, number, reason })
+        })
+    }
+
     fn check_faults(&self) -> Result<(), PlanError> {
-        let Workload { keepers, trimmers, updaters, members, committers, pipelined, transactors, .. } = &self.workload;
-        let know_nothing = keepers.is_empty() && trimmers.is_empty() && updaters.is_empty() && pipelined.is_empty();
-        let disasters = self.faults.iter().filter(|fault| fault.fault.loses_records()).count();
-        if disasters > 1 {
+        if self.faults.iter().filter(|timed| timed.fault.loses_records()).count() > 1 {
             return Err(PlanError::Disasters);
         }
-        if disasters > 0 && !(know_nothing && members.is_empty() && committers.is_empty() && transactors.is_empty()) {
-            return Err(PlanError::Disaster);
-        }
-        if self.workload.auditor.is_some() && (disasters > 0 || !self.configuration.security) {
-            return Err(PlanError::Auditor);
-        }
-        if self.configuration.offsets_expire.is_some() && self.workload.relies_on_offsets() {
-            return Err(PlanError::OffsetsExpire);
-        }
+        let all_sites = self.sites();
         for timed in &self.faults {
             let TimedFault { at, fault } = timed;
             // Without time to heal only what happens in the chaos is judged.
             if self.heal > Span::ZERO && *at + fault.lasting() > self.chaos + LATE_MAX {
                 return Err(PlanError::Late(*at));
             }
-            let (nodes, sites) = fault.places();
-            let is_no_node = |node: &&usize| **node >= self.nodes.len();
-            let wrong = nodes.iter().find(is_no_node).or_else(|| sites.iter().find(|site| **site >= self.sites()));
-            if let Some(site) = wrong {
+            let sites = fault.sites();
+            let repeats = |nodes: &[usize]| nodes.iter().collect::<BTreeSet<_>>().len() < nodes.len();
+            let (existing, names_node_twice) = match fault {
+                Fault::Cut { .. } | Fault::Clog { .. } | Fault::Loss { .. } | Fault::Reset { .. } => (all_sites, false),
+                Fault::Restore { copied, started, .. } => (self.nodes.len(), repeats(copied) || repeats(started)),
+                _ => (self.nodes.len(), repeats(&sites)),
+            };
+            if let Some(site) = sites.iter().find(|site| **site >= existing) {
                 return Err(PlanError::NoSuchSite { site: *site, line: timed.to_string() });
             }
-            if nodes.iter().collect::<BTreeSet<_>>().len() < nodes.len() {
+            if names_node_twice {
                 return Err(PlanError::NodeTwice(timed.to_string()));
             }
         }
         Ok(())
-    }
-}
-
-impl Fault {
-    /// The nodes and the sites it names.
-    fn places(&self) -> (Vec<usize>, Vec<usize>) {
-        match self {
-            Self::Restore { copied, started, .. } => (
-                copied.iter().chain(started.iter().filter(|node| !copied.contains(node))).copied().collect(),
-                Vec::new(),
-            ),
-            Self::Crash { nodes, .. } | Self::Poison { nodes, .. } | Self::Disaster { left: nodes } => {
-                (nodes.clone(), Vec::new())
-            }
-            Self::Aimed { node, .. }
-            | Self::Shutdown { node, .. }
-            | Self::Pause { node, .. }
-            | Self::SlowNode { node, .. }
-            | Self::SlowDisk { node, .. }
-            | Self::DiskStall { node, .. }
-            | Self::Disk { node, .. }
-            | Self::LowDisk { node, .. }
-            | Self::ClockJump { node, .. } => (vec![*node], Vec::new()),
-            Self::Operator(operation) => (operation.nodes().to_vec(), Vec::new()),
-            Self::Cut { ways, .. } | Self::Clog { ways, .. } | Self::Loss { ways, .. } => {
-                (Vec::new(), ways.iter().flat_map(|(from, to)| [*from, *to]).collect())
-            }
-            Self::Reset { a, b } => (Vec::new(), vec![*a, *b]),
-        }
     }
 }
 
@@ -201,6 +220,22 @@ mod tests {
             plan.nodes = vec![node; 7];
         });
         assert!(voters.contains("7 nodes vote"), "{voters}");
+    }
+
+    #[test]
+    fn clients_and_sectors_that_do_not_fit_are_refused() {
+        let text = include_str!("../../scenarios/bridge.plan");
+        for (setting, lines, error) in [
+            ("", "keeper pause=1s\nat 9s disaster left=0", "keeper 0: its checks do not hold"),
+            ("offsets_expire=8s", "transactor client=sdk pause=1s", "transactor 0: it relies on"),
+            ("", "auditor pause=1s", "auditor 0: a plan may have one"),
+            ("security=true", "auditor pause=1s\nauditor pause=1s", "auditor 0: a plan may have one"),
+        ] {
+            let text = text.replace("\nconfiguration ", &format!("\n{lines}\nconfiguration {setting} "));
+            let said = text.parse::<Plan>().expect_err(lines).to_string();
+            assert!(said.starts_with(error), "{said}");
+        }
+        assert_eq!(text.replace("sector=", "sector=1").parse::<Plan>(), Err(PlanError::Sector(0)));
     }
 
     #[test]

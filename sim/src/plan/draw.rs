@@ -3,20 +3,19 @@
 //! Swarm: each seed first draws which kinds of fault exist at all, then how often and how long. Invariant: each kind
 //! draws from a stream of its own, so that a change to one kind leaves the plans of all others as they were.
 
-use super::{
-    AuditorPlan, ClientKind, ClientLibrary, CommitterPlan, Configuration, ConsumerPlan, CrashKind, Dated, DiskBudget,
-    DiskFault, Fault, HostilePlan, KeeperPlan, MediaKind, MemberPlan, Moment, NetworkPlan, NodePlan, PipelinedPlan,
-    Plan, ProbePlan, ProducerPlan, Swarm, TimedFault, TopicPlan, TransactorPlan, TrimmerPlan, TurnCost, UpdaterPlan,
-    Workload, elastic::Shape,
-};
 use kauri_core::{
-    limits::{CHECKPOINT_INTERVAL, OFFSETS_RETENTION, PREFERRED_LEADER_AFTER},
+    limits::{CHECKPOINT_INTERVAL, PREFERRED_LEADER_AFTER},
     marks::{Rare, RareSites},
 };
 
+use super::{
+    ClientKind, Configuration, CrashKind, DiskBudget, DiskFault, Fault, MediaKind, Moment, NetworkPlan, NodePlan, Plan,
+    SlowPath, Swarm, TimedFault, TopicPlan, TurnCost, elastic::Shape,
+};
 use crate::{
     rng::{Chance, Rng},
     time::Span,
+    workload::{ClientPlan, Tuning, Workload, WorkloadKind, member::MemberPlan},
     world::{
         disk::{PowerMode, queue::DiskSpeed},
         network::{Delay, PathQuality, SocketLimits},
@@ -24,21 +23,21 @@ use crate::{
 };
 
 /// The chaos lasts this long; together with the least time to heal a run has its 120 simulated seconds.
-pub(super) const CHAOS: Span = Span::seconds(100);
+pub(crate) const CHAOS: Span = Span::seconds(100);
 /// Elections, retries that back off and reading everything again fit well into this.
 const HEAL: Span = Span::seconds(60);
 /// With default timeouts, a process that crashes at the end of the chaos holds its group up for a session of 45 s, or for
 /// two if the coordinator keeps changing.
 const DEAD_MEMBER: Span = Span::seconds(90);
 /// A cluster first forms, most of the time, in peace.
-pub(super) const QUIET_START: Span = Span::seconds(5);
+pub(crate) const QUIET_START: Span = Span::seconds(5);
 /// Groups of a run at least, the metadata group included.
-pub(super) const GROUPS_MIN: u64 = 12;
+pub(crate) const GROUPS_MIN: u64 = 12;
 /// What the first producer of every run writes, and how often.
-pub(super) const FIRST_RECORDS: u64 = 10;
-pub(super) const FIRST_PAUSE: Span = Span::milliseconds(400);
+pub(crate) const FIRST_RECORDS: u64 = 10;
+pub(crate) const FIRST_PAUSE: Span = Span::milliseconds(400);
 /// A fault is over this long before the chaos is.
-pub(super) const LAST_END: Span = Span::milliseconds(500);
+pub(crate) const LAST_END: Span = Span::milliseconds(500);
 
 /// What a seed's faults may touch.
 struct Sites {
@@ -62,38 +61,23 @@ impl Plan {
         if let Some(shape) = shape {
             plan.make_elastic(shape);
         }
-        // Keepers and trimmers know what their topics hold, and a disaster may take that away.
         let has_disaster = plan.faults.iter().any(|fault| fault.fault.loses_records());
-        while has_disaster && !(plan.workload.keepers.is_empty() && plan.workload.trimmers.is_empty()) {
-            plan = plan.without_client(plan.clients() - 1).expect("the last clients are keepers and trimmers");
+        let fits = |kind: WorkloadKind| kind.survives_disaster || !has_disaster;
+        let misfit = |plan: &Self| plan.workload.lines().position(|(kind, ..)| !fits(kind));
+        while let Some(line) = misfit(&plan) {
+            plan = plan.without_client(1 + line).expect("required workloads survive a disaster");
         }
-        if !has_disaster {
-            plan.workload.remember(seed);
-        }
-        // What was committed is old then, and rightly forgotten.
-        if plan.agreed_time().may_leap(OFFSETS_RETENTION) {
-            plan.workload.members.clear();
-            plan.workload.committers.clear();
-        }
+        let shared = &mut Rng::new(seed, "plan late workload", 0, 0);
+        plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults && fits(kind));
         // What is left after a disaster may have forgotten producers before.
         if !has_disaster && plan.agreed_time().is_exact() {
             plan.configuration.producers_expire = draw_expiry(seed);
         }
-        plan.workload.hostiles = draw_hostiles(seed);
-        draw_ages(seed, &mut plan.workload.trimmers);
-        plan.workload.slow_down(draw_slowness(seed));
         plan.rare = draw_rare(seed);
         plan.configuration.racks = *Rng::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
-        // Users and ACLs may be lost with the metadata.
-        if !has_disaster && !plan.budget.over {
-            plan.workload.auditor = draw_auditor(seed);
-            plan.configuration.security = plan.workload.auditor.is_some();
-        }
-        plan.draw_offset_expiry();
+        let may_fill_disks = !is_peaceful && swarm.media.contains(&MediaKind::FullDisk);
+        Workload::tune(&mut plan, Tuning { slowness: draw_slowness(seed), may_fill_disks });
         plan.draw_default_timeouts();
-        if !is_peaceful && swarm.media.contains(&MediaKind::FullDisk) {
-            plan.draw_long_full_disks();
-        }
         if let Some(shape) = shape {
             plan.draw_unheard_removal(shape);
         }
@@ -102,9 +86,7 @@ impl Plan {
 
     /// In a third of the seeds in which the SDK joins groups.
     fn draw_default_timeouts(&mut self) {
-        let members = self.workload.members.iter().map(|member| member.client);
-        let mut clients = members.chain(self.workload.transactors.iter().map(|transactor| transactor.client));
-        if clients.any(|client| client == ClientKind::Sdk)
+        if self.workload.lines().any(|(_, _, line)| line.joins_group_with_sdk())
             && Rng::new(self.seed, "plan default timeouts", 0, 0).below(3) == 0
         {
             self.configuration = Configuration {
@@ -123,11 +105,13 @@ impl Plan {
     /// Clients do as much as they can: a hundred real seconds take as long with little traffic.
     pub fn draw_real(seed: u64, nodes: Option<usize>) -> Self {
         let (mut plan, _) = Self::draw_sized(seed, nodes);
-        plan.workload.remember(seed);
+        let shared = &mut Rng::new(seed, "plan late workload", 0, 0);
+        plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults);
+        // Real nodes run without security.
+        plan.workload.auditors.clear();
         // Such runs are few, and each shall have a group to judge, if need be that of a seed far away: neighbours would share it.
-        let mut groups = (seed..).step_by(1_000).map(draw_members);
+        let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));
         plan.workload.members = groups.find(|members| !members.is_empty()).expect("half of all seeds have one");
-        plan.workload.hostiles = draw_hostiles(seed);
         plan
     }
 
@@ -259,14 +243,13 @@ fn draw_network(seed: u64) -> NetworkPlan {
     }
 }
 
-fn draw_slow_paths(seed: u64, sites: &Sites) -> Vec<(usize, usize, Delay)> {
+fn draw_slow_paths(seed: u64, sites: &Sites) -> Vec<SlowPath> {
     let mut rng = Rng::new(seed, "plan slow paths", 0, 0);
     if sites.nodes < 2 || rng.below(3) > 0 {
         return Vec::new();
     }
-    let from = rng.index(sites.nodes);
-    let to = (from + 1 + rng.index(sites.nodes - 1)) % sites.nodes;
-    vec![(from, to, draw_delay(&mut rng))]
+    let way = pair(&mut rng, sites.nodes).expect("there are two nodes");
+    vec![SlowPath { way, delay: draw_delay(&mut rng) }]
 }
 
 fn draw_workload(seed: u64, nodes: usize) -> Workload {
@@ -289,121 +272,14 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
             replicas: u32::try_from(replicas).expect("few"),
         });
     }
-    let producers = (0..rng.range(2, 4)).map(|number| {
-        let client = draw_client(&mut rng);
-        let value_bytes = *rng.pick(&[16, 100, 1_000, 10_000]);
-        // Large values are there for their size: a run that copies them most of the time finds less in an hour.
-        let pauses = if value_bytes < 10_000 { [60, 120, 250] } else { [250, 250, 500] };
-        let pause = Span::milliseconds(*rng.pick(&pauses));
-        // The first producer alone writes enough for every run to be worth judging, and in few requests.
-        if number == 0 {
-            let value_bytes = value_bytes.min(4_000);
-            return ProducerPlan { client, pause: FIRST_PAUSE, records: FIRST_RECORDS, value_bytes };
-        }
-        ProducerPlan { client, pause, records: 1, value_bytes }
-    });
-    let producers = producers.collect();
-    let consumers = (0..rng.range(1, 2))
-        .map(|_| ConsumerPlan {
-            client: draw_client(&mut rng),
-            fetch_bytes_max: *rng.pick(&[1 << 10, 64 << 10, 1 << 20]),
-            beside: None,
-        })
-        .collect();
-    let probes =
-        (0..rng.range(1, 2)).map(|_| ProbePlan { pause: Span::milliseconds(*rng.pick(&[100, 500])) }).collect();
-    let mut rng = Rng::new(seed, "plan keepers", 0, 0);
-    let pauses = [Span::milliseconds(200), Span::seconds(2), Span::seconds(5)];
-    let keepers = (0..rng.below(2)).map(|_| KeeperPlan { pause: *rng.pick(&pauses) }).collect();
-    let mut rng = Rng::new(seed, "plan trimmers", 0, 0);
-    let trimmers = (0..rng.below(2)).map(|_| TrimmerPlan {
-        pause: Span::milliseconds(*rng.pick(&[50, 200])),
-        value_bytes: *rng.pick(&[1_000, 10_000]),
-        keeps_little: rng.coin(),
-        dated: Dated::Never,
-    });
-    let trimmers = trimmers.collect();
-    let (updaters, members, committers, pipelined, transactors, hostiles) = Default::default();
-    Workload {
-        topics,
-        producers,
-        consumers,
-        probes,
-        keepers,
-        trimmers,
-        updaters,
-        members,
-        committers,
-        pipelined,
-        transactors,
-        hostiles,
-        auditor: None,
-    }
+    let mut workload = Workload { topics, ..Workload::default() };
+    workload.draw(seed, &mut rng, |kind| kind.drawn_before_faults);
+    workload
 }
 
 /// In half of the seeds partitions forget producers while clients run. It takes longer than any batch is on its way.
 fn draw_expiry(seed: u64) -> Option<Span> {
     Rng::new(seed, "plan expiry", 0, 0).coin().then_some(Span::seconds(40))
-}
-
-/// Whether records are of an age, and which.
-fn draw_ages(seed: u64, trimmers: &mut [TrimmerPlan]) {
-    let mut rng = Rng::new(seed, "plan ages", 0, 0);
-    for trimmer in trimmers {
-        trimmer.dated = *rng.pick(&[Dated::Never, Dated::Now, Dated::Now, Dated::Formerly]);
-    }
-}
-
-/// Half of all seeds have a group.
-fn draw_members(seed: u64) -> Vec<MemberPlan> {
-    let mut rng = Rng::new(seed, "plan members", 0, 0);
-    let pauses = [Span::milliseconds(100), Span::milliseconds(500), Span::seconds(1)];
-    let count = if rng.coin() { rng.range(2, 3) } else { 0 };
-    let pauses: Vec<Span> = (0..count).map(|_| *rng.pick(&pauses)).collect();
-    let client = if rng.coin() { ClientKind::Sdk } else { ClientKind::Plain };
-    pauses.into_iter().map(|pause| MemberPlan { client, pause }).collect()
-}
-
-/// Half of all seeds have a compacted topic.
-fn draw_updaters(seed: u64) -> Vec<UpdaterPlan> {
-    let mut rng = Rng::new(seed, "plan updaters", 0, 0);
-    let updaters = (0..rng.below(2)).map(|_| UpdaterPlan {
-        pause: *rng.pick(&[Span::milliseconds(10), Span::milliseconds(50)]),
-        keys: *rng.pick(&[2, 10, 60]),
-        value_bytes: *rng.pick(&[8, 500, 8_000]),
-        remembers_deleted: rng.coin(),
-    });
-    updaters.collect()
-}
-
-/// And half of them somebody who keeps his place in a group of his own.
-fn draw_committers(seed: u64) -> Vec<CommitterPlan> {
-    let mut rng = Rng::new(seed, "plan committers", 0, 0);
-    let pauses = [Span::milliseconds(50), Span::milliseconds(200)];
-    (0..rng.below(2)).map(|_| CommitterPlan { pause: *rng.pick(&pauses) }).collect()
-}
-
-/// Two thirds of all seeds have one or two producers that draw the conclusions of real client libraries.
-fn draw_pipelined(seed: u64) -> Vec<PipelinedPlan> {
-    let mut rng = Rng::new(seed, "plan pipelined producers", 0, 0);
-    let producers = (0..rng.below(3)).map(|_| PipelinedPlan {
-        library: if rng.coin() { ClientLibrary::Librdkafka } else { ClientLibrary::Java },
-        pause: Span::milliseconds(*rng.pick(&[200, 500, 1_000])),
-        changes: Span::seconds(*rng.pick(&[1, 3, 10])),
-        value_bytes: *rng.pick(&[8, 100, 1_000]),
-    });
-    producers.collect()
-}
-
-/// Half of all seeds have transactions.
-fn draw_transactors(seed: u64) -> Vec<TransactorPlan> {
-    let mut rng = Rng::new(seed, "plan transactors", 0, 0);
-    let transactor = match rng.below(8) {
-        0..=2 => TransactorPlan { client: ClientKind::Plain, pause: Span::milliseconds(*rng.pick(&[30, 100, 300])) },
-        3 => TransactorPlan { client: ClientKind::Sdk, pause: Span::milliseconds(*rng.pick(&[200, 1_000])) },
-        _ => return Vec::new(),
-    };
-    vec![transactor]
 }
 
 /// By how much clients do less than they could. What goes wrong hangs on faults, and on what is under way when they come;
@@ -412,51 +288,16 @@ fn draw_slowness(seed: u64) -> u64 {
     *Rng::new(seed, "plan slowness", 0, 0).pick(&[1, 8, 8, 8, 16, 16])
 }
 
-impl Workload {
-    /// Adds clients that a disaster would leave with memories of what is gone: groups, places in them, values of keys,
-    /// what was delivered.
-    fn remember(&mut self, seed: u64) {
-        self.members = draw_members(seed);
-        self.committers = draw_committers(seed);
-        self.updaters = draw_updaters(seed);
-        self.pipelined = draw_pipelined(seed);
-        self.transactors = draw_transactors(seed);
-    }
-
-    /// The first producer goes on as before, because every run has to write enough to be worth judging.
-    fn slow_down(&mut self, factor: u64) {
-        let mut pauses: Vec<&mut Span> = Vec::new();
-        pauses.extend(self.producers.iter_mut().skip(1).map(|plan| &mut plan.pause));
-        pauses.extend(self.probes.iter_mut().map(|plan| &mut plan.pause));
-        pauses.extend(self.trimmers.iter_mut().map(|plan| &mut plan.pause));
-        pauses.extend(self.updaters.iter_mut().map(|plan| &mut plan.pause));
-        pauses.extend(self.committers.iter_mut().map(|plan| &mut plan.pause));
-        pauses.extend(self.pipelined.iter_mut().map(|plan| &mut plan.pause));
-        pauses.into_iter().for_each(|pause| *pause = *pause * factor);
-    }
-}
-
 fn draw_rare(seed: u64) -> RareSites {
     let mut rng = Rng::new(seed, "plan rare sites", 0, 0);
     let chosen = Rare::ALL.iter().filter(|_| rng.below(5) == 0);
     chosen.fold(RareSites::default(), |sites, site| sites.with(*site))
 }
 
-/// They come last, behind all sites that faults name.
-fn draw_hostiles(seed: u64) -> Vec<HostilePlan> {
-    let mut rng = Rng::new(seed, "plan hostile clients", 0, 0);
-    let pauses = [Span::milliseconds(50), Span::milliseconds(500), Span::seconds(5)];
-    (0..rng.below(2)).map(|_| HostilePlan { pause: *rng.pick(&pauses) }).collect()
-}
-
-/// A quarter of all seeds have security on, and an auditor. It comes behind the hostile clients.
-fn draw_auditor(seed: u64) -> Option<AuditorPlan> {
-    let mut rng = Rng::new(seed, "plan security", 0, 0);
-    (rng.below(7) < 2).then(|| AuditorPlan { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) })
-}
-
-fn draw_client(rng: &mut Rng) -> ClientKind {
-    if rng.below(3) == 0 { ClientKind::Plain } else { ClientKind::Sdk }
+impl ClientKind {
+    pub(crate) fn draw(rng: &mut Rng) -> Self {
+        if rng.below(3) == 0 { Self::Plain } else { Self::Sdk }
+    }
 }
 
 /// The kinds of fault that a seed may have, each with a stream of its own.
@@ -676,6 +517,8 @@ fn both(pairs: &[(usize, usize)]) -> Vec<(usize, usize)> {
 
 #[cfg(test)]
 mod tests {
+    use kauri_core::limits::OFFSETS_RETENTION;
+
     use super::*;
 
     #[test]

@@ -3,61 +3,67 @@
 //! Invariant: in a plan that damages disks every group keeps at least three voters, so the budget of one lost node holds
 //! whatever moves. Does not know what the cluster makes of an entry: it may refuse any of them.
 
-use std::fmt;
-
 use kauri_core::{
     config::BalanceMode,
     coordinator::{group::GROUPS_TOPIC, transaction::TRANSACTIONS_TOPIC},
 };
 
 use super::{
-    ClientKind, ConsumerPlan, CrashKind, DiskFault, Fault, MediaKind, Plan, Swarm, TimedFault,
+    ClientKind, CrashKind, DiskFault, Fault, MediaKind, Plan, Swarm, TimedFault,
     draw::{CHAOS, LAST_END, QUIET_START},
-    fields::{Fields, LineError},
-    text::{joined, list},
+    limits::{DISK_BYTES_MAX, TIME_MAX},
+    line::{plan_entries, plan_line},
 };
-use crate::{rng::Rng, time::Span};
+use crate::{rng::Rng, time::Span, workload::consumer::ConsumerPlan};
 
-/// The settings of an elastic cluster. A plan without them runs with `balance = off` and has no operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Elastic {
-    pub balance: BalanceMode,
-    pub replace_down_after: Span,
-    /// What each node's file system has beside the budget of the WAL. It is reported, and not enforced.
-    pub disk_bytes: u64,
-    /// Unless it is zero, the little traffic of a run is balanced with this window, and every third node has half the capacity.
-    pub traffic_window: Span,
+plan_line! {
+    /// The settings of an elastic cluster. A plan without them runs with `balance = off` and has no operator.
+    #[derive(Copy)]
+    pub struct Elastic {
+        pub balance: BalanceMode,
+        pub replace_down_after: Span [Span::seconds(3)..=TIME_MAX],
+        /// What each node's file system has beside the budget of the WAL. It is reported, and not enforced.
+        pub disk_bytes: u64 [0..=DISK_BYTES_MAX],
+        /// Unless it is zero, the little traffic of a run is balanced with this window, and every third node has half the capacity.
+        pub traffic_window: Span = Implied(Span::ZERO),
+    }
 }
 
-/// What the operator asks of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Operation {
-    /// The nodes get no new replicas until they are made active again.
-    Cordon { nodes: Vec<usize>, lasting: Span },
-    /// They hand their leaderships over as well.
-    Maintenance { nodes: Vec<usize>, lasting: Span },
-    /// The nodes leave. `undo`: they are made active again after this time, if they are still members.
-    Remove { nodes: Vec<usize>, lowers_replicas: bool, undo: Option<Span> },
-    /// The first node leaves, and the second gets its replicas.
-    Replace { nodes: Vec<usize> },
-    /// From their next start on the nodes run the old build, which knows only the first feature level, or the new one.
-    Install { nodes: Vec<usize>, is_old: bool },
-    /// The cluster gets the feature level of the new build.
-    Finalize,
-    /// A partition gets these nodes.
-    Reassign { of: PartitionChoice, nodes: Vec<usize> },
-    /// The move of a partition is cancelled.
-    Cancel { of: PartitionChoice },
-    /// The balancer may move all partitions again.
-    Unpin,
+plan_entries! {
+    /// What the operator asks of the cluster.
+    pub enum Operation {
+        /// The nodes get no new replicas until they are made active again.
+        Cordon = "cordon" { nodes: Vec<usize>, lasting: Span as "for" },
+        /// They hand their leaderships over as well.
+        Maintenance = "maintenance" { nodes: Vec<usize>, lasting: Span as "for" },
+        /// The nodes leave. `undo`: they are made active again after this time, if they are still members.
+        Remove = "remove" {
+            nodes: Vec<usize>,
+            lowers_replicas: bool as "lower_replicas" = Default(false),
+            undo: Option<Span>,
+        },
+        /// The first node leaves, and the second gets its replicas.
+        Replace = "replace" { nodes: Vec<usize> },
+        /// From their next start on the nodes run the old build, which knows only the first feature level, or the new one.
+        Install = "install" { nodes: Vec<usize>, is_old: bool as "old" },
+        /// The cluster gets the feature level of the new build.
+        Finalize = "finalize",
+        /// A partition gets these nodes.
+        Reassign = "reassign" { of: PartitionChoice, nodes: Vec<usize> },
+        /// The move of a partition is cancelled.
+        Cancel = "cancel" { of: PartitionChoice },
+        /// The balancer may move all partitions again.
+        Unpin = "unpin",
+    }
 }
 
-/// A partition among those of all topics whose names begin with `topic`. Clients create and delete topics, so the number
-/// wraps around.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionChoice {
-    pub topic: String,
-    pub number: usize,
+plan_line! {
+    /// A partition among those of all topics whose names begin with `topic`. Clients create and delete topics, so the number
+    /// wraps around.
+    pub struct PartitionChoice {
+        pub topic: String,
+        pub number: usize as "partition",
+    }
 }
 
 impl Operation {
@@ -106,53 +112,6 @@ impl Operation {
             | Self::Cancel { .. }
             | Self::Unpin => None,
         }
-    }
-
-    /// `None`: no operation has this name.
-    pub(super) fn parse(kind: &str, f: &mut Fields<'_>) -> Result<Option<Self>, LineError> {
-        let choice = |f: &mut Fields<'_>| Ok(PartitionChoice { topic: f.take("topic")?, number: f.take("partition")? });
-        Ok(Some(match kind {
-            "cordon" => Self::Cordon { nodes: f.take_with("nodes", list)?, lasting: f.take("for")? },
-            "maintenance" => Self::Maintenance { nodes: f.take_with("nodes", list)?, lasting: f.take("for")? },
-            "remove" => Self::Remove {
-                nodes: f.take_with("nodes", list)?,
-                lowers_replicas: f.take_or("lower_replicas", false)?,
-                undo: f.take_if_there("undo")?,
-            },
-            "replace" => Self::Replace { nodes: f.take_with("nodes", list)? },
-            "install" => Self::Install { nodes: f.take_with("nodes", list)?, is_old: f.take("old")? },
-            "finalize" => Self::Finalize,
-            "reassign" => Self::Reassign { of: choice(f)?, nodes: f.take_with("nodes", list)? },
-            "cancel" => Self::Cancel { of: choice(f)? },
-            "unpin" => Self::Unpin,
-            _ => return Ok(None),
-        }))
-    }
-}
-
-impl fmt::Display for Operation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes = joined(self.nodes());
-        match self {
-            Self::Cordon { lasting, .. } => write!(f, "cordon nodes={nodes} for={lasting}"),
-            Self::Maintenance { lasting, .. } => write!(f, "maintenance nodes={nodes} for={lasting}"),
-            Self::Remove { lowers_replicas, undo, .. } => {
-                write!(f, "remove nodes={nodes} lower_replicas={lowers_replicas}")?;
-                undo.map_or(Ok(()), |after| write!(f, " undo={after}"))
-            }
-            Self::Replace { .. } => write!(f, "replace nodes={nodes}"),
-            Self::Install { is_old, .. } => write!(f, "install nodes={nodes} old={is_old}"),
-            Self::Finalize => f.write_str("finalize"),
-            Self::Reassign { of, .. } => write!(f, "reassign {of} nodes={nodes}"),
-            Self::Cancel { of } => write!(f, "cancel {of}"),
-            Self::Unpin => f.write_str("unpin"),
-        }
-    }
-}
-
-impl fmt::Display for PartitionChoice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "topic={} partition={}", self.topic, self.number)
     }
 }
 

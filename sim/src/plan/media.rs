@@ -10,69 +10,49 @@ use std::{collections::BTreeSet, str::FromStr};
 use super::{
     CrashKind, DiskFault, Fault, Place, Plan, TimedFault, disaster,
     draw::{CHAOS, FIRST_PAUSE, FIRST_RECORDS, LAST_END, QUIET_START},
+    limits::NODES_MAX,
+    line::{Value, named_enum, plan_line},
 };
 use crate::{rng::Rng, time::Span};
 
-/// One kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MediaKind {
-    LateSyncError,
-    FullDisk,
-    SectorError,
-    BitRot,
-    /// Bits flip in payloads of the write-ahead log, or sectors of them cannot be read, and the node starts anew.
-    EntryRot,
-    MisdirectedWrite,
-    MisdirectedRead,
-    PhantomWrite,
-    StaleRead,
-    Wipe,
-    Rollback,
-    /// Bit rot in segments and their side files, and nowhere else.
-    SegmentRot,
-    /// Nodes run a build for a while that cannot apply some records.
-    Poison,
-    /// Bit rot in segments, at the same place on two nodes.
-    TwinRot,
-    /// Bit rot in the last finished chunks of segments, so late that hardly anything is written or read there any more.
-    LateRot,
-    /// A node is cut off from all others, so that its log and theirs go on with different entries, and some of these are
-    /// damaged when it comes back.
-    ForkRot,
-    /// A node starts anew and cannot know any more what it had promised.
-    HeadRot,
-    /// Most disks are gone for good, at once.
-    Disaster,
-    /// Bit rot in what compaction left, and nowhere else.
-    CompactedRot,
-    /// Several disks are put back from copies during a full stop.
-    Restore,
+named_enum! {
+    /// One kind.
+    pub enum MediaKind {
+        LateSyncError = "late-sync-error",
+        FullDisk = "full-disk",
+        SectorError = "sector-error",
+        BitRot = "bit-rot",
+        /// Bits flip in payloads of the write-ahead log, or sectors of them cannot be read, and the node starts anew.
+        EntryRot = "entry-rot",
+        MisdirectedWrite = "misdirected-write",
+        MisdirectedRead = "misdirected-read",
+        PhantomWrite = "phantom-write",
+        StaleRead = "stale-read",
+        Wipe = "wipe",
+        Rollback = "rollback",
+        /// Bit rot in segments and their side files, and nowhere else.
+        SegmentRot = "segment-rot",
+        /// Nodes run a build for a while that cannot apply some records.
+        Poison = "poison",
+        /// Bit rot in segments, at the same place on two nodes.
+        TwinRot = "twin-rot",
+        /// Bit rot in the last finished chunks of segments, so late that hardly anything is written or read there any more.
+        LateRot = "late-rot",
+        /// A node is cut off from all others, so that its log and theirs go on with different entries, and some of these are
+        /// damaged when it comes back.
+        ForkRot = "fork-rot",
+        /// A node starts anew and cannot know any more what it had promised.
+        HeadRot = "head-rot",
+        /// Most disks are gone for good, at once.
+        Disaster = "disaster",
+        /// Bit rot in what compaction left, and nowhere else.
+        CompactedRot = "compacted-rot",
+        /// Several disks are put back from copies during a full stop.
+        Restore = "restore",
+    }
 }
 
 impl MediaKind {
-    pub const ALL: [Self; 20] = [
-        Self::LateSyncError,
-        Self::FullDisk,
-        Self::SectorError,
-        Self::BitRot,
-        Self::EntryRot,
-        Self::MisdirectedWrite,
-        Self::MisdirectedRead,
-        Self::PhantomWrite,
-        Self::StaleRead,
-        Self::Wipe,
-        Self::Rollback,
-        Self::SegmentRot,
-        Self::Poison,
-        Self::TwinRot,
-        Self::LateRot,
-        Self::ForkRot,
-        Self::HeadRot,
-        Self::Disaster,
-        Self::CompactedRot,
-        Self::Restore,
-    ];
-
     /// Kinds that the product is to survive today. Add one here when it does. The others make a disk lose what was safe
     /// without a trace: that is noticed only if a node that remembers it says so in time.
     pub const DRAWN: [Self; 14] = [
@@ -91,40 +71,17 @@ impl MediaKind {
         Self::CompactedRot,
         Self::Restore,
     ];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::LateSyncError => "late-sync-error",
-            Self::FullDisk => "full-disk",
-            Self::SectorError => "sector-error",
-            Self::BitRot => "bit-rot",
-            Self::EntryRot => "entry-rot",
-            Self::MisdirectedWrite => "misdirected-write",
-            Self::MisdirectedRead => "misdirected-read",
-            Self::PhantomWrite => "phantom-write",
-            Self::StaleRead => "stale-read",
-            Self::Wipe => "wipe",
-            Self::Rollback => "rollback",
-            Self::SegmentRot => "segment-rot",
-            Self::Poison => "poison",
-            Self::TwinRot => "twin-rot",
-            Self::LateRot => "late-rot",
-            Self::ForkRot => "fork-rot",
-            Self::HeadRot => "head-rot",
-            Self::Disaster => "disaster",
-            Self::Restore => "restore",
-            Self::CompactedRot => "compacted-rot",
-        }
-    }
 }
 
-/// What disks may do in a run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskBudget {
-    /// Nodes whose disk may lose or hide how far the node got, all at once and over the whole run.
-    pub disks: u32,
-    /// Damage is dealt whatever it breaks: then some partitions may stop, and none may answer wrongly.
-    pub over: bool,
+plan_line! {
+    /// What disks may do in a run.
+    #[derive(Copy, Default)]
+    pub struct DiskBudget {
+        /// Nodes whose disk may lose or hide how far the node got, all at once and over the whole run.
+        pub disks: u32 [0..=NODES_MAX as u32],
+        /// Damage is dealt whatever it breaks: then some partitions may stop, and none may answer wrongly.
+        pub over: bool,
+    }
 }
 
 /// Which kinds a seed may draw at all.
@@ -143,11 +100,8 @@ impl Default for Swarm {
 
 /// A name that is no kind of fault.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("there is no kind of fault \"{name}\"; there are: {known}")]
-pub struct UnknownKind {
-    name: String,
-    known: String,
-}
+#[error("there is no kind of fault \"{0}\"; there are: {known}", known = MediaKind::ALL.map(MediaKind::name).join(", "))]
+pub struct UnknownKind(String);
 
 impl FromStr for Swarm {
     type Err = UnknownKind;
@@ -166,12 +120,7 @@ impl FromStr for Swarm {
             "default" => Self::default().media,
             names => names
                 .split(',')
-                .map(|name| {
-                    MediaKind::ALL.into_iter().find(|kind| kind.name() == name).ok_or_else(|| {
-                        let known: Vec<&str> = MediaKind::ALL.iter().map(|kind| kind.name()).collect();
-                        UnknownKind { name: name.to_owned(), known: known.join(", ") }
-                    })
-                })
+                .map(|name| MediaKind::parse(name).ok_or_else(|| UnknownKind(name.to_owned())))
                 .collect::<Result<_, _>>()?,
         };
         Ok(Self { media, one_over_budget_in })

@@ -3,9 +3,7 @@
 //! Invariant: what is taken out takes along whatever was about nothing else, and the rest still makes sense: sites are
 //! numbered anew in every entry, every topic has nodes enough, and somebody writes and reads.
 
-use std::cell::RefCell;
-
-use super::{Fault, NodePlan, Plan, TimedFault};
+use super::{NodePlan, Plan, SlowPath, TimedFault};
 use crate::time::Span;
 
 impl Plan {
@@ -49,64 +47,7 @@ impl Plan {
             return None;
         }
         let mut plan = self.without_site(self.nodes.len() + client)?;
-        let workload = &mut plan.workload;
-        let mut place = client.checked_sub(1)?;
-        if place < workload.producers.len() {
-            workload.producers.remove(place);
-            return (!workload.producers.is_empty()).then_some(plan);
-        }
-        place -= workload.producers.len();
-        if place < workload.consumers.len() {
-            workload.consumers.remove(place);
-            return (!workload.consumers.is_empty()).then_some(plan);
-        }
-        place -= workload.consumers.len();
-        if place < workload.probes.len() {
-            workload.probes.remove(place);
-            return Some(plan);
-        }
-        place -= workload.probes.len();
-        if place < workload.keepers.len() {
-            workload.keepers.remove(place);
-            return Some(plan);
-        }
-        place -= workload.keepers.len();
-        if place < workload.trimmers.len() {
-            workload.trimmers.remove(place);
-            return Some(plan);
-        }
-        place -= workload.trimmers.len();
-        if place < workload.updaters.len() {
-            workload.updaters.remove(place);
-            return Some(plan);
-        }
-        place -= workload.updaters.len();
-        if place < workload.members.len() {
-            workload.members.remove(place);
-            return Some(plan);
-        }
-        place -= workload.members.len();
-        if place < workload.committers.len() {
-            workload.committers.remove(place);
-            return Some(plan);
-        }
-        place -= workload.committers.len();
-        if place < workload.pipelined.len() {
-            workload.pipelined.remove(place);
-            return Some(plan);
-        }
-        place -= workload.pipelined.len();
-        if place < workload.transactors.len() {
-            workload.transactors.remove(place);
-            return Some(plan);
-        }
-        place -= workload.transactors.len();
-        if place < workload.hostiles.len() {
-            workload.hostiles.remove(place);
-        } else {
-            workload.auditor = None;
-        }
-        Some(plan)
+        plan.workload.remove_client(client.checked_sub(1)?).then_some(plan)
     }
 
     /// Without a topic. None if it is the last one.
@@ -137,62 +78,16 @@ impl Plan {
             .network
             .delays
             .iter()
-            .filter_map(|(from, to, delay)| Some((renumbered(*from)?, renumbered(*to)?, *delay)))
+            .filter_map(|path| Some(SlowPath { way: (renumbered(path.way.0)?, renumbered(path.way.1)?), ..*path }))
             .collect();
         (self.sites() > 1).then_some(plan)
-    }
-}
-
-impl Fault {
-    /// Nodes and clients that it is about.
-    pub fn sites(&self) -> Vec<usize> {
-        let sites = RefCell::new(Vec::new());
-        self.renumbered(|site| {
-            sites.borrow_mut().push(site);
-            Some(site)
-        });
-        sites.into_inner()
-    }
-
-    /// The same fault of sites that have other numbers now. None if no site is left to be hit.
-    fn renumbered(&self, number: impl Fn(usize) -> Option<usize>) -> Option<Self> {
-        let mut fault = self.clone();
-        let all = |sites: &mut Vec<usize>| {
-            *sites = sites.iter().filter_map(|site| number(*site)).collect();
-            !sites.is_empty()
-        };
-        let is_left = match &mut fault {
-            Self::Restore { copied, started, .. } => all(copied) && all(started),
-            Self::Crash { nodes, .. } | Self::Poison { nodes, .. } | Self::Disaster { left: nodes } => all(nodes),
-            Self::Aimed { node, .. }
-            | Self::Shutdown { node, .. }
-            | Self::Pause { node, .. }
-            | Self::SlowNode { node, .. }
-            | Self::SlowDisk { node, .. }
-            | Self::DiskStall { node, .. }
-            | Self::Disk { node, .. }
-            | Self::LowDisk { node, .. }
-            | Self::ClockJump { node, .. } => {
-                *node = number(*node)?;
-                true
-            }
-            Self::Cut { ways, .. } | Self::Clog { ways, .. } | Self::Loss { ways, .. } => {
-                *ways = ways.iter().filter_map(|(from, to)| Some((number(*from)?, number(*to)?))).collect();
-                !ways.is_empty()
-            }
-            Self::Operator(operation) => operation.nodes_mut().is_none_or(all),
-            Self::Reset { a, b } => {
-                (*a, *b) = (number(*a)?, number(*b)?);
-                true
-            }
-        };
-        is_left.then_some(fault)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plan::Fault;
 
     /// Whether a plan could have been written by a person: it reads back, and names no site that it does not have.
     #[track_caller]
@@ -202,7 +97,7 @@ mod tests {
         for TimedFault { fault, .. } in &plan.faults {
             assert!(fault.renumbered(|site| (site < sites).then_some(site)).as_ref() == Some(fault), "{fault}");
         }
-        assert!(plan.network.delays.iter().all(|(from, to, _)| *from < sites && *to < sites));
+        assert!(plan.network.delays.iter().all(|path| path.way.0.max(path.way.1) < sites));
         let nodes = plan.nodes.len() as u32;
         assert!(plan.workload.topics.iter().all(|topic| topic.replicas <= nodes));
     }

@@ -18,7 +18,8 @@ use kauri_protocol::{
 use super::{RealError, clock::Clock, names::Names};
 use crate::{
     history::{History, Sought},
-    plan::{Dated, Plan, Workload},
+    plan::Plan,
+    workload::{Workload, trimmer::Dated},
 };
 
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -106,7 +107,7 @@ fn resolve(address: &str) -> io::Result<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::KeeperPlan;
+    use crate::workload::keeper::KeeperPlan;
 
     #[test]
     fn a_plan_loses_what_only_our_nodes_can_be_asked_for() {

@@ -118,7 +118,7 @@ pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealE
         }
     };
     // These clients speak plaintext, so nobody can log in.
-    if plan.workload.auditor.take().is_some() {
+    if !std::mem::take(&mut plan.workload.auditors).is_empty() {
         left_out.push("auditor");
     }
     trust_clocks(&mut plan);

@@ -118,8 +118,7 @@ impl Nemesis {
             match step {
                 Step::Begin { entry } => {
                     let fault = self.plan[entry].fault.clone();
-                    let text = fault.to_string();
-                    let kind = text.split(' ').next().expect("a text has a first word").to_owned();
+                    let kind = fault.name().to_owned();
                     let possible = self.begin(entry, fault);
                     let (began, left_out) = self.faults.entry(kind).or_default();
                     *(if possible { began } else { left_out }) += 1;

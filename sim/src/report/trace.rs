@@ -16,26 +16,27 @@ use slog::{Drain, KV, Key, Logger, OwnedKVList, Record, Serializer, o};
 
 use crate::{
     history::{Found, Partition, Sought, Source, Value},
-    plan::{CrashKind, Fault},
+    plan::{CrashKind, Fault, line::named_enum},
     report::trace_groups::GroupEvent,
     time::{Instant, Span},
 };
 
-/// What an event is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// Processes begin, get on and end.
-    Process,
-    /// Faults of the plan begin and end, and what damage did.
-    Fault,
-    /// Clients send, are answered, read.
-    Client,
-    /// Replicas get other roles and terms, commit and apply.
-    Replica,
-    /// Raft messages arrive.
-    Message,
-    /// Entries become durable.
-    Disk,
+named_enum! {
+    /// What an event is about.
+    pub enum Kind {
+        /// Processes begin, get on and end.
+        Process = "process",
+        /// Faults of the plan begin and end, and what damage did.
+        Fault = "fault",
+        /// Clients send, are answered, read.
+        Client = "client",
+        /// Replicas get other roles and terms, commit and apply.
+        Replica = "replica",
+        /// Raft messages arrive.
+        Message = "message",
+        /// Entries become durable.
+        Disk = "disk",
+    }
 }
 
 /// Something that happened.
@@ -159,21 +160,6 @@ pub struct Durable {
     pub index: LogIndex,
     pub term: Term,
     pub values: Vec<Value>,
-}
-
-impl Kind {
-    pub const ALL: [Self; 6] = [Self::Process, Self::Fault, Self::Client, Self::Replica, Self::Message, Self::Disk];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Process => "process",
-            Self::Fault => "fault",
-            Self::Client => "client",
-            Self::Replica => "replica",
-            Self::Message => "message",
-            Self::Disk => "disk",
-        }
-    }
 }
 
 impl Event {

@@ -18,17 +18,22 @@ use kauri_protocol::{
 };
 
 use super::{
+    ClientPlan, Tuning, WorkloadKind,
     partitions::Partitions,
     plain::{
-        errands::Errand,
+        errands::{Errand, Errands},
         kafka::{Kafka, version},
         wire,
     },
 };
 use crate::{
-    client::node_of,
+    client::{Client, node_of},
     history::Partition,
-    plan::Plan,
+    plan::{
+        Plan,
+        limits::{PAUSES, REQUEST_BYTES},
+        line::plan_line,
+    },
     rng::Rng,
     time::{Instant, Span},
 };
@@ -36,14 +41,54 @@ use crate::{
 /// What stands for no offset.
 const NONE: i64 = -1;
 
+plan_line! {
+    pub struct CommitterPlan {
+        /// Between two requests on average.
+        pub pause: Span [PAUSES],
+    }
+}
+
+impl ClientPlan for CommitterPlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind::named("committer")
+    }
+
+    /// And half of them somebody who keeps his place in a group of his own.
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan committers", 0, 0);
+        let pauses = [Span::milliseconds(50), Span::milliseconds(200)];
+        (0..rng.below(2)).map(|_| Self { pause: *rng.pick(&pauses) }).collect()
+    }
+
+    fn tune(plan: &mut Plan, tuning: Tuning) {
+        // What was committed is old then, and rightly forgotten.
+        if plan.agreed_time().may_leap(OFFSETS_RETENTION) {
+            plan.workload.committers.clear();
+        }
+        tuning.slow_down(plan.workload.committers.iter_mut().map(|line| &mut line.pause));
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, REQUEST_BYTES))
+    }
+
+    fn relies_on_offsets(&self) -> bool {
+        true
+    }
+
+    fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
+        Box::new(Errands::new(Committer::new(plan, number, suffix), self.pause))
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+enum Step {
     Find,
     Commit(i64),
     Ask { node: usize },
 }
 
-pub(super) struct Committer {
+struct Committer {
     kafka: Kafka<Step>,
     find_version: i16,
     commit_version: i16,
@@ -63,7 +108,7 @@ pub(super) struct Committer {
 }
 
 impl Committer {
-    pub(super) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
+    fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "committer", number, 0);
         let find_version = version(&mut rng, FindCoordinatorRequest::API);
         let commit_version = version(&mut rng, OffsetCommitRequest::API);

@@ -19,11 +19,15 @@ use kauri_protocol::{
     records::{BatchBuilder, Compression, Producer},
 };
 
-use super::{partitions::Partitions, plain::kafka::version};
+use super::{ClientPlan, WorkloadKind, partitions::Partitions, plain::kafka::version};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket, host},
     history::{History, Partition, Value},
-    plan::{HostilePlan, Plan},
+    plan::{
+        Plan,
+        limits::{PAUSES, REQUEST_BYTES},
+        line::plan_line,
+    },
     rng::Rng,
     time::{Instant, Span},
 };
@@ -35,7 +39,35 @@ const COVERED_FROM: usize = 21;
 /// Values of hostile clients, beside those of producers.
 const FIRST_ID: u32 = 900_000_000;
 
-pub(super) struct Hostile {
+plan_line! {
+    pub struct HostilePlan {
+        /// Between two attacks on average.
+        pub pause: Span [PAUSES],
+    }
+}
+
+impl ClientPlan for HostilePlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind { survives_disaster: true, ..WorkloadKind::named("hostile") }
+    }
+
+    /// They come last, behind all sites that faults name.
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan hostile clients", 0, 0);
+        let pauses = [Span::milliseconds(50), Span::milliseconds(500), Span::seconds(5)];
+        (0..rng.below(2)).map(|_| Self { pause: *rng.pick(&pauses) }).collect()
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, REQUEST_BYTES))
+    }
+
+    fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
+        Box::new(Hostile::new(plan, number, self))
+    }
+}
+
+struct Hostile {
     name: String,
     id: u32,
     next_number: u32,
@@ -57,7 +89,7 @@ pub(super) struct Hostile {
 }
 
 impl Hostile {
-    pub(super) fn new(plan: &Plan, number: usize, hostile: &HostilePlan) -> Self {
+    fn new(plan: &Plan, number: usize, hostile: &HostilePlan) -> Self {
         Self {
             name: format!("hostile-{number}"),
             id: FIRST_ID + u32::try_from(number).expect("few clients"),

@@ -20,6 +20,7 @@ use kauri_protocol::{
 };
 
 use super::{
+    ClientPlan, WorkloadKind,
     partitions::Partitions,
     plain::{
         kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
@@ -29,12 +30,43 @@ use super::{
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
     history::{History, Partition},
-    plan::{KeeperPlan, Plan},
+    plan::{
+        Plan,
+        limits::{PAUSES, REQUEST_BYTES},
+        line::plan_line,
+    },
     rng::Rng,
     time::{Instant, Span},
 };
 
 const RETRY: Span = Span::milliseconds(200);
+
+plan_line! {
+    pub struct KeeperPlan {
+        /// Between two topics on average.
+        pub pause: Span [PAUSES],
+    }
+}
+
+impl ClientPlan for KeeperPlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind { drawn_before_faults: true, owns_topics: true, ..WorkloadKind::named("keeper") }
+    }
+
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan keepers", 0, 0);
+        let pauses = [Span::milliseconds(200), Span::seconds(2), Span::seconds(5)];
+        (0..rng.below(2)).map(|_| Self { pause: *rng.pick(&pauses) }).collect()
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, REQUEST_BYTES))
+    }
+
+    fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
+        Box::new(Keeper::new(plan, number, self))
+    }
+}
 
 /// What is to be done next, or was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +82,7 @@ enum Step {
     Delete,
 }
 
-pub(super) struct Keeper {
+struct Keeper {
     kafka: Kafka<Step>,
     pause: Span,
     replicas: i16,
@@ -78,7 +110,7 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    pub(super) fn new(plan: &Plan, number: usize, keeper: &KeeperPlan) -> Self {
+    fn new(plan: &Plan, number: usize, keeper: &KeeperPlan) -> Self {
         let mut rng = Rng::new(plan.seed, "keeper", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         let delete_version = version(&mut rng, DeleteTopicsRequest::API);

@@ -6,25 +6,27 @@
 //! what they did and saw. Invariant: no client looks into a node.
 
 mod admin;
-mod auditor;
-mod committer;
-mod consumer;
-mod hostile;
-mod keeper;
-mod member;
+pub mod auditor;
+pub mod committer;
+pub mod consumer;
+pub mod hostile;
+pub mod keeper;
+pub mod member;
 mod operator;
 mod partitions;
-mod pipelined;
+pub mod pipelined;
 mod plain;
-mod probe;
-mod producer;
+pub mod probe;
+pub mod producer;
 mod racks;
+mod registry;
 pub mod sdk;
-mod transactor;
-mod trimmer;
-mod updater;
+pub mod transactor;
+pub mod trimmer;
+pub mod updater;
 
-use self::plain::errands::Errands;
+pub use self::registry::Workload;
+pub(crate) use self::registry::{ClientPlan, Tuning, WorkloadKind};
 use crate::{
     client::Client,
     history::Partition,
@@ -75,59 +77,7 @@ fn makes_up(plan: &Plan, number: usize) -> bool {
 /// Clients with the same number are the same to whoever judges them.
 fn numbered_from(plan: &Plan, first: usize, suffix: &str) -> Vec<Box<dyn Client>> {
     let mut clients: Vec<Box<dyn Client>> = vec![Box::new(admin::Admin::new(plan))];
-    for (number, producer) in (first..).zip(&plan.workload.producers) {
-        clients.push(match producer.client {
-            ClientKind::Sdk => Box::new(producer::sdk::Writer::new(plan, number, producer)),
-            ClientKind::Plain => Box::new(producer::plain::Writer::new(plan, number, producer)),
-        });
-    }
-    for (number, consumer) in (first..).zip(&plan.workload.consumers) {
-        clients.push(match consumer.client {
-            ClientKind::Sdk => Box::new(consumer::sdk::Reader::new(plan, number, consumer)),
-            ClientKind::Plain => Box::new(consumer::plain::Reader::new(plan, number, consumer)),
-        });
-    }
-    for (number, probe) in (first..).zip(&plan.workload.probes) {
-        clients.push(Box::new(probe::Prober::new(plan, number, probe)));
-    }
-    for (number, keeper) in (first..).zip(&plan.workload.keepers) {
-        clients.push(Box::new(keeper::Keeper::new(plan, number, keeper)));
-    }
-    for (number, trimmer) in (first..).zip(&plan.workload.trimmers) {
-        let errand = trimmer::Trimmer::new(plan, number, trimmer, suffix);
-        clients.push(Box::new(Errands::new(errand, trimmer.pause)));
-    }
-    for (number, updater) in (first..).zip(&plan.workload.updaters) {
-        let errand = updater::Updater::new(plan, number, updater, suffix);
-        clients.push(Box::new(Errands::new(errand, updater.pause)));
-    }
-    for (number, member) in (first..).zip(&plan.workload.members) {
-        clients.push(match member.client {
-            ClientKind::Sdk => Box::new(member::sdk::Processor::new(plan, number, member, suffix)),
-            ClientKind::Plain => Box::new(member::plain::Member::new(plan, number, member, suffix)),
-        });
-    }
-    for (number, committer) in (first..).zip(&plan.workload.committers) {
-        let errand = committer::Committer::new(plan, number, suffix);
-        clients.push(Box::new(Errands::new(errand, committer.pause)));
-    }
-    for (number, producer) in (first..).zip(&plan.workload.pipelined) {
-        clients.push(Box::new(pipelined::PipelinedProducer::new(plan, number, producer, suffix)));
-    }
-    for (number, transactor) in (first..).zip(&plan.workload.transactors) {
-        clients.push(match transactor.client {
-            ClientKind::Sdk => Box::new(transactor::sdk::Services::new(plan, number, transactor.pause, suffix)),
-            ClientKind::Plain => {
-                Box::new(Errands::new(transactor::plain::Transactor::new(plan, number, suffix), transactor.pause))
-            }
-        });
-    }
-    for (number, hostile) in (first..).zip(&plan.workload.hostiles) {
-        clients.push(Box::new(hostile::Hostile::new(plan, number, hostile)));
-    }
-    if let Some(auditor) = &plan.workload.auditor {
-        clients.push(Box::new(auditor::Auditor::new(plan, auditor)));
-    }
+    clients.extend(plan.workload.lines().map(|(_, number, line)| line.client(plan, first + number, suffix)));
     if plan.elastic.is_some() {
         clients.push(Box::new(operator::Operator::new(plan)));
     }

@@ -2,7 +2,8 @@
 
 use kauri_protocol::Str;
 
-use crate::{history::Partition, plan::Workload};
+use super::Workload;
+use crate::history::Partition;
 
 /// All partitions of a workload, counted over its topics.
 #[derive(Clone, Debug)]

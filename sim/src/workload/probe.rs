@@ -15,6 +15,7 @@ use kauri_protocol::{
 };
 
 use super::{
+    ClientPlan, Tuning, WorkloadKind,
     partitions::Partitions,
     plain::{
         kafka::{Kafka, Told, version},
@@ -25,7 +26,11 @@ use super::{
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{Found, History, Partition, ProbeNumber, SearchNumber, Sought},
-    plan::{Plan, ProbePlan},
+    plan::{
+        Plan,
+        limits::{PAUSES, REQUEST_BYTES},
+        line::plan_line,
+    },
     rng::Rng,
     time::{Instant, Span},
 };
@@ -35,6 +40,34 @@ const LATEST_RECORD: i16 = 7;
 
 /// Between two questions at most, once the chaos is over.
 const HEAL_PAUSE: Span = Span::milliseconds(500);
+
+plan_line! {
+    pub struct ProbePlan {
+        pub pause: Span [PAUSES],
+    }
+}
+
+impl ClientPlan for ProbePlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind { drawn_before_faults: true, survives_disaster: true, ..WorkloadKind::named("probe") }
+    }
+
+    fn draw(_: u64, rng: &mut Rng) -> Vec<Self> {
+        (0..rng.range(1, 2)).map(|_| Self { pause: Span::milliseconds(*rng.pick(&[100, 500])) }).collect()
+    }
+
+    fn tune(plan: &mut Plan, tuning: Tuning) {
+        tuning.slow_down(plan.workload.probes.iter_mut().map(|line| &mut line.pause));
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, REQUEST_BYTES))
+    }
+
+    fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
+        Box::new(Prober::new(plan, number, self))
+    }
+}
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +85,7 @@ struct Position {
     epoch: i32,
 }
 
-pub(super) struct Prober {
+struct Prober {
     kafka: Kafka<Question>,
     pause: Span,
     version: i16,
@@ -66,7 +99,7 @@ pub(super) struct Prober {
 }
 
 impl Prober {
-    pub(super) fn new(plan: &Plan, number: usize, probe: &ProbePlan) -> Self {
+    fn new(plan: &Plan, number: usize, probe: &ProbePlan) -> Self {
         let mut rng = Rng::new(plan.seed, "probe", number, 0);
         let ProbePlan { pause } = *probe;
         // Version 0 answers with a list of offsets, which is another question.

@@ -26,18 +26,23 @@ use kauri_protocol::{
 };
 
 use super::{
+    ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
     partitions::Partitions,
     plain::{
-        errands::Errand,
+        errands::{Errand, Errands},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
         wire,
     },
     racks::Racks,
 };
 use crate::{
-    client::node_of,
-    plan::{Plan, UpdaterPlan},
+    client::{Client, node_of},
+    plan::{
+        Plan,
+        limits::{BATCH_BYTES_MAX, PAUSES, REQUEST_BYTES},
+        line::plan_line,
+    },
     rng::Rng,
     time::{Instant, Span},
 };
@@ -49,8 +54,49 @@ const DELETED_RETENTION: Duration = Duration::from_secs(86_400);
 /// The number of a value, each used once; none deletes the key.
 type Value = Option<u64>;
 
+plan_line! {
+    pub struct UpdaterPlan {
+        /// Between two requests on average.
+        pub pause: Span [PAUSES],
+        pub keys: u64 [1..=255],
+        pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10],
+        /// That a key was deleted stays in the log for as long as the run lasts.
+        pub remembers_deleted: bool,
+    }
+}
+
+impl ClientPlan for UpdaterPlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind { owns_topics: true, ..WorkloadKind::named("updater") }
+    }
+
+    /// Half of all seeds have a compacted topic.
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan updaters", 0, 0);
+        let updaters = (0..rng.below(2)).map(|_| Self {
+            pause: *rng.pick(&[Span::milliseconds(10), Span::milliseconds(50)]),
+            keys: *rng.pick(&[2, 10, 60]),
+            value_bytes: *rng.pick(&[8, 500, 8_000]),
+            remembers_deleted: rng.coin(),
+        });
+        updaters.collect()
+    }
+
+    fn tune(plan: &mut Plan, tuning: Tuning) {
+        tuning.slow_down(plan.workload.updaters.iter_mut().map(|line| &mut line.pause));
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, self.value_bytes + REQUEST_BYTES))
+    }
+
+    fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
+        Box::new(Errands::new(Updater::new(plan, number, self, suffix), self.pause))
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+enum Step {
     Create,
     /// Who leads the partition?
     Find,
@@ -68,7 +114,7 @@ struct Reading {
     seen: BTreeMap<u8, (i64, Value)>,
 }
 
-pub(super) struct Updater {
+struct Updater {
     kafka: Kafka<Step>,
     racks: Racks,
     keys: u64,
@@ -102,7 +148,7 @@ pub(super) struct Updater {
 }
 
 impl Updater {
-    pub(super) fn new(plan: &Plan, number: usize, updater: &UpdaterPlan, suffix: &str) -> Self {
+    fn new(plan: &Plan, number: usize, updater: &UpdaterPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "updater", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         // Older versions would create the topic.

@@ -21,11 +21,15 @@ use self::{
     model::{Change, Fact, Model},
     probes::{Probe, TOPICS},
 };
-use super::plain::wire::Heard;
+use super::{ClientPlan, Tuning, WorkloadKind, plain::wire::Heard};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
     history::{History, Partition},
-    plan::{AuditorPlan, Fault, Operation, Plan},
+    plan::{
+        Fault, Operation, Plan,
+        limits::{PAUSES, REQUEST_BYTES},
+        line::plan_line,
+    },
     rng::Rng,
     time::{Instant, Span},
     world::node::node_id,
@@ -37,7 +41,49 @@ const MECHANISMS: [Mechanism; 3] = [Mechanism::Scram(Hash::Sha256), Mechanism::S
 /// Between two steps at most, on average, once the chaos is over.
 const HEAL_PAUSE: Span = Span::milliseconds(500);
 
-pub(super) struct Auditor {
+plan_line! {
+    pub struct AuditorPlan {
+        /// Between two changes, and between two requests of one connection, on average.
+        pub pause: Span [PAUSES],
+    }
+}
+
+impl ClientPlan for AuditorPlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind::named("auditor")
+    }
+
+    /// A quarter of all seeds have security on, and an auditor. It comes behind the hostile clients.
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan security", 0, 0);
+        (rng.below(7) < 2).then(|| Self { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) }).into_iter().collect()
+    }
+
+    fn tune(plan: &mut Plan, _: Tuning) {
+        // Users and ACLs may be lost with the metadata.
+        if plan.budget.over {
+            plan.workload.auditors.clear();
+        }
+        plan.configuration.security = !plan.workload.auditors.is_empty();
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, REQUEST_BYTES))
+    }
+
+    fn check(&self, plan: &Plan) -> Result<(), String> {
+        if plan.workload.auditors.len() > 1 || !plan.configuration.security {
+            return Err("a plan may have one auditor, which needs security=true in the configuration".to_owned());
+        }
+        Ok(())
+    }
+
+    fn client(&self, plan: &Plan, _: usize, _: &str) -> Box<dyn Client> {
+        Box::new(Auditor::new(plan, self))
+    }
+}
+
+struct Auditor {
     seed: u64,
     /// Of the monotonic clock of each node.
     rates_ppm: Vec<i64>,
@@ -62,7 +108,7 @@ pub(super) struct Auditor {
 }
 
 impl Auditor {
-    pub(super) fn new(plan: &Plan, auditor: &AuditorPlan) -> Self {
+    fn new(plan: &Plan, auditor: &AuditorPlan) -> Self {
         Self {
             seed: plan.seed,
             rates_ppm: plan.nodes.iter().map(|node| node.monotonic_rate_ppm).collect(),

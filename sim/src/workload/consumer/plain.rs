@@ -14,21 +14,22 @@ use kauri_protocol::{
     records::Batches,
 };
 
-use crate::workload::AGAIN_BYTES_MIN;
-use crate::workload::is_first;
-use crate::workload::partitions::Partitions;
-use crate::workload::plain::kafka::Kafka;
-use crate::workload::plain::kafka::Told;
-use crate::workload::plain::kafka::version;
-use crate::workload::plain::wire;
-use crate::workload::racks::RACK_VERSION;
-use crate::workload::racks::Racks;
+use super::ConsumerPlan;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
-    plan::{ConsumerPlan, Plan},
+    plan::Plan,
     rng::Rng,
     time::{Instant, Span},
+    workload::{
+        AGAIN_BYTES_MIN, is_first,
+        partitions::Partitions,
+        plain::{
+            kafka::{Kafka, Told, version},
+            wire,
+        },
+        racks::{RACK_VERSION, Racks},
+    },
     world::node::node_id,
 };
 

@@ -8,21 +8,19 @@ use kauri_client::{
 };
 use kauri_core::ids::Offset;
 
-use crate::workload::AGAIN_BYTES_MIN;
-use crate::workload::is_first;
-use crate::workload::partitions::Partitions;
-use crate::workload::racks::Racks;
-use crate::workload::sdk::ClusterConfigs;
-use crate::workload::sdk::Sockets;
-use crate::workload::sdk::duration;
-use crate::workload::sdk::instant;
-use crate::workload::sdk::now;
+use super::ConsumerPlan;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
-    plan::{ConsumerPlan, Plan},
+    plan::Plan,
     rng::Rng,
     time::{Instant, Span},
+    workload::{
+        AGAIN_BYTES_MIN, is_first,
+        partitions::Partitions,
+        racks::Racks,
+        sdk::{ClusterConfigs, Sockets, duration, instant, now},
+    },
 };
 
 pub(crate) struct Reader {

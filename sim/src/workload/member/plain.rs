@@ -21,17 +21,20 @@ use kauri_protocol::{
     },
 };
 
-use crate::workload::partitions::Partitions;
-use crate::workload::plain::kafka::Kafka;
-use crate::workload::plain::kafka::Told;
-use crate::workload::plain::kafka::version;
-use crate::workload::plain::wire;
+use super::MemberPlan;
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
     history::{CommitNumber, History, Partition},
-    plan::{MemberPlan, Plan},
+    plan::Plan,
     rng::Rng,
     time::{Instant, Span},
+    workload::{
+        partitions::Partitions,
+        plain::{
+            kafka::{Kafka, Told, version},
+            wire,
+        },
+    },
 };
 
 const GROUP: &str = "members";

@@ -12,18 +12,17 @@ use kauri_client::{
 use kauri_core::ids::Offset;
 use kauri_protocol::Str;
 
-use crate::workload::partitions::Partitions;
-use crate::workload::sdk::ClusterConfigs;
-use crate::workload::sdk::Sockets;
-use crate::workload::sdk::duration;
-use crate::workload::sdk::instant;
-use crate::workload::sdk::now;
+use super::MemberPlan;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, Value},
-    plan::{MemberPlan, Plan},
+    plan::Plan,
     rng::{Chance, Rng},
     time::{Instant, Span},
+    workload::{
+        partitions::Partitions,
+        sdk::{ClusterConfigs, Sockets, duration, instant, now},
+    },
 };
 
 const GROUP: &str = "readers";

@@ -38,6 +38,7 @@ use self::{
     topics::{Leader, News, Topics},
 };
 use super::{
+    ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
     plain::{
         kafka::{PRODUCE_BY_NAME, version},
@@ -47,7 +48,11 @@ use super::{
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
     history::{History, Partition, READS_AGAIN, Read, Source, Value},
-    plan::{ClientLibrary, PipelinedPlan, Plan},
+    plan::{
+        Plan,
+        limits::{BATCH_BYTES_MAX, PAUSES, REQUEST_BYTES},
+        line::{named_enum, plan_line},
+    },
     rng::{Chance, Rng},
     time::{Instant, Span},
 };
@@ -74,6 +79,56 @@ const BOUND: Span = Span::seconds(15);
 /// Whoever lost a partition is no longer named as its leader after this.
 const GOSSIP: Span = Span::seconds(1);
 
+plan_line! {
+    pub struct PipelinedPlan {
+        pub library: ClientLibrary,
+        /// Between two bursts of batches on average.
+        pub pause: Span [PAUSES],
+        /// Between two changes of its topics on average.
+        pub changes: Span [PAUSES],
+        pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10],
+    }
+}
+
+named_enum! {
+    /// A client library whose conclusions a client of the simulator draws.
+    pub enum ClientLibrary {
+        Librdkafka = "librdkafka",
+        Java = "java",
+    }
+}
+
+impl ClientPlan for PipelinedPlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind { owns_topics: true, ..WorkloadKind::named("pipelined") }
+    }
+
+    /// Two thirds of all seeds have one or two producers that draw the conclusions of real client libraries.
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan pipelined producers", 0, 0);
+        let producers = (0..rng.below(3)).map(|_| Self {
+            library: if rng.coin() { ClientLibrary::Librdkafka } else { ClientLibrary::Java },
+            pause: Span::milliseconds(*rng.pick(&[200, 500, 1_000])),
+            changes: Span::seconds(*rng.pick(&[1, 3, 10])),
+            value_bytes: *rng.pick(&[8, 100, 1_000]),
+        });
+        producers.collect()
+    }
+
+    fn tune(plan: &mut Plan, tuning: Tuning) {
+        tuning.slow_down(plan.workload.pipelined.iter_mut().map(|line| &mut line.pause));
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        // A burst has sixteen records at most.
+        Some((self.pause, 16 * (self.value_bytes + REQUEST_BYTES)))
+    }
+
+    fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
+        Box::new(PipelinedProducer::new(plan, number, self, suffix))
+    }
+}
+
 enum What {
     Identity,
     Metadata,
@@ -93,7 +148,7 @@ enum Phase {
     Done,
 }
 
-pub(super) struct PipelinedProducer {
+struct PipelinedProducer {
     name: String,
     number: u32,
     process: u32,
@@ -160,7 +215,7 @@ fn library(kind: ClientLibrary, backoff: Span) -> Box<dyn Library> {
 }
 
 impl PipelinedProducer {
-    pub(super) fn new(plan: &Plan, number: usize, producer: &PipelinedPlan, suffix: &str) -> Self {
+    fn new(plan: &Plan, number: usize, producer: &PipelinedPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "pipelined", number, 0);
         let name = format!("pipelined-{number}{suffix}");
         let PipelinedPlan { library: kind, pause, changes, value_bytes } = *producer;

@@ -19,20 +19,22 @@ use kauri_protocol::{
     records::{BatchBuilder, Compression, Producer as Identity},
 };
 
-use crate::workload::makes_up;
-use crate::workload::partitions::Partitions;
-use crate::workload::plain::kafka::Kafka;
-use crate::workload::plain::kafka::PRODUCE_BY_NAME;
-use crate::workload::plain::kafka::Told;
-use crate::workload::plain::kafka::version;
-use crate::workload::plain::wire;
+use super::ProducerPlan;
 use crate::{
     check::floor,
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, SendNumber, Value},
-    plan::{Plan, ProducerPlan},
+    plan::Plan,
     rng::{Chance, Rng},
     time::{Instant, Span},
+    workload::{
+        makes_up,
+        partitions::Partitions,
+        plain::{
+            kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
+            wire,
+        },
+    },
 };
 
 /// Beyond this nothing new is sent to a partition until something is answered.

@@ -12,20 +12,19 @@ use kauri_client::producer::{
 use kauri_core::ids::Offset;
 use kauri_protocol::records::Compression;
 
-use crate::workload::makes_up;
-use crate::workload::partitions::Partitions;
-use crate::workload::sdk::ClusterConfigs;
-use crate::workload::sdk::Sockets;
-use crate::workload::sdk::duration;
-use crate::workload::sdk::instant;
-use crate::workload::sdk::now;
+use super::ProducerPlan;
 use crate::{
     check::floor,
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, SendNumber, Value},
-    plan::{Plan, ProducerPlan},
+    plan::Plan,
     rng::{Chance, Rng},
     time::{Instant, Span},
+    workload::{
+        makes_up,
+        partitions::Partitions,
+        sdk::{ClusterConfigs, Sockets, duration, instant, now},
+    },
 };
 
 /// Numbers of the processes of one producer: each is a producer of its own, and the last one stays.

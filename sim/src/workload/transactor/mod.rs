@@ -1,6 +1,102 @@
 //! Clients that write to topics of their own in transactions, and read them as read_committed consumers.
 
 mod ledger;
-pub(super) mod plain;
-pub(super) mod sdk;
+mod plain;
+mod sdk;
 mod sdk_ledger;
+
+use super::{ClientPlan, Tuning, WorkloadKind, plain::errands::Errands};
+use crate::{
+    client::Client,
+    plan::{
+        ClientKind, DiskFault, Fault, Plan, TimedFault,
+        draw::{CHAOS, LAST_END},
+        limits::{PAUSES, REQUEST_BYTES},
+        line::plan_line,
+    },
+    rng::Rng,
+    time::Span,
+};
+
+/// Most transactors commit their next offset sooner.
+const OFFSETS_EXPIRE: Span = Span::seconds(8);
+/// The WAL runs out of files, a transaction times out, and its markers are overdue.
+const FULL_FOR: Span = Span::seconds(30);
+/// A node with larger files hardly needs another one in that time.
+const WAL_FILE_BYTES_MAX: u64 = 256 << 10;
+
+plan_line! {
+    pub struct TransactorPlan {
+        /// A plain one also crashes, times out and sends late requests. The SDK runs two copy loops in one consumer group.
+        pub client: ClientKind,
+        /// Between two requests, or two input records, on average.
+        pub pause: Span [PAUSES],
+    }
+}
+
+impl ClientPlan for TransactorPlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind { owns_topics: true, ..WorkloadKind::named("transactor") }
+    }
+
+    /// Half of all seeds have transactions.
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan transactors", 0, 0);
+        let transactor = match rng.below(8) {
+            0..=2 => Self { client: ClientKind::Plain, pause: Span::milliseconds(*rng.pick(&[30, 100, 300])) },
+            3 => Self { client: ClientKind::Sdk, pause: Span::milliseconds(*rng.pick(&[200, 1_000])) },
+            _ => return Vec::new(),
+        };
+        vec![transactor]
+    }
+
+    fn tune(plan: &mut Plan, tuning: Tuning) {
+        draw_offset_expiry(plan);
+        if tuning.may_fill_disks {
+            draw_long_full_disks(plan);
+        }
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, REQUEST_BYTES))
+    }
+
+    fn relies_on_offsets(&self) -> bool {
+        self.client == ClientKind::Sdk
+    }
+
+    fn joins_group_with_sdk(&self) -> bool {
+        self.client == ClientKind::Sdk
+    }
+
+    fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
+        match self.client {
+            ClientKind::Sdk => Box::new(sdk::Services::new(plan, number, self.pause, suffix)),
+            ClientKind::Plain => Box::new(Errands::new(plain::Transactor::new(plan, number, suffix), self.pause)),
+        }
+    }
+}
+
+/// In a third of the seeds in which only a plain transactor commits offsets.
+fn draw_offset_expiry(plan: &mut Plan) {
+    let is_possible = !plan.workload.transactors.is_empty() && !plan.workload.relies_on_offsets();
+    if is_possible && Rng::new(plan.seed, "plan offset expiry", 0, 0).below(3) == 0 {
+        plan.configuration.offsets_expire = Some(OFFSETS_EXPIRE);
+    }
+}
+
+/// One disk or all are full for longer than most transactions may last.
+fn draw_long_full_disks(plan: &mut Plan) {
+    let mut rng = Rng::new(plan.seed, "plan long full disks", 0, 0);
+    let is_possible = !plan.workload.transactors.is_empty() && plan.configuration.wal_file_bytes <= WAL_FILE_BYTES_MAX;
+    if !is_possible || rng.below(5) > 0 {
+        return;
+    }
+    let at = rng.span(Span::seconds(10), CHAOS - LAST_END - FULL_FOR);
+    let only = rng.coin().then(|| rng.index(plan.nodes.len()));
+    for node in (0..plan.nodes.len()).filter(|node| only.is_none_or(|only| only == *node)) {
+        let fault = Fault::Disk { node, fault: DiskFault::Full { room: 0, lasting: FULL_FOR } };
+        plan.faults.push(TimedFault { at, fault });
+    }
+    plan.faults.sort_by_key(|fault| fault.at);
+}

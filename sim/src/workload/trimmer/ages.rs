@@ -6,12 +6,8 @@ use std::time::Duration;
 
 use kauri_protocol::{Str, messages::create_topics::CreatableTopicConfig};
 
-use crate::{
-    plan::{Dated, Plan},
-    time::Instant,
-    workload::admin::keep_forever,
-    world::clock::true_wall,
-};
+use super::Dated;
+use crate::{plan::Plan, time::Instant, workload::admin::keep_forever, world::clock::true_wall};
 
 const YEAR: i64 = 365 * 86_400_000;
 const HALF_A_YEAR: Duration = Duration::from_millis(YEAR as u64 / 2);

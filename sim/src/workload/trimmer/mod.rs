@@ -29,17 +29,22 @@ use kauri_protocol::{
 
 use self::ages::Ages;
 use super::{
+    ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
     partitions::Partitions,
     plain::{
-        errands::Errand,
+        errands::{Errand, Errands},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
         wire,
     },
 };
 use crate::{
-    client::node_of,
-    plan::{Plan, TrimmerPlan},
+    client::{Client, node_of},
+    plan::{
+        Plan,
+        limits::{BATCH_BYTES_MAX, PAUSES, REQUEST_BYTES},
+        line::{named_enum, plan_line},
+    },
     rng::Rng,
     time::{Instant, Span},
 };
@@ -51,9 +56,65 @@ const SEGMENT_MS: Str = Str::from_static("segment.ms");
 /// With each new timestamp, or never in a run.
 const SEGMENT_MILLISECONDS: [i64; 2] = [1, 7 * 86_400_000];
 
+plan_line! {
+    pub struct TrimmerPlan {
+        /// Between two requests on average.
+        pub pause: Span [PAUSES],
+        pub value_bytes: u64 [8..=BATCH_BYTES_MAX / 10],
+        /// The topic has a size beyond which its oldest records go by themselves.
+        pub keeps_little: bool,
+        pub dated: Dated = Default(Dated::Never),
+    }
+}
+
+named_enum! {
+    /// Which time records bear, in a topic that keeps them for a year.
+    pub enum Dated {
+        /// None, and the topic keeps them whatever they bear.
+        Never = "never",
+        /// The true one: they stay, unless most clocks are years ahead.
+        Now = "now",
+        /// Two years ago: they go, once most clocks are right.
+        Formerly = "formerly",
+    }
+}
+
+impl ClientPlan for TrimmerPlan {
+    fn kind() -> WorkloadKind {
+        WorkloadKind { drawn_before_faults: true, owns_topics: true, ..WorkloadKind::named("trimmer") }
+    }
+
+    fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
+        let mut rng = Rng::new(seed, "plan trimmers", 0, 0);
+        let trimmers = (0..rng.below(2)).map(|_| Self {
+            pause: Span::milliseconds(*rng.pick(&[50, 200])),
+            value_bytes: *rng.pick(&[1_000, 10_000]),
+            keeps_little: rng.coin(),
+            dated: Dated::Never,
+        });
+        trimmers.collect()
+    }
+
+    fn tune(plan: &mut Plan, tuning: Tuning) {
+        let mut rng = Rng::new(plan.seed, "plan ages", 0, 0);
+        for trimmer in &mut plan.workload.trimmers {
+            trimmer.dated = *rng.pick(&[Dated::Never, Dated::Now, Dated::Now, Dated::Formerly]);
+        }
+        tuning.slow_down(plan.workload.trimmers.iter_mut().map(|line| &mut line.pause));
+    }
+
+    fn load(&self) -> Option<(Span, u64)> {
+        Some((self.pause, self.value_bytes + REQUEST_BYTES))
+    }
+
+    fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
+        Box::new(Errands::new(Trimmer::new(plan, number, self, suffix), self.pause))
+    }
+}
+
 /// What is to be done next, or was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+enum Step {
     Create,
     /// Who leads the partition?
     Find,
@@ -81,7 +142,7 @@ struct Reading {
     until: i64,
 }
 
-pub(super) struct Trimmer {
+struct Trimmer {
     kafka: Kafka<Step>,
     value_bytes: usize,
     replicas: i16,
@@ -117,7 +178,7 @@ pub(super) struct Trimmer {
 }
 
 impl Trimmer {
-    pub(super) fn new(plan: &Plan, number: usize, trimmer: &TrimmerPlan, suffix: &str) -> Self {
+    fn new(plan: &Plan, number: usize, trimmer: &TrimmerPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "trimmer", number, 0);
         let TrimmerPlan { pause: _, value_bytes, keeps_little, dated } = *trimmer;
         let create_version = version(&mut rng, CreateTopicsRequest::API);

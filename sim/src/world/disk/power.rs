@@ -13,56 +13,32 @@ use super::{
 };
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
+    plan::line::named_enum,
     rng::Rng,
 };
 
 /// Runs of sectors of one change that turn into garbage, at most: enough to hit everything that is small.
 const GARBAGE_RUNS_MAX: u64 = 48;
 
-/// What survives a power loss beyond what was synced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PowerMode {
-    /// A: nothing.
-    None,
-    /// B: a prefix of all operations in the order in which they were done, as with an ordered journal.
-    Prefix,
-    /// C: any subset of the writes.
-    Subset,
-    /// D: any subset of the writes, each torn to any subset of its sectors.
-    Torn,
-    /// E: as D, and sectors that did not survive hold zeros, random bytes or what another file once held.
-    Garbage,
-    /// F: files have grown, and what they have grown by holds zeros or what another file once held.
-    SizeWithoutData,
-    /// G: what was written survives, and the new size of the file does not: its tail is not there.
-    DataWithoutSize,
-    /// H: as D, and the changes of one directory survive independently of each other.
-    NamesReordered,
-}
-
-impl PowerMode {
-    pub const ALL: [Self; 8] = [
-        Self::None,
-        Self::Prefix,
-        Self::Subset,
-        Self::Torn,
-        Self::Garbage,
-        Self::SizeWithoutData,
-        Self::DataWithoutSize,
-        Self::NamesReordered,
-    ];
-
-    pub fn letter(self) -> char {
-        match self {
-            Self::None => 'A',
-            Self::Prefix => 'B',
-            Self::Subset => 'C',
-            Self::Torn => 'D',
-            Self::Garbage => 'E',
-            Self::SizeWithoutData => 'F',
-            Self::DataWithoutSize => 'G',
-            Self::NamesReordered => 'H',
-        }
+named_enum! {
+    /// What survives a power loss beyond what was synced.
+    pub enum PowerMode {
+        /// A: nothing.
+        None = "A",
+        /// B: a prefix of all operations in the order in which they were done, as with an ordered journal.
+        Prefix = "B",
+        /// C: any subset of the writes.
+        Subset = "C",
+        /// D: any subset of the writes, each torn to any subset of its sectors.
+        Torn = "D",
+        /// E: as D, and sectors that did not survive hold zeros, random bytes or what another file once held.
+        Garbage = "E",
+        /// F: files have grown, and what they have grown by holds zeros or what another file once held.
+        SizeWithoutData = "F",
+        /// G: what was written survives, and the new size of the file does not: its tail is not there.
+        DataWithoutSize = "G",
+        /// H: as D, and the changes of one directory survive independently of each other.
+        NamesReordered = "H",
     }
 }
 

@@ -13,22 +13,27 @@ use kauri_core::{
 use super::{Disk, PowerMode, Trap, file::Sequence, trouble::Troubles};
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
+    plan::{
+        limits::{DISK_TIME_MAX, SPEED_MAX},
+        line::plan_line,
+    },
     rng::Rng,
     time::{Instant, Span},
 };
 
-/// How fast a disk is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiskSpeed {
-    /// Mean of a write, a read, and any operation on names.
-    pub operation: Span,
-    /// Mean of a sync of a file or directory.
-    pub sync: Span,
-    pub bytes_per_microsecond: u64,
-    /// Operations besides those on the WAL that are carried out at once.
-    pub depth: usize,
-    /// The unit of atomicity: 512 or 4096.
-    pub sector_bytes: u64,
+plan_line! {
+    /// How fast a disk is.
+    pub struct DiskSpeed {
+        /// Mean of a write, a read, and any operation on names.
+        pub operation: Span [Span::ZERO..=DISK_TIME_MAX],
+        /// Mean of a sync of a file or directory.
+        pub sync: Span [Span::ZERO..=DISK_TIME_MAX],
+        pub bytes_per_microsecond: u64 [1..=SPEED_MAX],
+        /// Operations besides those on the WAL that are carried out at once.
+        pub depth: usize [1..=1_024],
+        /// The unit of atomicity: 512 or 4096.
+        pub sector_bytes: u64 as "sector",
+    }
 }
 
 /// Names an operation that was started, for [`Queue::complete`].

@@ -22,16 +22,18 @@ use bytes::Bytes;
 use kauri_core::io::CreditReport;
 
 use self::connection::{Connection, End};
+use crate::{
+    fault::effect::{FaultEffect, FaultEffects},
+    plan::{limits::SOCKET_TIMEOUTS, line::plan_line},
+    rng::Rng,
+    time::Span,
+    world::schedule::Schedule,
+};
+
 pub(crate) use self::path::Path;
 pub use self::{
     delay::{Delay, DelayError},
     path::PathQuality,
-};
-use crate::{
-    fault::effect::{FaultEffect, FaultEffects},
-    rng::Rng,
-    time::Span,
-    world::schedule::Schedule,
 };
 
 /// A machine on the network: nodes first, then the machines of clients.
@@ -112,15 +114,16 @@ enum Machine {
     Off,
 }
 
-/// Buffers and patience of all connections.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SocketLimits {
-    /// Bytes that both ends of one direction of a connection hold together.
-    pub buffer_bytes: usize,
-    /// An end gives up when its bytes were not acknowledged for a time between these.
-    pub give_up: (Span, Span),
-    /// A dial without an answer fails after this.
-    pub dial_timeout: Span,
+plan_line! {
+    /// Buffers and patience of all connections.
+    pub struct SocketLimits {
+        /// Bytes that both ends of one direction of a connection hold together.
+        pub buffer_bytes: usize [4_096..=1 << 30],
+        /// An end gives up when its bytes were not acknowledged for a time between these.
+        pub give_up: (Span, Span),
+        /// A dial without an answer fails after this.
+        pub dial_timeout: Span [SOCKET_TIMEOUTS],
+    }
 }
 
 #[derive(Debug)]

@@ -5,6 +5,10 @@
 use super::Delay;
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
+    plan::{
+        limits::{SPEED_MAX, USUAL_LOSS_MAX},
+        line::plan_line,
+    },
     rng::{Chance, Rng},
     time::{Instant, Span},
 };
@@ -14,15 +18,16 @@ const RETRANSMISSION: Span = Span::milliseconds(200);
 /// A segment is not lost more often than this in a row by loss alone.
 const LOSSES_MAX: u32 = 5;
 
-/// How good the path is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PathQuality {
-    pub delay: Delay,
-    /// Of one segment.
-    pub loss: Chance,
-    /// That a segment arrives in two parts, the second later.
-    pub fragment: Chance,
-    pub bytes_per_microsecond: u64,
+plan_line! {
+    /// How good the path is.
+    pub struct PathQuality {
+        pub delay: Delay,
+        /// Of one segment.
+        pub loss: Chance [Chance::NEVER..=USUAL_LOSS_MAX],
+        /// That a segment arrives in two parts, the second later.
+        pub fragment: Chance,
+        pub bytes_per_microsecond: u64 [1..=SPEED_MAX],
+    }
 }
 
 #[derive(Debug)]

@@ -98,7 +98,7 @@ fn frames_arrive_whole_and_in_order_however_they_are_cut() {
     for seed in 0..20 {
         let mut net = Net::new(seed, Chance::percent(60));
         let (a, b) = net.connect(Port::Peers);
-        let mut sent = Vec::new();
+        let mut sent = Vec::<u8>::new();
         for number in 0..200u8 {
             let payload = vec![number; usize::from(number) % 30 + 1];
             sent.extend(&payload);

@@ -1,0 +1,148 @@
+//! The text of each type of value in a plan, and the limits that hold for all values of a type.
+
+use std::fmt;
+
+use kauri_core::{
+    config::BalanceMode,
+    marks::{Rare, RareSites},
+};
+
+use super::{
+    limits::{DELAY_MAX, LATE_DELAY_MAX, SOCKET_TIMEOUTS, TIME_MAX},
+    line::{OutOfRange, Value, within},
+};
+use crate::{rng::Chance, time::Span, world::network::Delay};
+
+macro_rules! standard_values {
+    ($($type:ty),*) => {$(
+        impl Value for $type {
+            fn parse(text: &str) -> Option<Self> {
+                text.parse().ok()
+            }
+
+            fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{self}")
+            }
+        }
+    )*};
+}
+
+standard_values!(bool, u32, u64, usize, i64, String);
+
+impl Value for Span {
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+
+    fn check(&self, key: &str) -> Result<(), OutOfRange> {
+        within(key, self, Self::ZERO..=TIME_MAX)
+    }
+}
+
+impl Value for Chance {
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok().map(Self)
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+
+    fn check(&self, key: &str) -> Result<(), OutOfRange> {
+        within(key, self, Self::NEVER..=Self::percent(100))
+    }
+}
+
+impl Value for Delay {
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+
+    fn check(&self, key: &str) -> Result<(), OutOfRange> {
+        let usual = |span: &Span| within(key, span, Span::ZERO..=DELAY_MAX);
+        let late = |span: &Span| within("the longest delay", span, Span::ZERO..=LATE_DELAY_MAX);
+        match self {
+            Self::Constant(span) => usual(span),
+            Self::Exponential { least, mean } => usual(least).and(usual(mean)),
+            Self::HeavyTail { least, most } => usual(least).and(late(most)),
+            Self::Bimodal { fast, slow, chance } => {
+                usual(fast).and(late(slow)).and(chance.check("the chance of a longer delay"))
+            }
+        }
+    }
+}
+
+impl Value for BalanceMode {
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl Value for RareSites {
+    fn parse(text: &str) -> Option<Self> {
+        text.split(',').try_fold(Self::default(), |sites, name| Some(sites.with(Rare::parse(name)?)))
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+/// One direction between two sites.
+impl Value for (usize, usize) {
+    fn parse(text: &str) -> Option<Self> {
+        let (from, to) = text.split_once('>')?;
+        Some((from.parse().ok()?, to.parse().ok()?))
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}>{}", self.0, self.1)
+    }
+}
+
+/// The range of a socket timeout.
+impl Value for (Span, Span) {
+    fn parse(text: &str) -> Option<Self> {
+        let (low, high) = text.split_once("..")?;
+        Some((low.parse().ok()?, high.parse().ok()?))
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}..{}", self.0, self.1)
+    }
+
+    fn check(&self, key: &str) -> Result<(), OutOfRange> {
+        within(key, &self.0, SOCKET_TIMEOUTS)?;
+        within(key, &self.1, self.0..=*SOCKET_TIMEOUTS.end())
+    }
+}
+
+impl<T: Value> Value for Vec<T> {
+    fn parse(text: &str) -> Option<Self> {
+        text.split(',').map(T::parse).collect()
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, value) in self.iter().enumerate() {
+            f.write_str(if index == 0 { "" } else { "," })?;
+            value.print(f)?;
+        }
+        Ok(())
+    }
+
+    fn check(&self, key: &str) -> Result<(), OutOfRange> {
+        self.iter().try_for_each(|value| value.check(key))
+    }
+}

@@ -1,0 +1,176 @@
+//! The list of all workloads, and the trait through which a plan draws, checks and starts them.
+//!
+//! Invariant: one line of a plan is one client and one site. Sites and printed lines have the order of the list.
+
+use crate::{
+    client::Client,
+    plan::{
+        LineError, Plan, TopicPlan,
+        line::{Field, Pairs},
+    },
+    rng::Rng,
+    time::Span,
+};
+
+/// The plan line of a workload. `plan_line!` gives it its text and its limits.
+pub(crate) trait ClientPlan: Field {
+    fn kind() -> WorkloadKind
+    where
+        Self: Sized;
+
+    /// The lines of a seed. A new workload draws from a stream of its own: a draw from `shared` changes the lines of others.
+    fn draw(seed: u64, shared: &mut Rng) -> Vec<Self>
+    where
+        Self: Sized;
+
+    /// Fits the workload and a drawn plan to each other. Plans for real processes are not tuned.
+    fn tune(_plan: &mut Plan, _tuning: Tuning)
+    where
+        Self: Sized,
+    {
+    }
+
+    /// The mean pause between two requests and their size in bytes. `None`: the client only reads.
+    fn load(&self) -> Option<(Span, u64)>;
+
+    /// Says why the line does not fit the plan. Its fields are within their limits.
+    fn check(&self, _plan: &Plan) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Whether the client takes an expired offset for a lost one.
+    fn relies_on_offsets(&self) -> bool {
+        false
+    }
+
+    /// Whether runs with default timeouts are worth their time for this client.
+    fn joins_group_with_sdk(&self) -> bool {
+        false
+    }
+
+    /// `number` counts the clients of this workload. `suffix` ends the names of the topics and groups that it creates.
+    fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client>;
+}
+
+/// The properties that all lines of a workload share.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct WorkloadKind {
+    /// The first word of its lines.
+    pub(crate) word: &'static str,
+    /// Drawn network faults may name its sites. Such workloads come first in the list.
+    pub(crate) drawn_before_faults: bool,
+    /// Every plan has such a line, also after shrinking.
+    pub(crate) is_required: bool,
+    /// Its checks still hold after a fault that loses acknowledged records.
+    pub(crate) survives_disaster: bool,
+    /// It creates topics whose names begin with its word and a hyphen.
+    pub(crate) owns_topics: bool,
+}
+
+impl WorkloadKind {
+    pub(super) fn named(word: &'static str) -> Self {
+        Self { word, ..Self::default() }
+    }
+}
+
+/// The choices of a seed that concern all workloads.
+#[derive(Clone, Copy)]
+pub(crate) struct Tuning {
+    /// The factor by which busy clients lengthen their pauses.
+    pub(crate) slowness: u64,
+    pub(crate) may_fill_disks: bool,
+}
+
+impl Tuning {
+    pub(super) fn slow_down<'a>(self, pauses: impl Iterator<Item = &'a mut Span>) {
+        pauses.for_each(|pause| *pause = *pause * self.slowness);
+    }
+}
+
+macro_rules! workloads {
+    ($($(#[$doc:meta])* $field:ident: $module:ident::$line:ident,)*) => {
+        $(use super::$module::$line;)*
+
+        /// The topics and the clients of a plan.
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub struct Workload {
+            pub topics: Vec<TopicPlan>,
+            $($(#[$doc])* pub $field: Vec<$line>,)*
+        }
+
+        impl Workload {
+            /// Each workload, and how many lines it has.
+            pub(crate) fn kinds(&self) -> impl Iterator<Item = (WorkloadKind, usize)> {
+                [$(($line::kind(), self.$field.len())),*].into_iter()
+            }
+
+            /// Each line, with its number among those of its workload.
+            pub(crate) fn lines(&self) -> impl Iterator<Item = (WorkloadKind, usize, &dyn ClientPlan)> {
+                let mut lines: Vec<(_, _, &dyn ClientPlan)> = Vec::new();
+                $(for (number, line) in self.$field.iter().enumerate() {
+                    lines.push(($line::kind(), number, line));
+                })*
+                lines.into_iter()
+            }
+
+            pub(crate) fn parse_line(&mut self, pairs: Pairs<'_>) -> Result<(), LineError> {
+                $(if pairs.word == $line::kind().word {
+                    return pairs.parse().map(|line| self.$field.push(line));
+                })*
+                Err(LineError::Kind(pairs.word.to_owned()))
+            }
+
+            pub(crate) fn draw(&mut self, seed: u64, shared: &mut Rng, is_wanted: impl Fn(WorkloadKind) -> bool) {
+                $(if is_wanted($line::kind()) {
+                    self.$field = $line::draw(seed, shared);
+                })*
+            }
+
+            pub(crate) fn tune(plan: &mut Plan, tuning: Tuning) {
+                $($line::tune(plan, tuning);)*
+            }
+
+            /// Removes one of [`Self::lines`]. False if there is no such line, or if it is the last of a required kind.
+            pub(crate) fn remove_client(&mut self, index: usize) -> bool {
+                let Some((kind, number, _)) = self.lines().nth(index) else { return false };
+                $(if kind.word == $line::kind().word && self.$field.len() > usize::from(kind.is_required) {
+                    self.$field.remove(number);
+                    return true;
+                })*
+                false
+            }
+        }
+    };
+}
+
+workloads! {
+    producers: producer::ProducerPlan,
+    consumers: consumer::ConsumerPlan,
+    /// Clients that ask where partitions end, and for records by their time.
+    probes: probe::ProbePlan,
+    /// Clients that create, use and delete topics of their own.
+    keepers: keeper::KeeperPlan,
+    /// Clients that have the oldest records of topics of their own deleted.
+    trimmers: trimmer::TrimmerPlan,
+    /// Clients that keep values by their keys in compacted topics of their own.
+    updaters: updater::UpdaterPlan,
+    /// Clients that share the partitions as a group, one for each kind of client, and commit up to where they have come.
+    members: member::MemberPlan,
+    /// Clients that keep their places in groups of their own, without being members.
+    committers: committer::CommitterPlan,
+    /// Producers that conclude from responses what real client libraries do, and whose topics change while they write.
+    pipelined: pipelined::PipelinedPlan,
+    /// Clients that write to topics of their own in transactions, and read them as read_committed consumers.
+    transactors: transactor::TransactorPlan,
+    /// Clients that break the protocol.
+    hostiles: hostile::HostilePlan,
+    /// The client that changes users, ACLs and quotas, and checks that nodes enforce them.
+    auditors: auditor::AuditorPlan,
+}
+
+impl Workload {
+    /// Whether a client takes an expired offset for a lost one.
+    pub(crate) fn relies_on_offsets(&self) -> bool {
+        self.lines().any(|(_, _, line)| line.relies_on_offsets())
+    }
+}
