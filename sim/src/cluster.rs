@@ -27,6 +27,11 @@ pub fn run(plan: &Plan, logger: Logger, trace: Trace) -> Outcome {
     run::run::<Shard>(plan, workload::clients(plan), logger, trace)
 }
 
+/// Runs a plan without logs and without a trace.
+pub fn run_quietly(plan: &Plan) -> Outcome {
+    run(plan, Logger::root(slog::Discard, slog::o!()), Trace::default())
+}
+
 /// Runs a plan and keeps what happened, of these kinds.
 pub fn record(plan: &Plan, kinds: &[Kind]) -> (Outcome, Events) {
     let (trace, events) = Trace::recording(kinds);

@@ -7,7 +7,6 @@ pub mod cluster;
 pub mod failure;
 pub mod fault;
 pub mod history;
-pub mod json;
 mod panic;
 pub mod plan;
 pub mod real;

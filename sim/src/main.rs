@@ -9,5 +9,5 @@ mod command;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    command::run(std::env::args_os().skip(1))
+    command::run()
 }

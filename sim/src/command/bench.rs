@@ -4,22 +4,15 @@
 
 use std::{
     fs,
-    ops::ControlFlow,
     sync::atomic::{AtomicU64, Ordering},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use kauri_sim::{
-    cluster, json::Object, plan::Plan, report::trace::Trace, time::Span, workload::producer::ProducerPlan,
-};
-use slog::{Logger, o};
+use kauri_sim::{cluster, plan::Plan, report::with_schema, time::Span, workload::producer::ProducerPlan};
+use serde_json::json;
 
-use super::{
-    Failed,
-    arguments::{self, Arguments, UsageError},
-    print,
-};
+use super::{Failed, arguments::Jobs, now, print::say};
 
 const NODES: usize = 5;
 
@@ -31,14 +24,21 @@ struct Figure {
     value: f64,
 }
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let seconds: u64 = arguments.number("--seconds")?.unwrap_or(20);
-    let jobs = arguments::jobs(&mut arguments)?;
-    let json = arguments.flag("--json");
-    arguments.end()?;
-    if seconds == 0 {
-        return Err(UsageError::Refused("--seconds must be at least 1".to_owned()).into());
-    }
+/// Measures the simulator's speed
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim bench --seconds 5")]
+pub(super) struct Options {
+    /// Seconds per figure
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    #[command(flatten)]
+    jobs: Jobs,
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(Options { seconds, jobs, json }: Options) -> Result<(), Failed> {
     let budget = Duration::from_secs(seconds);
     let of_five = |seed: &u64| Plan::draw(*seed).nodes.len() == NODES;
     let five = || (0..).filter(of_five).map(Plan::draw);
@@ -47,7 +47,7 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
     let full = simulate(five(), budget)?;
     let full_memory = memory().zip(before).map(|(after, before)| after.saturating_sub(before));
     let raft = simulate(five().map(small), budget)?;
-    let seeds = seeds_per_minute(jobs, budget)?;
+    let seeds = seeds_per_minute(jobs.count(), budget)?;
     let figure = |name, value, unit, says| Figure { name, says, unit, value };
     let mut figures = vec![
         figure("raft", raft, "x", "five nodes, one partition, 50 records per second, all faults"),
@@ -60,14 +60,13 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
     }
     for Figure { name, says, unit, value } in figures {
         if json {
-            let object = Object::printed().text("figure", name).text("says", says).text("unit", unit.trim());
-            print::line(format_args!("{}", object.raw("value", format_args!("{value:.1}")).end()));
+            say!("{}", with_schema(json!({ "figure": name, "says": says, "unit": unit.trim(), "value": value })));
         } else {
-            print::line(format_args!("{name:<7}{value:>8.0}{unit:<5} {says}"));
+            say!("{name:<7}{value:>8.0}{unit:<5} {says}");
         }
     }
     if !json {
-        print::line(format_args!("x: simulated time by real time, on one core"));
+        say!("x: simulated time by real time, on one core");
     }
     Ok(())
 }
@@ -85,11 +84,6 @@ fn small(mut plan: Plan) -> Plan {
         (*pause, *records, *value_bytes) = (Span::milliseconds(20), 1, 100);
     }
     plan
-}
-
-#[expect(clippy::disallowed_methods, reason = "the simulator's own speed is measured in real time")]
-fn now() -> Instant {
-    Instant::now()
 }
 
 /// Runs plans one after the other for so long; simulated seconds by real ones.
@@ -112,26 +106,20 @@ fn seeds_per_minute(jobs: usize, budget: Duration) -> Result<f64, Failed> {
         let mut seconds = 0.0;
         let mut seeds = 0_u32;
         while began.elapsed() < budget {
-            if one(&Plan::draw(next.fetch_add(1, Ordering::Relaxed))).is_err() {
-                return ControlFlow::Break(());
-            }
+            one(&Plan::draw(next.fetch_add(1, Ordering::Relaxed)))?;
             seeds += 1;
             seconds = began.elapsed().as_secs_f64();
         }
-        ControlFlow::Continue(f64::from(seeds) / f64::max(seconds, 1e-3))
+        Ok::<_, Failed>(60.0 * f64::from(seeds) / f64::max(seconds, 1e-3))
     };
-    let rates: Vec<ControlFlow<(), f64>> = thread::scope(|scope| {
+    thread::scope(|scope| {
         let jobs: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
-        jobs.into_iter().map(|job| job.join().expect("runs do not panic")).collect()
-    });
-    rates.into_iter().try_fold(0.0, |sum, rate| match rate {
-        ControlFlow::Continue(rate) => Ok(sum + rate * 60.0),
-        ControlFlow::Break(()) => Err(Failed::Verdict),
+        jobs.into_iter().map(|job| job.join().expect("runs do not panic")).sum()
     })
 }
 
 fn one(plan: &Plan) -> Result<Span, Failed> {
-    let outcome = cluster::run(plan, Logger::root(slog::Discard, o!()), Trace::default());
+    let outcome = cluster::run_quietly(plan);
     match outcome.failure {
         None => Ok(outcome.simulated),
         Some(failure) => {

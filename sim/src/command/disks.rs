@@ -15,26 +15,40 @@ use slog::{Logger, o};
 
 use super::{
     Failed,
-    arguments::{Arguments, UsageError},
-    replay::plant,
+    arguments::{self, Mutant},
     source::Source,
-    trace::instant,
 };
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    plant(&mut arguments)?;
-    let at = instant(&mut arguments, "--at")?;
-    let out = arguments.option("--out")?.ok_or(UsageError::Missing("--out DIRECTORY"))?;
-    let Source { plan, .. } = Source::take(&mut arguments)?;
-    arguments.end()?;
+/// Writes what a power failure would leave on the nodes' disks
+///
+/// `kauri log dump` and `kauri log verify` can read the directories. If the run fails sooner, they show that
+/// moment.
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim disks 7 --out disks --at 30")]
+pub(super) struct Options {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    mutant: Mutant,
+    /// A new or empty directory
+    #[arg(long, value_name = "DIRECTORY")]
+    out: String,
+    /// When the power fails [default: 20 s after the chaos]
+    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    at: Option<Instant>,
+}
+
+pub(super) fn run(Options { source, mutant, out, at }: Options) -> Result<(), Failed> {
+    mutant.plant()?;
+    let plan = source.plan()?;
     if fs::read_dir(&out).is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(UsageError::Refused(format!("{out} is not empty: name another directory")).into());
+        return Err(Failed::Usage(format!("{out} is not empty: name another directory")));
     }
     let usual = Instant::default() + plan.chaos + Span::seconds(20);
     let last = usual.max(Instant::default() + plan.chaos + plan.heal);
     let end = at.unwrap_or(usual);
     if end > last {
-        return Err(UsageError::Refused(format!("--at lies behind the end of the run, which is at {last} s")).into());
+        return Err(Failed::Usage(format!("--at lies behind the end of the run, which is at {last} s")));
     }
     let clients = workload::clients(&plan);
     let mut world = World::<Shard>::new(plan.clone(), clients, Logger::root(slog::Discard, o!()), Trace::default());
@@ -47,7 +61,7 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
             let path = directory.join(file.path());
             let written = fs::create_dir_all(path.parent().expect("a file lies somewhere"))
                 .and_then(|()| fs::write(&path, &bytes));
-            written.map_err(|error| UsageError::Refused(format!("{}: {error}", path.display())))?;
+            written.map_err(|error| Failed::Usage(format!("{}: {error}", path.display())))?;
         }
     }
     eprintln!("{out} holds the disks at {} s; look at them with `kauri log dump --data-dir {out}/node-0`", world.now());

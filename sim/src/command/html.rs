@@ -9,19 +9,35 @@ use kauri_sim::{
 
 use super::{
     Failed,
-    arguments::{Arguments, UsageError},
-    replay::plant,
+    arguments::{self, Mutant},
     source::Source,
-    trace::instant,
 };
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    plant(&mut arguments)?;
-    let (from, to) = (instant(&mut arguments, "--from")?, instant(&mut arguments, "--to")?);
-    let group: Option<u64> = arguments.number("--group")?;
-    let out = arguments.option("--out")?;
-    let Source { plan, .. } = Source::take(&mut arguments)?;
-    arguments.end()?;
+/// Writes a run as a page for a browser, with lanes for nodes, faults, leaders and messages
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim html small.plan --from 10 --to 25")]
+pub(super) struct Options {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    mutant: Mutant,
+    /// The page [default: seed-SEED.html]
+    #[arg(long, value_name = "FILE")]
+    out: Option<String>,
+    /// Begin at this time
+    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    from: Option<Instant>,
+    /// End at this time
+    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    to: Option<Instant>,
+    /// The Raft group that is shown first
+    #[arg(long)]
+    group: Option<u64>,
+}
+
+pub(super) fn run(Options { source, mutant, out, from, to, group }: Options) -> Result<(), Failed> {
+    mutant.plant()?;
+    let plan = source.plan()?;
     let (outcome, events) = cluster::record(&plan, page::KINDS);
     let usual = Window::of(&outcome);
     let end = Instant::default() + outcome.simulated;
@@ -34,13 +50,11 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
     let window = Window { group: group.map_or(usual.group, GroupId), ..window };
     if window.from >= window.to {
         let (from, to) = (window.from, window.to);
-        return Err(
-            UsageError::Refused(format!("nothing lies between {from} and {to} s: the run ends at {end} s")).into()
-        );
+        return Err(Failed::Usage(format!("nothing lies between {from} and {to} s: the run ends at {end} s")));
     }
     let file = out.unwrap_or_else(|| format!("seed-{}.html", plan.seed));
     std::fs::write(&file, page::page(&plan, &outcome, &events, window))
-        .map_err(|error| UsageError::Refused(format!("{file} cannot be written: {error}")))?;
+        .map_err(|error| Failed::Usage(format!("{file} cannot be written: {error}")))?;
     eprintln!("{file} shows {} to {} s; open it in a browser", window.from, window.to);
     if let Some(failure) = &outcome.failure {
         eprintln!("the run fails: {failure}");

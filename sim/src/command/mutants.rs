@@ -11,45 +11,33 @@ use std::{
     ops::Range,
     sync::{Mutex, atomic::AtomicU64},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kauri_sim::{
     cluster,
     failure::Failure,
     fault::mutant,
-    json::{self, Object},
     plan::Plan,
-    report::{summary::failure_json, trace::Trace},
+    report::{summary::failure_json, with_schema},
 };
-use slog::{Logger, o};
+use serde_json::json;
 
 use super::{
     Failed,
-    arguments::{self, Arguments, UsageError},
-    print,
+    arguments::{self, Jobs, Media},
+    now,
+    print::say,
     run::repeat,
     source,
 };
 
-/// Seeds of a campaign, unless others are asked for.
-const SEEDS: Range<u64> = 0..200;
-/// Real time for everything, unless more is given.
-const BUDGET_SECONDS: u64 = 20 * 60;
 /// A year: a clock does not go on for ever.
 const BUDGET_SECONDS_MAX: u64 = 365 * 86_400;
 /// Each holds a place for every bug from the beginning.
 const CAMPAIGNS_MAX: u64 = 10_000;
 /// After this it is the next one's turn.
 const TURN: Duration = Duration::from_secs(20);
-
-/// How a campaign looks for a bug.
-struct Options {
-    jobs: usize,
-    media: Option<String>,
-    /// Seeds whose plans are not elastic are skipped.
-    elastic: bool,
-}
 
 /// A plan from a file.
 struct Kept {
@@ -75,33 +63,52 @@ struct Search {
     found: Option<(u64, Failure)>,
 }
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let seeds = match arguments.option("--seeds")? {
-        Some(text) => arguments::seeds(&text)?,
-        None => SEEDS,
-    };
-    let budget = arguments.number("--budget")?.unwrap_or(BUDGET_SECONDS);
-    let campaigns: u64 = arguments.number("--campaigns")?.unwrap_or(1);
-    let options = Options {
-        jobs: arguments::jobs(&mut arguments)?,
-        media: arguments::swarm(&mut arguments)?,
-        elastic: arguments.flag("--elastic"),
-    };
-    let plans = arguments.option("--plans")?.map(|directory| kept_plans(&directory)).transpose()?.unwrap_or_default();
-    let json = arguments.flag("--json");
-    let only = arguments.option("--only")?;
-    arguments.end()?;
+/// Plants each known bug and reports the first seed that finds it
+///
+/// Fails if a bug is not found.
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim mutants --only acknowledge-before-sync")]
+pub(super) struct Options {
+    /// The seeds of the first campaign
+    #[arg(long, value_name = "A..B", default_value = "0..200", value_parser = arguments::seeds)]
+    seeds: Range<u64>,
+    /// Plant only these bugs
+    #[arg(long, value_name = "NAME[,...]")]
+    only: Option<String>,
+    /// Try these plans on bugs that no seed finds
+    #[arg(long, value_name = "DIRECTORY")]
+    plans: Option<String>,
+    /// Real time for all bugs together
+    #[arg(long, value_name = "SECONDS", default_value_t = 20 * 60)]
+    budget: u64,
+    /// Repeat with new seeds, to give a mean and a 90th percentile
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    campaigns: u64,
+    #[command(flatten)]
+    jobs: Jobs,
+    #[command(flatten)]
+    media: Media,
+    /// Run only the seeds whose clusters change their size, a quarter of all
+    #[arg(long)]
+    elastic: bool,
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(options: Options) -> Result<(), Failed> {
+    let Options { ref seeds, budget, campaigns, json, .. } = options;
+    let plans = options.plans.as_deref().map(kept_plans).transpose()?.unwrap_or_default();
     let count = seeds.end - seeds.start;
     if !(1..=CAMPAIGNS_MAX).contains(&campaigns) || seeds.end.checked_add(campaigns.saturating_mul(count)).is_none() {
-        return Err(UsageError::Refused(format!(
+        return Err(Failed::Usage(format!(
             "--campaigns must be from 1 to {CAMPAIGNS_MAX}, and each has as many seeds of its own as --seeds names"
-        ))
-        .into());
+        )));
     }
     let mut names = mutant::names();
-    if let Some(only) = &only {
+    if let Some(only) = &options.only {
         for name in only.split(',') {
-            mutant::plant(name).map_err(|error| UsageError::Refused(error.to_string()))?;
+            mutant::plant(name).map_err(|error| Failed::Usage(error.to_string()))?;
         }
         names.retain(|name| only.split(',').any(|wanted| wanted == *name));
     }
@@ -131,17 +138,16 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
         }
     }
     if json {
-        let object = Object::printed().number("mutants", names.len()).number("missed", missed);
-        print::line(format_args!("{}", object.end()));
+        say!("{}", with_schema(json!({ "mutants": names.len(), "missed": missed })));
     } else {
-        print::line(format_args!("{} planted bugs, {missed} not found", names.len()));
+        say!("{} planted bugs, {missed} not found", names.len());
     }
     if missed > 0 { Err(Failed::Verdict) } else { Ok(()) }
 }
 
 /// The plans of a directory, in the order of their names.
-fn kept_plans(directory: &str) -> Result<Vec<Kept>, UsageError> {
-    let unreadable = |error| UsageError::Refused(format!("{directory} cannot be read: {error}"));
+fn kept_plans(directory: &str) -> Result<Vec<Kept>, Failed> {
+    let unreadable = |error| Failed::Usage(format!("{directory} cannot be read: {error}"));
     let entries = fs::read_dir(directory).map_err(unreadable)?.collect::<Result<Vec<_>, _>>().map_err(unreadable)?;
     let files = entries.iter().map(|entry| entry.path().display().to_string());
     let mut files: Vec<String> = files.filter(|file| file.ends_with(".plan")).collect();
@@ -153,14 +159,9 @@ fn try_plans<'a>(bug: &str, plans: &'a [Kept]) -> Option<FoundByPlan<'a>> {
     mutant::plant(bug).expect("its name is known");
     let began = now();
     plans.iter().find_map(|Kept { file, plan }| {
-        let failure = cluster::run(plan, Logger::root(slog::Discard, o!()), Trace::default()).failure?;
+        let failure = cluster::run_quietly(plan).failure?;
         Some(FoundByPlan { file, seconds: began.elapsed().as_secs_f64(), failure })
     })
-}
-
-#[expect(clippy::disallowed_methods, reason = "how long a search takes is told in real time, outside of any world")]
-fn now() -> Instant {
-    Instant::now()
 }
 
 impl Search {
@@ -183,7 +184,7 @@ impl Search {
         let found: Mutex<Option<(u64, Failure)>> = Mutex::new(None);
         let lock = || found.lock().expect("no job panics while it holds this");
         thread::scope(|scope| {
-            for _ in 0..arguments::threads(options.jobs, &self.seeds) {
+            for _ in 0..options.jobs.threads(&self.seeds) {
                 scope.spawn(|| {
                     while began.elapsed() < time {
                         let Some(seed) = arguments::take_seed(&next, self.seeds.end) else { return };
@@ -194,8 +195,8 @@ impl Search {
                         if options.elastic && !Plan::is_elastic_seed(seed) {
                             continue;
                         }
-                        let plan = arguments::draw(seed, options.media.as_deref());
-                        let mut outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());
+                        let plan = options.media.draw(seed);
+                        let mut outcome = cluster::run_quietly(&plan);
                         if repeats && outcome.failure.is_none() {
                             outcome.failure = repeat(&plan, &outcome).err();
                         }
@@ -229,37 +230,42 @@ fn tell(bug: &str, searches: &[Search], by_plan: Option<&FoundByPlan<'_>>, json:
     let (seeds, seeds_most) = mean_and_most(searches.iter().map(|search| search.tried() as f64));
     let (seconds, seconds_most) = mean_and_most(searches.iter().map(|search| search.seconds));
     if json {
-        let object = Object::printed().text("mutant", bug).text("says", mutant::says(bug));
-        let object = object
-            .flag("found", found_by == searches.len() || by_plan.is_some())
-            .maybe("seed", first.map(|(seed, _)| *seed));
-        let object = object.number("campaigns", searches.len()).number("found_by", found_by);
-        let object = object.raw("seeds", format_args!("{seeds:.1}")).raw("seeds_90", format_args!("{seeds_most:.0}"));
-        let object = object.raw("seconds", format_args!("{seconds:.1}"));
-        let object = object.raw("seconds_90", format_args!("{seconds_most:.1}"));
-        let object = object.maybe("plan", by_plan.map(|found| json::string(found.file)));
         let failure = first.map(|(_, failure)| failure).or(by_plan.map(|found| &found.failure));
-        print::line(format_args!("{}", object.raw("failure", failure_json(failure)).end()));
+        let object = json!({
+            "mutant": bug,
+            "says": mutant::says(bug),
+            "found": found_by == searches.len() || by_plan.is_some(),
+            "seed": first.map(|(seed, _)| seed),
+            "campaigns": searches.len(),
+            "found_by": found_by,
+            "seeds": seeds,
+            "seeds_90": seeds_most as u64,
+            "seconds": seconds,
+            "seconds_90": seconds_most,
+            "plan": by_plan.map(|found| found.file),
+            "map": failure.map(failure_json),
+        });
+        say!("{}", with_schema(object));
         return;
     }
     match (first, searches) {
         (None, _) => {
             let tried: u64 = searches.iter().map(Search::tried).sum();
             match by_plan {
-                Some(FoundByPlan { file, seconds, failure }) => print::line(format_args!(
-                    "{bug}: not found by {tried} seeds, but by {file} after {seconds:.0} s: {failure}"
-                )),
-                None => print::line(format_args!("{bug}: not found by {tried} seeds")),
+                Some(FoundByPlan { file, seconds, failure }) => {
+                    say!("{bug}: not found by {tried} seeds, but by {file} after {seconds:.0} s: {failure}")
+                }
+                None => say!("{bug}: not found by {tried} seeds"),
             }
         }
         (Some((seed, failure)), [_]) => {
-            print::line(format_args!("{bug}: found by seed {seed} after {seconds:.0} s: {failure}"));
+            say!("{bug}: found by seed {seed} after {seconds:.0} s: {failure}");
         }
-        (Some((seed, failure)), _) => print::line(format_args!(
+        (Some((seed, failure)), _) => say!(
             "{bug}: found by {found_by} of {} campaigns, after {seeds:.1} seeds and {seconds:.0} s on average, and \
              nine in ten within {seeds_most:.0} seeds and {seconds_most:.0} s; first by seed {seed}: {failure}",
             searches.len()
-        )),
+        ),
     }
 }
 

@@ -7,11 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    Failed,
-    arguments::{Arguments, UsageError},
-    print,
-};
+use super::{Failed, print::say};
 
 const MANIFEST: &str = include_str!("../../template/manifest.toml");
 const TEST: &str = include_str!("../../template/simulation.rs");
@@ -24,46 +20,58 @@ enum Source {
     Git(String),
 }
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let (path, git) = (arguments.option("--path")?, arguments.option("--git")?);
-    let directory = PathBuf::from(arguments.positional("DIRECTORY")?);
-    arguments.end()?;
+/// Writes a crate with a simulation test
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim new my-tests && cd my-tests && cargo test")]
+pub(super) struct Options {
+    /// A new or empty directory, which also names the crate
+    directory: PathBuf,
+    /// Depend on this checkout of Kauri [default: the one that this program was built from]
+    #[arg(long, value_name = "CHECKOUT")]
+    path: Option<String>,
+    /// Depend on this repository instead
+    #[arg(long, value_name = "URL", conflicts_with = "path")]
+    git: Option<String>,
+}
+
+pub(super) fn run(Options { directory, path, git }: Options) -> Result<(), Failed> {
     let name = package_name(&directory)?;
     let source = match (path, git) {
-        (Some(_), Some(_)) => return Err(UsageError::Refused("use either --path or --git".to_owned()).into()),
-        (None, Some(address)) => Source::Git(address),
+        (_, Some(address)) => Source::Git(address),
         (path, None) => checkout(path.as_deref().unwrap_or(concat!(env!("CARGO_MANIFEST_DIR"), "/..")))?,
     };
     let shown = directory.display();
     if fs::read_dir(&directory).is_ok_and(|mut files| files.next().is_some()) {
-        return Err(UsageError::Refused(format!("{shown} is not empty: name a new directory")).into());
+        return Err(Failed::Usage(format!("{shown} is not empty: name a new directory")));
     }
     if let Err(error) = write(&directory, &name, &source) {
         eprintln!("kauri-sim: cannot write {shown}: {error}");
         return Err(Failed::Verdict);
     }
-    print::line(format_args!("Created {shown} with tests/simulation.rs. To run it:\n  cd {shown} && cargo test"));
+    say!("Created {shown} with tests/simulation.rs. To run it:\n  cd {shown} && cargo test");
     Ok(())
 }
 
-fn package_name(directory: &Path) -> Result<String, UsageError> {
+fn package_name(directory: &Path) -> Result<String, Failed> {
     let absolute = std::path::absolute(directory).unwrap_or_default();
     let name = absolute.file_name().unwrap_or_default().to_string_lossy();
     let is_legal = name.starts_with(|first: char| first.is_ascii_alphabetic())
         && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
     if !is_legal {
-        return Err(UsageError::Refused(format!(
+        return Err(Failed::Usage(format!(
             "\"{name}\" cannot name a crate: begin with a letter, and use letters, digits, - and _"
         )));
     }
     Ok(name.into_owned())
 }
 
-fn checkout(path: &str) -> Result<Source, UsageError> {
+fn checkout(path: &str) -> Result<Source, Failed> {
     let has_crates = |root: &PathBuf| CRATES.iter().all(|name| root.join(name).join("Cargo.toml").is_file());
-    fs::canonicalize(path).ok().filter(has_crates).map(Source::Checkout).ok_or_else(|| {
-        UsageError::Refused(format!("{path} is not a checkout of Kauri: name one with --path, or use --git"))
-    })
+    fs::canonicalize(path)
+        .ok()
+        .filter(has_crates)
+        .map(Source::Checkout)
+        .ok_or_else(|| Failed::Usage(format!("{path} is not a checkout of Kauri: name one with --path, or use --git")))
 }
 
 fn write(directory: &Path, name: &str, source: &Source) -> io::Result<()> {

@@ -1,35 +1,40 @@
 //! `kauri-sim plan`: the plan of a seed or a file, as text or as JSON.
 
-use kauri_sim::{json::Object, plan::Plan};
+use kauri_sim::report::with_schema;
+use serde_json::Value;
 
-use super::{Failed, arguments::Arguments, print, source::Source};
+use super::{Failed, print::say, source::Source};
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let json = arguments.flag("--json");
-    let Source { plan, .. } = Source::take(&mut arguments)?;
-    arguments.end()?;
+/// Prints a plan: topology, configuration, workload and every fault
+///
+/// Save it, change it, and run it with `kauri-sim scenario`.
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim plan 7 > my.plan")]
+pub(super) struct Options {
+    #[command(flatten)]
+    source: Source,
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(Options { source, json }: Options) -> Result<(), Failed> {
+    let text = source.plan()?.to_string();
     if json {
-        as_json(&plan).for_each(|line| print::line(format_args!("{line}")));
+        text.lines().for_each(|line| say!("{}", line_as_json(line)));
     } else {
-        print::line(format_args!("{plan}"));
+        say!("{text}");
     }
     Ok(())
 }
 
 /// One object for each line of the text: its first word, what stands behind it alone, then its pairs.
-fn as_json(plan: &Plan) -> impl Iterator<Item = String> {
-    let text = plan.to_string();
-    let lines: Vec<String> = text.lines().filter(|line| !line.is_empty()).map(line_as_json).collect();
-    lines.into_iter()
-}
-
-fn line_as_json(line: &str) -> String {
+fn line_as_json(line: &str) -> Value {
     let (pairs, words): (Vec<&str>, Vec<&str>) = line.split_whitespace().partition(|word| word.contains('='));
     // `seed 7`, `node`, or `at 12s cut`.
     let names = ["line", "value", "fault"];
-    let object = names.iter().zip(words).fold(Object::printed(), |object, (name, word)| object.text(name, word));
     let pairs = pairs.iter().filter_map(|pair| pair.split_once('='));
-    pairs.fold(object, |object, (key, value)| object.text(key, value)).end()
+    with_schema(names.into_iter().zip(words).chain(pairs).collect())
 }
 
 #[cfg(test)]
@@ -39,9 +44,9 @@ mod tests {
     #[test]
     fn a_line_is_an_object() {
         let line = "at 12s cut ways=0>3,3>0 lasting=2s";
-        let json = r#"{"schema":1,"line":"at","value":"12s","fault":"cut","ways":"0>3,3>0","lasting":"2s"}"#;
+        let json =
+            serde_json::json!({"schema":1,"line":"at","value":"12s","fault":"cut","ways":"0>3,3>0","lasting":"2s"});
         assert_eq!(line_as_json(line), json);
-        assert_eq!(line_as_json("seed 7"), r#"{"schema":1,"line":"seed","value":"7"}"#);
-        assert!(as_json(&Plan::draw(0)).count() > 10);
+        assert_eq!(line_as_json("seed 7"), serde_json::json!({"schema":1,"line":"seed","value":"7"}));
     }
 }

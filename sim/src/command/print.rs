@@ -6,6 +6,15 @@ use std::{
     process,
 };
 
+/// Like `println!`.
+macro_rules! say {
+    ($($argument:tt)*) => {
+        $crate::command::print::line(format_args!($($argument)*))
+    };
+}
+
+pub(super) use say;
+
 pub(super) fn line(line: fmt::Arguments<'_>) {
     let printed = std::io::stdout().write_fmt(format_args!("{line}\n"));
     match printed {

@@ -2,59 +2,74 @@
 
 use std::{
     env, fs,
+    ops::Range,
     path::{Path, PathBuf},
     process,
 };
 
 use kauri_sim::{
-    json::{Object, string},
     plan::Plan,
     real::{self, RealError, Report, Target},
-    report::summary::failure_json,
+    report::{summary::failure_json, with_schema},
     time::Span,
 };
+use serde_json::json;
 
-use super::{
-    Failed,
-    arguments::{self, Arguments, UsageError},
-    print, source, with_parent,
-};
+use super::{Failed, arguments, print::say, source, with_parent};
 
 /// How often is told how far a run is.
 const TOLD: Span = Span::seconds(20);
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let seeds = arguments.option("--seeds")?.map(|text| arguments::seeds(&text)).transpose()?;
-    let nodes = arguments.number::<usize>("--nodes")?;
-    if nodes.is_some_and(|nodes| !(1..=9).contains(&nodes)) {
-        return Err(UsageError::Refused("--nodes must be from 1 to 9".to_owned()).into());
-    }
-    let bootstrap = arguments.option("--bootstrap")?;
-    let binary = arguments.option("--kauri")?.map(PathBuf::from);
-    let json = arguments.flag("--json");
-    let plans: Box<dyn Iterator<Item = Plan>> = match seeds {
-        Some(seeds) => Box::new(seeds.map(move |seed| Plan::draw_real(seed, nodes))),
-        None if nodes.is_some() => return Err(refused("--nodes is for seeds: a plan has its own".to_owned()).into()),
-        None => Box::new(std::iter::once(source::read(&arguments.positional("--seeds A..B or FILE")?)?)),
-    };
-    arguments.end()?;
+/// Runs the same clients, checks and faults on real processes, one seed after the other
+///
+/// Processes are killed, stopped and paused, and their traffic is delayed, held back and reset. The nodes are
+/// `kauri server` processes, with data in a temporary directory that is kept after a failure. They end with this
+/// command, whatever ends it.
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim real --seeds 0..6 --nodes 3")]
+pub(super) struct Options {
+    /// A plan to run instead of seeds
+    #[arg(required_unless_present = "seeds", conflicts_with_all = ["seeds", "nodes"])]
+    file: Option<String>,
+    /// The seeds A to B-1
+    #[arg(long, value_name = "A..B", value_parser = arguments::seeds)]
+    seeds: Option<Range<u64>>,
+    /// The size of the cluster [default: drawn from the seed]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
+    nodes: Option<u8>,
+    /// The broker [default: the one beside this program]
+    #[arg(long, value_name = "PROGRAM")]
+    kauri: Option<PathBuf>,
+    /// Use a running cluster that speaks Kafka's protocol
+    ///
+    /// Faults then affect only client traffic, no client violates the protocol, and topics and groups get new names.
+    #[arg(long, value_name = "HOST:PORT")]
+    bootstrap: Option<String>,
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(Options { file, seeds, nodes, kauri, bootstrap, json }: Options) -> Result<(), Failed> {
+    let drawn = seeds.into_iter().flatten().map(|seed| Plan::draw_real(seed, nodes.map(usize::from)));
+    let plans = drawn.chain(file.as_deref().map(source::read).transpose()?);
     let mut failures = 0;
     for plan in plans {
         let directory = env::temp_dir().join(format!("kauri-sim-real-{}-{}", process::id(), plan.seed));
         let target = match &bootstrap {
             Some(bootstrap) => Target::Cluster { bootstrap: bootstrap.clone() },
             None => Target::Kauri {
-                binary: find(binary.as_deref())?,
+                binary: find(kauri.as_deref())?,
                 directory: directory.clone(),
                 command: with_parent::command,
             },
         };
-        fs::create_dir_all(&directory).map_err(|error| refused(format!("{}: {error}", directory.display())))?;
+        fs::create_dir_all(&directory).map_err(|error| Failed::Usage(format!("{}: {error}", directory.display())))?;
         if bootstrap.is_none() {
             // Whoever ends this run finds them there.
             eprintln!("seed {}: data and logs of its nodes are in {}", plan.seed, directory.display());
         }
-        let report = run_one(&plan, &target).map_err(|error| refused(error.to_string()))?;
+        let report = run_one(&plan, &target).map_err(|error| Failed::Usage(error.to_string()))?;
         if report.failure.is_none() || bootstrap.is_some() {
             // Somebody may have cleaned up already.
             drop(fs::remove_dir_all(&directory));
@@ -68,18 +83,15 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
     if failures > 0 { Err(Failed::Verdict) } else { Ok(()) }
 }
 
-fn refused(text: String) -> UsageError {
-    UsageError::Refused(text)
-}
-
 /// The `kauri` binary that was named, or the one beside this program.
-fn find(named: Option<&Path>) -> Result<PathBuf, UsageError> {
-    let program = env::current_exe().map_err(|error| refused(format!("this program is not found again: {error}")))?;
+fn find(named: Option<&Path>) -> Result<PathBuf, Failed> {
+    let program =
+        env::current_exe().map_err(|error| Failed::Usage(format!("this program is not found again: {error}")))?;
     let binary = named.map_or_else(|| real::binary_beside(&program), Path::to_owned);
     if binary.is_file() {
         Ok(binary)
     } else {
-        Err(refused(format!(
+        Err(Failed::Usage(format!(
             "{} does not exist: build it with `cargo build --release -p kauri`, or name one with --kauri",
             binary.display()
         )))
@@ -103,19 +115,19 @@ fn tell(report: &Report, json: bool) {
         report;
     let seconds = lasted.0 / 1_000_000_000;
     if json {
-        let began = faults.iter().fold(Object::nested(), |object, (kind, (began, _))| object.number(kind, began));
-        let object = Object::printed()
-            .number("seed", seed)
-            .number("seconds", seconds)
-            .number("acknowledged", acknowledged)
-            .number("failed", failed)
-            .number("unknown", unknown)
-            .number("assignments", assignments)
-            .flag("healed", *healed)
-            .raw("faults", began.end())
-            .list("left_out", left_out.iter().map(|kind| string(kind)))
-            .raw("failure", failure_json(failure.as_ref()));
-        print::line(format_args!("{}", object.end()));
+        let object = json!({
+            "seed": seed,
+            "seconds": seconds,
+            "acknowledged": acknowledged,
+            "failed": failed,
+            "unknown": unknown,
+            "assignments": assignments,
+            "healed": healed,
+            "faults": faults.iter().map(|(kind, (began, _))| (kind, *began)).collect::<serde_json::Value>(),
+            "left_out": left_out,
+            "as_ref": failure.as_ref().map(failure_json),
+        });
+        say!("{}", with_schema(object));
         return;
     }
     let began: Vec<String> = faults
@@ -125,24 +137,19 @@ fn tell(report: &Report, json: bool) {
         .collect();
     let impossible: Vec<&str> =
         faults.iter().filter(|(_, (_, impossible))| *impossible > 0).map(|(kind, _)| kind.as_str()).collect();
-    print::line(format_args!(
-        "seed {seed}: {seconds} s; records: {acknowledged} acknowledged, {failed} failed, {unknown} unknown"
-    ));
+    say!("seed {seed}: {seconds} s; records: {acknowledged} acknowledged, {failed} failed, {unknown} unknown");
     if *assignments > 0 {
-        print::line(format_args!("  groups: {assignments} times a member got its partitions"));
+        say!("  groups: {assignments} times a member got its partitions");
     }
-    print::line(format_args!("  faults: {}", if began.is_empty() { "none".to_owned() } else { began.join(", ") }));
+    say!("  faults: {}", if began.is_empty() { "none".to_owned() } else { began.join(", ") });
     if !impossible.is_empty() {
-        print::line(format_args!("  only simulated nodes can have: {}", impossible.join(", ")));
+        say!("  only simulated nodes can have: {}", impossible.join(", "));
     }
     if !left_out.is_empty() {
-        print::line(format_args!(
-            "  clients left out, because the cluster is somebody else's: {}",
-            left_out.join(", ")
-        ));
+        say!("  clients left out, because the cluster is somebody else's: {}", left_out.join(", "));
     }
     match failure {
-        Some(failure) => print::line(format_args!("  failed: {failure}")),
-        None => print::line(format_args!("  everything held")),
+        Some(failure) => say!("  failed: {failure}"),
+        None => say!("  everything held"),
     }
 }

@@ -2,7 +2,7 @@
 
 use kauri_sim::{
     cluster,
-    fault::mutant,
+    plan::Plan,
     report::{
         summary,
         trace::{self, Kind, Trace},
@@ -12,80 +12,77 @@ use slog::{Logger, o};
 
 use super::{
     Failed,
-    arguments::{Arguments, UsageError, draw, read, swarm},
-    print,
-    source::{self, Source},
+    arguments::{Media, Mutant},
+    print::say,
+    source,
 };
 
 /// Kinds of events that `--trace` prints; `kauri-sim trace` knows all.
 const TRACED: &[Kind] = &[Kind::Process, Kind::Fault, Kind::Client];
 
-/// How closely to look.
+/// Runs one seed and checks the result
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim replay 4711 --trace")]
+pub(super) struct Replay {
+    /// The seed
+    seed: u64,
+    #[command(flatten)]
+    media: Media,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// Runs the plan in a file and checks the result
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim scenario sim/scenarios/bridge.plan")]
+pub(super) struct Scenario {
+    /// A plan, as `kauri-sim plan` prints it
+    file: String,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(clap::Args)]
 struct Options {
-    mutant: Option<String>,
+    #[command(flatten)]
+    mutant: Mutant,
+    /// Print what happens
+    #[arg(long)]
     trace: bool,
+    /// Print what the nodes log
+    #[arg(long)]
     log: bool,
+    /// Print JSON, one object per line
+    #[arg(long)]
     json: bool,
 }
 
-/// Plants a bug, if one is named.
-pub(super) fn plant(arguments: &mut Arguments) -> Result<Option<String>, UsageError> {
-    let name = arguments.option("--mutant")?;
-    if let Some(name) = &name {
-        mutant::plant(name).map_err(|error| UsageError::Refused(error.to_string()))?;
-    }
-    Ok(name)
+pub(super) fn run(Replay { seed, media, options }: Replay) -> Result<(), Failed> {
+    replay(&media.draw(seed), &format!("replay {seed}{}", media.words()), &options)
 }
 
-impl Options {
-    fn take(arguments: &mut Arguments) -> Result<Self, UsageError> {
-        Ok(Self {
-            mutant: plant(arguments)?,
-            trace: arguments.flag("--trace"),
-            log: arguments.flag("--log"),
-            json: arguments.flag("--json"),
-        })
-    }
+pub(super) fn scenario(Scenario { file, options }: Scenario) -> Result<(), Failed> {
+    replay(&source::read(&file)?, &format!("scenario {file}"), &options)
 }
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let options = Options::take(&mut arguments)?;
-    let media = swarm(&mut arguments)?;
-    let seed: u64 = read("SEED", arguments.positional("SEED")?)?;
-    arguments.end()?;
-    let given = media.as_ref().map(|text| format!(" --media {text}")).unwrap_or_default();
-    let source = Source { plan: draw(seed, media.as_deref()), words: format!("replay {seed}{given}") };
-    replay(&source, &options)
-}
-
-pub(super) fn scenario(mut arguments: Arguments) -> Result<(), Failed> {
-    let options = Options::take(&mut arguments)?;
-    let file = arguments.positional("FILE")?;
-    arguments.end()?;
-    replay(&Source { plan: source::read(&file)?, words: format!("scenario {file}") }, &options)
-}
-
-fn replay(Source { plan, words }: &Source, options: &Options) -> Result<(), Failed> {
-    let trace = if options.trace {
-        Trace::to(TRACED, |at, event| print::line(format_args!("{at} {event}")))
-    } else {
-        Trace::default()
-    };
+fn replay(plan: &Plan, words: &str, options: &Options) -> Result<(), Failed> {
+    options.mutant.plant()?;
+    let trace = if options.trace { Trace::to(TRACED, |at, event| say!("{at} {event}")) } else { Trace::default() };
     let logger = if options.log { trace::printing_logger() } else { Logger::root(slog::Discard, o!()) };
     let outcome = cluster::run(plan, logger, trace);
     if options.json {
-        print::line(format_args!("{}", summary::outcome_json(&outcome)));
+        say!("{}", summary::outcome_json(&outcome));
     } else {
         let mut totals = summary::Summary::default();
         totals.add(&outcome);
-        print::line(format_args!("{}", totals.text().trim_end()));
+        say!("{}", totals.text().trim_end());
         for timed in &outcome.idle {
-            print::line(format_args!("changed nothing: {timed}"));
+            say!("changed nothing: {timed}");
         }
-        print::line(format_args!("hash {:016x}", outcome.digest));
+        say!("hash {:016x}", outcome.digest);
         if let Some(failure) = &outcome.failure {
-            let mutant = options.mutant.as_ref().map(|name| format!(" --mutant {name}")).unwrap_or_default();
-            print::line(format_args!("seed {}: {failure}\nreplay: kauri-sim {words}{mutant}", outcome.seed));
+            let mutant = options.mutant.words();
+            say!("seed {}: {failure}\nreplay: kauri-sim {words}{mutant}", outcome.seed);
         }
     }
     if outcome.failure.is_some() { Err(Failed::Verdict) } else { Ok(()) }

@@ -16,21 +16,19 @@ use std::{
 use kauri_sim::{
     cluster,
     failure::Failure,
-    fault::mutant,
     plan::Plan,
     report::{
         junit::{self, Case},
         summary::{self, Summary},
-        trace::Trace,
     },
     run::Outcome,
 };
-use slog::{Logger, o};
 
 use super::{
     Failed,
-    arguments::{self, Arguments, UsageError},
-    print,
+    arguments::{self, Jobs, Media, Mutant},
+    now,
+    print::say,
 };
 
 /// Without `--twice`, one of so many seeds runs twice here and once in another process.
@@ -43,23 +41,6 @@ const COUNTED_MAX: u64 = 1_000_000;
 /// What is said to be wrong if two runs of a seed end with different hashes.
 const DETERMINISM: &str = "determinism";
 
-struct Options {
-    seeds: Range<u64>,
-    jobs: usize,
-    twice: bool,
-    json: bool,
-    mutant: Option<String>,
-    media: Option<String>,
-    /// Another build of this program, in which every seed runs as well.
-    against: Option<PathBuf>,
-    /// Where a report for CI systems goes.
-    junit: Option<PathBuf>,
-    /// Whether it is a failure that no run came to some state.
-    reach_all: bool,
-    /// Seeds whose plans are not elastic are skipped.
-    elastic: bool,
-}
-
 /// One seed's outcome, and whether its runs agreed.
 struct Verdict {
     outcome: Outcome,
@@ -68,37 +49,58 @@ struct Verdict {
     seconds: f64,
 }
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let options = Options {
-        seeds: arguments::seeds(&arguments.option("--seeds")?.ok_or(UsageError::Missing("--seeds A..B"))?)?,
-        jobs: arguments::jobs(&mut arguments)?,
-        twice: arguments.flag("--twice"),
-        json: arguments.flag("--json"),
-        mutant: arguments.option("--mutant")?,
-        media: arguments::swarm(&mut arguments)?,
-        against: arguments.option("--against")?.map(PathBuf::from),
-        junit: arguments.option("--junit")?.map(PathBuf::from),
-        reach_all: arguments.flag("--reach-all"),
-        elastic: arguments.flag("--elastic"),
-    };
-    arguments.end()?;
-    if let Some(name) = &options.mutant {
-        mutant::plant(name).map_err(|error| UsageError::Refused(error.to_string()))?;
-    }
+/// Runs many seeds on all cores and checks each
+///
+/// The first failures are printed with the command that replays them. Every 64th seed runs twice in this process
+/// and once in another, and the hashes must be equal.
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim run --seeds 0..500 --junit report.xml")]
+pub(super) struct Options {
+    /// The seeds A to B-1
+    #[arg(long, value_name = "A..B", value_parser = arguments::seeds)]
+    seeds: Range<u64>,
+    /// Run only the seeds whose clusters change their size, a quarter of all
+    #[arg(long)]
+    elastic: bool,
+    /// Run every seed twice and compare the hashes
+    #[arg(long)]
+    twice: bool,
+    /// Run every seed in another build of kauri-sim too, and compare the hashes
+    #[arg(long, value_name = "PROGRAM")]
+    against: Option<PathBuf>,
+    /// Fail if no run reaches one of the expected states; a few hundred seeds reach them all
+    #[arg(long)]
+    reach_all: bool,
+    /// Write a report that CI systems show as tests
+    #[arg(long, value_name = "FILE")]
+    junit: Option<PathBuf>,
+    #[command(flatten)]
+    jobs: Jobs,
+    #[command(flatten)]
+    media: Media,
+    #[command(flatten)]
+    mutant: Mutant,
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(options: Options) -> Result<(), Failed> {
+    options.mutant.plant()?;
     if let Some(program) = &options.against {
         must_be_able(program, &options)?;
     }
     let unwritable = |error| {
         let file = options.junit.as_deref().unwrap_or(Path::new("")).display();
-        UsageError::Refused(format!("{file} cannot be written: {error}"))
+        Failed::Usage(format!("{file} cannot be written: {error}"))
     };
     // Before hours go by.
     let mut report = options.junit.as_ref().map(File::create).transpose().map_err(unwritable)?;
     let (summary, cases) = run_all(&options);
     if options.json {
-        print::line(format_args!("{}", summary.json()));
+        say!("{}", summary.json());
     } else {
-        print::line(format_args!("{}", summary.text()));
+        say!("{}", summary.text());
     }
     if let Some(report) = &mut report {
         report.write_all(junit::report(cases).as_bytes()).map_err(unwritable)?;
@@ -122,7 +124,7 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
         false => options.seeds.end - options.seeds.start,
     });
     thread::scope(|scope| {
-        for _ in 0..arguments::threads(options.jobs, &options.seeds) {
+        for _ in 0..options.jobs.threads(&options.seeds) {
             let verdicts = verdicts.clone();
             let next = &next;
             scope.spawn(move || {
@@ -160,15 +162,15 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
 }
 
 /// Whether a program is a build of this one that can run these seeds: hours may go by until it is first asked to.
-fn must_be_able(program: &Path, options: &Options) -> Result<(), UsageError> {
-    let refused = |why: String| UsageError::Refused(format!("--against {}: {why}", program.display()));
+fn must_be_able(program: &Path, options: &Options) -> Result<(), Failed> {
+    let refused = |why: String| Failed::Usage(format!("--against {}: {why}", program.display()));
     let spawn = |command: &mut Command| {
         let quiet = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         quiet.spawn().map_err(|error| refused(format!("it cannot be run: {error}")))
     };
     let seed = options.seeds.start;
     let mut command = Command::new(program);
-    command.args(["plan", &seed.to_string()]).args(options.media.iter().flat_map(|kinds| ["--media", kinds]));
+    command.args(["plan", &seed.to_string()]).args(options.media.words().split_whitespace());
     let mut child = spawn(&mut command)?;
     let expected = format!("seed {seed}\n");
     let mut said = Vec::new();
@@ -180,7 +182,7 @@ fn must_be_able(program: &Path, options: &Options) -> Result<(), UsageError> {
     if read.is_err() || said != expected.as_bytes() {
         return Err(refused(format!("it is no kauri-sim, or knows less: it does not print the plan of seed {seed}")));
     }
-    let Some(mutant) = &options.mutant else { return Ok(()) };
+    let Some(mutant) = &options.mutant.name else { return Ok(()) };
     // With no time to look for the bug, only its name is read.
     let mut command = Command::new(program);
     let mut child = spawn(command.args(["mutants", "--seeds", "0..1", "--budget", "0", "--only", mutant]))?;
@@ -192,8 +194,7 @@ fn must_be_able(program: &Path, options: &Options) -> Result<(), UsageError> {
 
 /// The command that shows a failure of a seed again.
 fn replay(seed: u64, failure: &Failure, options: &Options) -> String {
-    let mutant = options.mutant.as_ref().map(|name| format!(" --mutant {name}")).unwrap_or_default();
-    let media = options.media.as_ref().map(|text| format!(" --media {text}")).unwrap_or_default();
+    let (mutant, media) = (options.mutant.words(), options.media.words());
     if failure.checker != DETERMINISM {
         return format!("kauri-sim replay {seed}{mutant}{media}");
     }
@@ -204,11 +205,10 @@ fn replay(seed: u64, failure: &Failure, options: &Options) -> String {
     format!("kauri-sim run --seeds {seed}..{}{twice}{against}{mutant}{media}", seed + 1)
 }
 
-#[expect(clippy::disallowed_methods, reason = "how long seeds take is told in real time, outside of any world")]
 fn run_seed(seed: u64, options: &Options) -> Verdict {
-    let began = Instant::now();
-    let plan = arguments::draw(seed, options.media.as_deref());
-    let mut outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());
+    let began = now();
+    let plan = options.media.draw(seed);
+    let mut outcome = cluster::run_quietly(&plan);
     let sampled = seed.is_multiple_of(REPEATED);
     let mut repeated = false;
     if outcome.failure.is_none() && (options.twice || sampled) {
@@ -234,7 +234,7 @@ fn run_seed(seed: u64, options: &Options) -> Verdict {
 
 /// Runs a plan again, which must end with the same hash.
 pub(super) fn repeat(plan: &Plan, outcome: &Outcome) -> Result<(), Failure> {
-    let again = cluster::run(plan, Logger::root(slog::Discard, o!()), Trace::default());
+    let again = cluster::run_quietly(plan);
     if again.digest == outcome.digest {
         return Ok(());
     }
@@ -256,12 +256,7 @@ fn run_in_another_process(outcome: &Outcome, options: &Options) -> Result<(), St
 fn run_in(program: &Path, outcome: &Outcome, options: &Options) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(["replay", &outcome.seed.to_string(), "--json"]);
-    if let Some(mutant) = &options.mutant {
-        command.args(["--mutant", mutant]);
-    }
-    if let Some(media) = &options.media {
-        command.args(["--media", media]);
-    }
+    command.args(options.mutant.words().split_whitespace()).args(options.media.words().split_whitespace());
     let output = command.output().map_err(|error| format!("{} did not run: {error}", program.display()))?;
     let printed = String::from_utf8_lossy(&output.stdout);
     let expected = format!("\"hash\":\"{:016x}\"", outcome.digest);
@@ -274,11 +269,11 @@ fn run_in(program: &Path, outcome: &Outcome, options: &Options) -> Result<(), St
 
 fn print_failure(outcome: &Outcome, failure: &Failure, options: &Options) {
     if options.json {
-        print::line(format_args!("{}", summary::outcome_json(outcome)));
+        say!("{}", summary::outcome_json(outcome));
         return;
     }
-    print::line(format_args!("seed {} failed: {failure}", outcome.seed));
-    print::line(format_args!("  replay with: {}", replay(outcome.seed, failure, options)));
+    say!("seed {} failed: {failure}", outcome.seed);
+    say!("  replay with: {}", replay(outcome.seed, failure, options));
 }
 
 /// A line that is written over, on a terminal; one line now and then elsewhere.
@@ -290,9 +285,8 @@ struct Progress {
 }
 
 impl Progress {
-    #[expect(clippy::disallowed_methods, reason = "how long seeds take is told in real time, outside of any world")]
     fn new(total: u64) -> Self {
-        Self { total, began: Instant::now(), shown: None, is_terminal: std::io::stderr().is_terminal() }
+        Self { total, began: now(), shown: None, is_terminal: std::io::stderr().is_terminal() }
     }
 
     fn show(&mut self, summary: &Summary) {
@@ -329,30 +323,24 @@ impl Progress {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use clap::Parser as _;
 
-    fn options() -> Options {
-        Options {
-            seeds: 1..100,
-            jobs: 1,
-            twice: false,
-            json: false,
-            mutant: None,
-            media: None,
-            against: None,
-            junit: None,
-            reach_all: false,
-            elastic: false,
-        }
+    use super::*;
+    use crate::command::Cli;
+
+    fn options(words: &str) -> Options {
+        let line = format!("kauri-sim run --seeds 1..100 {words}");
+        let Ok(Cli::Run(options)) = Cli::try_parse_from(line.split_whitespace()) else { panic!("{line}") };
+        options
     }
 
     #[test]
     fn the_command_that_is_printed_can_show_the_failure_again() {
         let differs = Failure::new(DETERMINISM, "two runs ended with 1 and 2");
-        let twice = Options { twice: true, media: Some("wipe".to_owned()), ..options() };
+        let twice = options("--twice --media wipe");
         assert_eq!(replay(7, &differs, &twice), "kauri-sim run --seeds 7..8 --twice --media wipe");
-        assert_eq!(replay(64, &differs, &options()), "kauri-sim run --seeds 64..65 --twice");
-        let against = Options { against: Some(PathBuf::from("old/kauri-sim")), ..options() };
+        assert_eq!(replay(64, &differs, &options("")), "kauri-sim run --seeds 64..65 --twice");
+        let against = options("--against old/kauri-sim");
         assert_eq!(replay(7, &differs, &against), "kauri-sim run --seeds 7..8 --against old/kauri-sim");
         assert_eq!(replay(7, &Failure::new("order", "x"), &twice), "kauri-sim replay 7 --media wipe");
     }
@@ -360,7 +348,7 @@ mod tests {
     #[test]
     fn what_is_no_build_of_this_program_is_refused_at_once() {
         for program in ["/nonexistent", "/", "true", "yes"] {
-            let error = must_be_able(Path::new(program), &options()).expect_err(program).to_string();
+            let error = must_be_able(Path::new(program), &options("")).expect_err(program).to_string();
             assert!(error.starts_with(&format!("--against {program}: it ")), "{error}");
         }
     }

@@ -1,6 +1,6 @@
 //! `kauri-sim shrink`: the smallest plan that still fails.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kauri_sim::{
     cluster,
@@ -8,49 +8,58 @@ use kauri_sim::{
         Plan,
         shrink::{Failing, Shrinker},
     },
-    report::trace::Trace,
 };
-use slog::{Logger, o};
 
 use super::{
     Failed,
-    arguments::{self, Arguments, UsageError},
-    print,
-    replay::plant,
+    arguments::{Jobs, Mutant},
+    now,
+    print::say,
     source::Source,
 };
 
-const SECONDS: u64 = 60;
+/// Looks for the smallest plan that fails the same check
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim shrink 4711 --out small.plan")]
+pub(super) struct Options {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    mutant: Mutant,
+    /// Write the plan here instead of printing it
+    #[arg(long, value_name = "FILE")]
+    out: Option<String>,
+    /// How long to search
+    #[arg(long, value_name = "N", default_value_t = 60)]
+    seconds: u64,
+    #[command(flatten)]
+    jobs: Jobs,
+}
 
-#[expect(clippy::disallowed_methods, reason = "how long to look is told in real time, outside of any world")]
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let mutant = plant(&mut arguments)?;
-    let jobs = arguments::jobs(&mut arguments)?;
-    let seconds = arguments.number("--seconds")?.unwrap_or(SECONDS);
-    let out = arguments.option("--out")?;
-    let Source { plan, words } = Source::take(&mut arguments)?;
-    arguments.end()?;
-    let run = |plan: &Plan| cluster::run(plan, Logger::root(slog::Discard, o!()), Trace::default()).failure;
+pub(super) fn run(Options { source, mutant, out, seconds, jobs }: Options) -> Result<(), Failed> {
+    mutant.plant()?;
+    let plan = source.plan()?;
+    let run = |plan: &Plan| cluster::run_quietly(plan).failure;
     let Some(failure) = run(&plan) else {
-        eprintln!("{words} does not fail: there is nothing to make smaller");
+        eprintln!("{source} does not fail: there is nothing to make smaller");
         return Err(Failed::Verdict);
     };
     eprintln!("{}\n  fails: {failure}", size(&plan));
-    let began = Instant::now();
+    let began = now();
     let goes_on = || began.elapsed() < Duration::from_secs(seconds);
     let mut progress = |found: &Failing| eprintln!("{:4} s: {}", began.elapsed().as_secs(), size(&found.plan));
-    let shrinker = Shrinker { run: &run, jobs, goes_on: &goes_on, progress: &mut progress };
+    let shrinker = Shrinker { run: &run, jobs: jobs.count(), goes_on: &goes_on, progress: &mut progress };
     let Failing { plan, failure } = shrinker.shrink(Failing { plan, failure });
     eprintln!("  fails: {failure}");
     match out {
-        None => print::line(format_args!("{plan}")),
+        None => say!("{plan}"),
         Some(file) => {
             if let Err(error) = std::fs::write(&file, plan.to_string()) {
                 // It took a while to find.
-                print::line(format_args!("{plan}"));
-                return Err(UsageError::Refused(format!("{file} cannot be written: {error}")).into());
+                say!("{plan}");
+                return Err(Failed::Usage(format!("{file} cannot be written: {error}")));
             }
-            let mutant = mutant.map(|name| format!(" --mutant {name}")).unwrap_or_default();
+            let mutant = mutant.words();
             eprintln!("run it with: kauri-sim scenario {file}{mutant}");
         }
     }

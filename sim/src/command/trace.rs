@@ -10,79 +10,63 @@ use slog::{Logger, o};
 
 use super::{
     Failed,
-    arguments::{Arguments, UsageError},
-    print,
-    replay::plant,
+    arguments::{self, Mutant},
+    print::say,
     source::Source,
 };
 
-/// Unless others are asked for: what a person reads first.
-const KINDS: &[Kind] = &[Kind::Process, Kind::Fault, Kind::Replica];
-
-/// What is printed.
-struct Filter {
-    kinds: Vec<Kind>,
+/// Prints one line for each event of a run
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim trace 7 --kind fault,replica --node 1 --to 12.5")]
+pub(super) struct Options {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    mutant: Mutant,
+    /// The kinds of events; those of kind client are the history that the checks judge
+    #[arg(long, value_delimiter = ',', default_value = "process,fault,replica")]
+    #[arg(value_parser = [&Kind::ALL.map(Kind::name)[..], &["all"]].concat())]
+    kind: Vec<String>,
+    /// Only events of this node
+    #[arg(long)]
     node: Option<usize>,
-    group: Option<GroupId>,
-    from: Instant,
-    to: Instant,
+    /// Only events of this Raft group
+    #[arg(long)]
+    group: Option<u64>,
+    /// Begin at this time
+    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    from: Option<Instant>,
+    /// End at this time
+    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    to: Option<Instant>,
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
 }
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    plant(&mut arguments)?;
-    let filter = Filter {
-        kinds: kinds(arguments.option("--kind")?)?,
-        node: arguments.number("--node")?,
-        group: arguments.number("--group")?.map(GroupId),
-        from: instant(&mut arguments, "--from")?.unwrap_or_default(),
-        // Times are printed in microseconds: what happened within the last one belongs to it.
-        to: instant(&mut arguments, "--to")?.map_or(Instant(u64::MAX), |to| to + Span(999)),
-    };
-    let json = arguments.flag("--json");
-    let Source { plan, words } = Source::take(&mut arguments)?;
-    arguments.end()?;
-    let Filter { kinds, node, group, from, to } = filter;
+pub(super) fn run(Options { source, mutant, kind, node, group, from, to, json }: Options) -> Result<(), Failed> {
+    mutant.plant()?;
+    let plan = source.plan()?;
+    let is_named = |known: &Kind| kind.iter().any(|name| name == "all" || name == known.name());
+    let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(is_named).collect();
+    // Times are printed in microseconds: what happened within the last one belongs to it.
+    let (from, to) = (from.unwrap_or_default(), to.map_or(Instant(u64::MAX), |to| to + Span(999)));
     let trace = Trace::to(&kinds, move |at, event| {
         let is_wanted = (from..=to).contains(&at)
             && node.is_none_or(|node| event.is_of_node(node))
-            && group.is_none_or(|group| event.is_of_group(group));
+            && group.is_none_or(|group| event.is_of_group(GroupId(group)));
         match (is_wanted, json) {
             (false, _) => {}
-            (true, false) => print::line(format_args!("{at} {event}")),
-            (true, true) => print::line(format_args!("{}", event.json(at))),
+            (true, false) => say!("{at} {event}"),
+            (true, true) => say!("{}", event.json(at)),
         }
     });
     let outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), trace);
     match outcome.failure {
         None => Ok(()),
         Some(failure) => {
-            eprintln!("{words} fails: {failure}");
+            eprintln!("{source} fails: {failure}");
             Err(Failed::Verdict)
         }
-    }
-}
-
-fn kinds(text: Option<String>) -> Result<Vec<Kind>, UsageError> {
-    let Some(text) = text else { return Ok(KINDS.to_vec()) };
-    if text == "all" {
-        return Ok(Kind::ALL.to_vec());
-    }
-    let kind = |name: &str| {
-        Kind::ALL.into_iter().find(|kind| kind.name() == name).ok_or_else(|| {
-            let known = Kind::ALL.map(Kind::name).join(", ");
-            UsageError::Refused(format!("there is no kind \"{name}\"; there are: {known}, all"))
-        })
-    };
-    text.split(',').map(kind).collect()
-}
-
-/// Seconds as traces show them, also with digits behind the point.
-pub(super) fn instant(arguments: &mut Arguments, name: &'static str) -> Result<Option<Instant>, UsageError> {
-    let seconds: Option<f64> = arguments.number(name)?;
-    match seconds {
-        Some(seconds) if !(0.0..1e9).contains(&seconds) => {
-            Err(UsageError::Value { what: name, value: seconds.to_string() })
-        }
-        seconds => Ok(seconds.map(|seconds| Instant::default() + Span((seconds * 1e9) as u64))),
     }
 }

@@ -9,21 +9,26 @@ use kauri_sim::{
     workload,
 };
 
-use super::{
-    Failed,
-    arguments::{Arguments, UsageError},
-    print,
-    replay::plant,
-    source::Source,
-};
+use super::{Failed, arguments::Mutant, print::say, source::Source};
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    plant(&mut arguments)?;
-    let record = arguments.option("--record")?.ok_or(UsageError::Missing("--record TOPIC/PARTITION/OFFSET"))?;
-    let Source { plan, words } = Source::take(&mut arguments)?;
-    arguments.end()?;
+/// Shows who sent a record, which disks hold it since when, who committed it and who read it
+#[derive(clap::Args)]
+#[command(after_help = "Example:\n  kauri-sim why 3 --record topic-0/0/5")]
+pub(super) struct Options {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    mutant: Mutant,
+    /// The record; or, as in traces, partition number and offset (2/5), or its value (p0-17)
+    #[arg(long, value_name = "TOPIC/PARTITION/OFFSET")]
+    record: String,
+}
+
+pub(super) fn run(Options { source, mutant, record }: Options) -> Result<(), Failed> {
+    mutant.plant()?;
+    let plan = source.plan()?;
     let refused = || {
-        UsageError::Refused(format!(
+        Failed::Usage(format!(
             "\"{record}\" names no record: use TOPIC/PARTITION/OFFSET as in topic-0/2/17, PARTITION/OFFSET with the number that \
              traces give a partition, or a value as in p1-40"
         ))
@@ -42,29 +47,29 @@ pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
     };
     let (place, value) = (place(), value());
     if place.is_none() && value.is_none() {
-        return Err(refused().into());
+        return Err(refused());
     }
     let (outcome, events) = cluster::record(&plan, why::KINDS);
     let told = place.map(|(partition, offset)| why::values_at(&events, partition, offset)).unwrap_or_default();
     let values: Vec<Value> = told.into_iter().chain(value).collect();
     let stories: Vec<_> = values.iter().map(|value| (value, why::story(&events, *value))).collect();
     if stories.iter().all(|(_, steps)| steps.is_empty()) {
-        return Err(UsageError::Refused(format!("{record}: nobody was told of such a record")).into());
+        return Err(Failed::Usage(format!("{record}: nobody was told of such a record")));
     }
     for (value, steps) in &stories {
         if stories.len() > 1 {
-            print::line(format_args!("--- {value}"));
+            say!("--- {value}");
         }
         let mut before: Option<Instant> = None;
         for step in steps {
             let since =
                 before.map(|before| format!("+{:.3} ms", step.at.since(before).0 as f64 / 1e6)).unwrap_or_default();
-            print::line(format_args!("{} {since:>14}  {}", step.at, step.text));
+            say!("{} {since:>14}  {}", step.at, step.text);
             before = Some(step.at);
         }
     }
     if let Some(failure) = outcome.failure {
-        print::line(format_args!("{words} fails: {failure}"));
+        say!("{source} fails: {failure}");
     }
     Ok(())
 }

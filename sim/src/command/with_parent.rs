@@ -12,10 +12,7 @@ use std::{
 
 use rustix::process::getppid;
 
-use super::{
-    Failed,
-    arguments::{Arguments, UsageError, read},
-};
+use super::Failed;
 
 pub(super) const NAME: &str = "with-parent";
 
@@ -31,16 +28,23 @@ pub(super) fn command(program: &Path) -> Command {
     command
 }
 
-pub(super) fn run(mut arguments: Arguments) -> Result<(), Failed> {
-    let parent = read::<i32>("a process", arguments.positional("PROCESS")?)?;
-    let program = arguments.positional("PROGRAM")?;
+/// Becomes a program that ends with its parent process
+#[derive(clap::Args)]
+pub(super) struct Options {
+    parent: i32,
+    program: String,
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<String>,
+}
+
+pub(super) fn run(Options { parent, program, arguments }: Options) -> Result<(), Failed> {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
-        .map_err(|error| UsageError::Refused(format!("the end of a parent cannot be heard of: {error}")))?;
+        .map_err(|error| Failed::Usage(format!("the end of a parent cannot be heard of: {error}")))?;
     // It may have ended before anybody listened.
     if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(parent) {
         return Ok(());
     }
-    let error = Command::new(&program).args(arguments.rest()).exec();
-    Err(UsageError::Refused(format!("{program} cannot be started: {error}")).into())
+    let error = Command::new(&program).args(arguments).exec();
+    Err(Failed::Usage(format!("{program} cannot be started: {error}")))
 }

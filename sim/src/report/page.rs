@@ -12,7 +12,6 @@ use kauri_core::ids::GroupId;
 
 use crate::{
     history::{Partition, Value},
-    json,
     plan::Plan,
     report::trace::{Event, Kind, Replica},
     run::Outcome,
@@ -81,7 +80,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
     faults(&mut lists, events, Instant::default() + outcome.simulated, window);
     replicas(&mut lists, &mut groups, events, window);
     for (at, event) in events.iter().filter(|(at, _)| (window.from..=window.to).contains(at)) {
-        let (at, text) = (seconds(*at), json::string(&event.to_string()));
+        let (at, text) = (seconds(*at), quoted(&event.to_string()));
         match event {
             Event::Message { from, to, sent, spoken } => {
                 let sent = sent.map_or(at, seconds);
@@ -122,7 +121,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
                 None if *group == GroupId::METADATA.0 => format!("{group} (metadata)"),
                 None => group.to_string(),
             };
-            json::string(&name)
+            quoted(&name)
         })
         .collect();
     let failure = outcome.failure.as_ref();
@@ -136,7 +135,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
         window.group.0,
         groups.iter().collect::<Vec<_>>(),
         names.join(","),
-        failure.map_or("null".to_owned(), |failure| json::string(&failure.to_string())),
+        failure.map_or("null".to_owned(), |failure| quoted(&failure.to_string())),
         failure.and_then(|failure| failure.at).map_or("null".to_owned(), |at| seconds(at).to_string()),
     );
     for list in ["states", "faults", "leaders", "commits", "messages", "points", "list"] {
@@ -145,6 +144,11 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
     }
     run.push('}');
     PAGE.replacen(PLACE, &run, 1)
+}
+
+/// A JavaScript string that cannot end the script around it.
+fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string().replace('<', "\\u003c")
 }
 
 fn seconds(at: Instant) -> f64 {
@@ -168,7 +172,7 @@ fn states(lists: &mut Lists, nodes: usize, events: &[(Instant, Event)], window: 
         for next in changes.chain([("", String::new(), window.to)]) {
             let (name, text, since) = std::mem::replace(&mut state, next);
             if state.2 >= window.from && since <= window.to {
-                let text = json::string(&text);
+                let text = quoted(&text);
                 lists.add(
                     "states",
                     format_args!(
@@ -187,7 +191,7 @@ fn faults(lists: &mut Lists, events: &[(Instant, Event)], end: Instant, window: 
         let Event::FaultBegan { fault, .. } = event else { continue };
         let to = (*at + fault.lasting()).min(end);
         if *at <= window.to && to >= window.from {
-            let text = json::string(&fault.to_string());
+            let text = quoted(&fault.to_string());
             lists.add("faults", format_args!("from:{},to:{},text:{text}", seconds(*at), seconds(to)));
         }
     }
@@ -251,7 +255,6 @@ fn replicas(lists: &mut Lists, groups: &mut BTreeSet<u64>, events: &[(Instant, E
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster;
 
     #[test]
     fn the_group_of_a_failure_is_shown_first() {
@@ -261,14 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_holds_the_run_and_nothing_that_ends_its_script() {
-        let plan = Plan::draw(1).ending_at(Span::seconds(8), Span::ZERO);
-        let (outcome, events) = cluster::record(&plan, KINDS);
-        let page = page(&plan, &outcome, &events, Window::of(&outcome));
-        assert!(!page.contains(PLACE));
-        assert_eq!(page.matches("</script>").count(), 1);
-        for part in ["states:[{", "leaders:[{", "commits:[{", "messages:[{", "serving"] {
-            assert!(page.contains(part), "{part}");
-        }
+    fn a_string_cannot_end_the_script() {
+        assert_eq!(quoted("a \"b\"\n\\</script>"), r#""a \"b\"\n\\\u003c/script>""#);
     }
 }

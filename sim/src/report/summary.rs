@@ -3,11 +3,12 @@
 use std::{collections::BTreeMap, fmt::Write as _};
 
 use kauri_core::marks::Mark;
+use serde_json::{Value as Json, json};
 
+use super::with_schema;
 use crate::{
     failure::Failure,
     fault::effect::{FaultEffect, FaultEffects},
-    json,
     run::Outcome,
 };
 
@@ -74,51 +75,42 @@ impl Summary {
     }
 
     /// For programs, one object.
-    pub fn json(&self) -> String {
-        let fault_effects = FaultEffect::ALL.iter().fold(json::Object::nested(), |object, effect| {
-            object.number(effect.name(), self.fault_effects.of(*effect)) //
-        });
-        let marks = Mark::ALL.iter().fold(json::Object::nested(), |object, mark| {
-            object.number(mark.name(), self.marks.get(mark).copied().unwrap_or_default())
-        });
-        json::Object::printed()
-            .number("seeds", self.seeds)
-            .number("failures", self.failures)
-            .number("simulated_seconds", self.simulated_seconds)
-            .number("acknowledged", self.acknowledged)
-            .number("failed", self.failed)
-            .number("unknown", self.unknown)
-            .number("healed", self.healed)
-            .number("repeated", self.repeated)
-            .raw("bites", fault_effects.end())
-            .raw("marks", marks.end())
-            .end()
+    pub fn json(&self) -> Json {
+        let effects = FaultEffect::ALL.map(|effect| (effect.name(), self.fault_effects.of(effect)));
+        let marks = Mark::ALL.iter().map(|mark| (mark.name(), self.marks.get(mark).copied().unwrap_or_default()));
+        with_schema(json!({
+            "seeds": self.seeds,
+            "failures": self.failures,
+            "simulated_seconds": self.simulated_seconds,
+            "acknowledged": self.acknowledged,
+            "failed": self.failed,
+            "unknown": self.unknown,
+            "healed": self.healed,
+            "repeated": self.repeated,
+            "bites": Json::from_iter(effects),
+            "marks": Json::from_iter(marks),
+        }))
     }
 }
 
-/// A failure as an object, or null.
-pub fn failure_json(failure: Option<&Failure>) -> String {
-    let object = |failure: &Failure| {
-        let at = failure.at.map(|at| at.0);
-        let object = json::Object::nested().text("checker", failure.checker).text("explanation", &failure.explanation);
-        object.maybe("at", at).end()
-    };
-    failure.map_or_else(|| "null".to_owned(), object)
+/// A failure as an object.
+pub fn failure_json(failure: &Failure) -> Json {
+    json!({ "checker": failure.checker, "explanation": failure.explanation, "at": failure.at.map(|at| at.0) })
 }
 
 /// One outcome as an object, for programs.
-pub fn outcome_json(outcome: &Outcome) -> String {
-    json::Object::printed()
-        .number("seed", outcome.seed)
-        .text("hash", &format!("{:016x}", outcome.digest))
-        .number("simulated_seconds", outcome.simulated.0 / 1_000_000_000)
-        .number("acknowledged", outcome.acknowledged)
-        .number("failed", outcome.failed)
-        .number("unknown", outcome.unknown)
-        .flag("healed", outcome.healed)
-        .list("idle", outcome.idle.iter().map(|timed| json::string(&timed.to_string())))
-        .raw("failure", failure_json(outcome.failure.as_ref()))
-        .end()
+pub fn outcome_json(outcome: &Outcome) -> Json {
+    with_schema(json!({
+        "seed": outcome.seed,
+        "hash": format!("{:016x}", outcome.digest),
+        "simulated_seconds": outcome.simulated.0 / 1_000_000_000,
+        "acknowledged": outcome.acknowledged,
+        "failed": outcome.failed,
+        "unknown": outcome.unknown,
+        "healed": outcome.healed,
+        "idle": outcome.idle.iter().map(ToString::to_string).collect::<Json>(),
+        "failure": outcome.failure.as_ref().map(failure_json),
+    }))
 }
 
 #[cfg(test)]
@@ -149,11 +141,11 @@ mod tests {
         let mut summary = Summary::default();
         summary.add(&outcome(None));
         summary.add(&outcome(Some(Failure::new("order", "x"))));
-        assert!(summary.json().starts_with(
-            "{\"schema\":1,\"seeds\":2,\"failures\":1,\"simulated_seconds\":240,\"acknowledged\":1200,\"failed\":2,\"unknown\":4,\
-             \"healed\":2,\"repeated\":0,\"bites\":{\"partition\":0,"
-        ));
-        assert!(summary.json().contains("\"disk-full\":2"));
+        let json = summary.json();
+        let keys = "schema seeds failures simulated_seconds acknowledged failed unknown healed repeated".split(' ');
+        assert_eq!(keys.map(|key| json[key].clone()).collect::<Json>(), json!([1, 2, 1, 240, 1200, 2, 4, 2, 0]));
+        assert_eq!(json["bites"]["partition"], 0);
+        assert_eq!(json["marks"]["disk-full"], 2);
         assert!(summary.text().starts_with("2 seeds, 1 failures, 2 healed"));
         assert!(!summary.unreached().contains(&Mark::DiskFull) && summary.unreached().contains(&Mark::EntryRepaired));
     }
@@ -161,6 +153,6 @@ mod tests {
     #[test]
     fn an_explanation_is_quoted() {
         let object = outcome_json(&outcome(Some(Failure::new("panic", "said \"no\"\n\\"))));
-        assert!(object.contains(r#""explanation":"said \"no\"\u000a\\""#), "{object}");
+        assert!(object.to_string().contains(r#""explanation":"said \"no\"\n\\""#), "{object}");
     }
 }

@@ -5,10 +5,11 @@
 use std::{collections::BTreeSet, fmt};
 
 use kauri_core::ids::Offset;
+use serde_json::{Value as Json, json};
 
+use super::trace_json::placed_record;
 use crate::{
     history::{Partition, Value},
-    json::Object,
     time::Instant,
 };
 
@@ -48,25 +49,22 @@ impl GroupEvent {
     }
 
     /// Its parts, behind those that every event has.
-    pub(crate) fn fields(&self, object: Object) -> Object {
+    pub(crate) fn fields(&self) -> Json {
         match self {
-            Self::CommitSent { partition, position } => {
-                object.number("partition", partition.0).number("position", position)
-            }
+            Self::CommitSent { partition, position } => json!({ "partition": partition.0, "position": position }),
             Self::Committed { partition, position, asked } | Self::CommitTold { partition, position, asked } => {
-                object.number("partition", partition.0).number("position", position).number("asked", asked.0)
+                json!({ "partition": partition.0, "position": position, "asked": asked.0 })
             }
-            Self::Owned { group, generation, member, partitions } => object
-                .text("group", group)
-                .number("generation", generation)
-                .text("member", member)
-                .list("partitions", partitions.iter().map(|partition| partition.0.to_string())),
-            Self::Left { member } => object.text("member", member),
-            Self::Lasts { group } => object.text("group", group),
-            Self::HasCommitted { group, member } => object.text("group", group).text("member", member),
-            Self::Processed { partition, offset, value } => {
-                object.number("partition", partition.0).number("offset", offset).text("value", &value.to_string())
-            }
+            Self::Owned { group, generation, member, partitions } => json!({
+                "group": group,
+                "generation": generation,
+                "member": member,
+                "partitions": partitions.iter().map(|partition| partition.0).collect::<Json>(),
+            }),
+            Self::Left { member } => json!({ "member": member }),
+            Self::Lasts { group } => json!({ "group": group }),
+            Self::HasCommitted { group, member } => json!({ "group": group, "member": member }),
+            Self::Processed { partition, offset, value } => placed_record(&(*partition, *offset, *value)),
         }
     }
 }

@@ -1,51 +1,80 @@
 //! Events, and so histories, as JSON: one object for each, with the sentence that people read and its parts.
 
 use kauri_core::ids::Offset;
+use serde_json::{Value as Json, json};
 
 use crate::{
     history::{Found, Partition, Sought, Source, Value},
-    json::Object,
-    report::trace::{Durable, Event, Replica},
+    report::{
+        trace::{Durable, Event, Replica},
+        with_schema,
+    },
     time::Instant,
 };
 
 impl Event {
     /// Times are nanoseconds since the run began.
-    pub fn json(&self, at: Instant) -> String {
-        let object = Object::printed().number("at", at.0).text("kind", self.kind().name()).text("event", self.name());
-        let object = match self {
-            Self::Started { node, start } => object.number("node", node).number("start", start),
-            Self::Reached { node, what } => object.number("node", node).text("what", what),
-            Self::Crashed { node, kind, down } => {
-                object.number("node", node).text("crash", &format!("{kind:?}").to_lowercase()).number("down", down.0)
-            }
-            Self::Exited { node, why } => object.number("node", node).text("why", why),
+    pub fn json(&self, at: Instant) -> Json {
+        let mut object = self.fields();
+        object["at"] = at.0.into();
+        object["kind"] = self.kind().name().into();
+        object["event"] = self.name().into();
+        object["text"] = self.to_string().into();
+        with_schema(object)
+    }
+
+    fn fields(&self) -> Json {
+        match self {
+            Self::Started { node, start } => json!({ "node": node, "start": start }),
+            Self::Reached { node, what } => json!({ "node": node, "what": what }),
+            Self::Crashed { node, kind, down } => json!({ "node": node, "crash": kind.name(), "down": down.0 }),
+            Self::Exited { node, why } => json!({ "node": node, "why": why }),
             Self::FaultBegan { entry, fault } | Self::FaultOver { entry, fault } => {
-                object.number("entry", entry).text("fault", &fault.to_string())
+                json!({ "entry": entry, "fault": fault.to_string() })
             }
-            Self::Healed => object,
-            Self::Note { node, .. } => object.maybe("node", *node),
-            Self::Said { .. } => object,
+            Self::Healed | Self::Said { .. } => json!({}),
+            Self::Note { node, .. } => json!({ "node": node }),
             Self::Sent { partition, value } | Self::Failed { partition, value } => {
-                object.number("partition", partition.0).text("value", &value.to_string())
+                json!({ "partition": partition.0, "value": value.to_string() })
             }
-            Self::Acknowledged { partition, value, offset } => {
-                object.number("partition", partition.0).text("value", &value.to_string()).number("offset", offset)
+            Self::EndTold { partition, asked, end } => {
+                json!({ "partition": partition.0, "asked": asked.0, "end": end.0 })
             }
+            Self::Refused { what } => json!({ "what": what }),
+            Self::BeganAgain { kept } => json!({ "kept": kept.iter().map(placed_record).collect::<Json>() }),
+            Self::Replica { node, replica: Replica { group, replica, term, is_leader, commit, applied } } => json!({
+                "node": node,
+                "group": group.0,
+                "replica": replica.0,
+                "term": term.0,
+                "leads": is_leader,
+                "committed": commit.0,
+                "applied": applied.0,
+            }),
+            Self::Message { from, to, sent, spoken } => {
+                json!({ "from": from, "to": to, "sent": sent.map(|sent| sent.0), "group": spoken.envelope.group.0 })
+            }
+            Self::Durable { node, entries } => {
+                json!({ "node": node, "entries": entries.iter().map(entry).collect::<Json>() })
+            }
+            Self::Acknowledged { partition, value, offset } => placed_record(&(*partition, *offset, *value)),
+            Self::Group(event) => event.fields(),
             Self::Read { consumer, partition, records, high_watermark, source } => {
-                let object = object.number("consumer", consumer).number("partition", partition.0);
-                let object =
-                    object.list("records", records.iter().map(record)).maybe("high_watermark", *high_watermark);
                 let (source, epoch, node) = match source {
                     Source::Followed => ("followed", None, None),
                     Source::Leader { epoch } => ("leader", Some(epoch), None),
                     Source::Node(node) => ("node", None, Some(node)),
                     Source::Replica(node) => ("replica", None, Some(node)),
                 };
-                object.text("source", source).maybe("epoch", epoch).maybe("node", node)
-            }
-            Self::EndTold { partition, asked, end } => {
-                object.number("partition", partition.0).number("asked", asked.0).number("end", end)
+                json!({
+                    "consumer": consumer,
+                    "partition": partition.0,
+                    "records": records.iter().map(record).collect::<Json>(),
+                    "high_watermark": high_watermark.map(|offset| offset.0),
+                    "source": source,
+                    "epoch": epoch,
+                    "node": node,
+                })
             }
             Self::RecordTold { partition, asked, sought, found } => {
                 let since = match sought {
@@ -53,32 +82,11 @@ impl Event {
                     Sought::Latest => None,
                 };
                 let found = found.map(|Found { offset, timestamp, leader_epoch }| {
-                    let object = Object::nested().number("offset", offset).number("timestamp", timestamp);
-                    object.maybe("epoch", leader_epoch).end()
+                    json!({ "offset": offset.0, "timestamp": timestamp, "epoch": leader_epoch })
                 });
-                let object = object.number("partition", partition.0).number("asked", asked.0);
-                object.maybe("since", since).maybe("found", found)
+                json!({ "partition": partition.0, "asked": asked.0, "since": since, "found": found })
             }
-            Self::Group(event) => event.fields(object),
-            Self::Refused { what } => object.text("what", what),
-            Self::BeganAgain { kept } => object.list("kept", kept.iter().map(kept_record)),
-            Self::Replica { node, replica: Replica { group, replica, term, is_leader, commit, applied } } => object
-                .number("node", node)
-                .number("group", group)
-                .number("replica", replica)
-                .number("term", term)
-                .flag("leads", *is_leader)
-                .number("committed", commit)
-                .number("applied", applied),
-            Self::Message { from, to, sent, spoken } => {
-                let sent = sent.map(|sent| sent.0);
-                object.number("from", from).number("to", to).maybe("sent", sent).number("group", spoken.envelope.group)
-            }
-            Self::Durable { node, entries } => {
-                object.number("node", node).list("entries", entries.iter().map(Durable::json))
-            }
-        };
-        object.text("text", &self.to_string()).end()
+        }
     }
 
     fn name(&self) -> &'static str {
@@ -108,25 +116,17 @@ impl Event {
     }
 }
 
-fn record((offset, value): &(Offset, Value)) -> String {
-    Object::nested().number("offset", offset).text("value", &value.to_string()).end()
+fn record((offset, value): &(Offset, Value)) -> Json {
+    json!({ "offset": offset.0, "value": value.to_string() })
 }
 
-fn kept_record((partition, offset, value): &(Partition, Offset, Value)) -> String {
-    let object = Object::nested().number("partition", partition.0).number("offset", offset);
-    object.text("value", &value.to_string()).end()
+pub(super) fn placed_record((partition, offset, value): &(Partition, Offset, Value)) -> Json {
+    json!({ "partition": partition.0, "offset": offset.0, "value": value.to_string() })
 }
 
-impl Durable {
-    fn json(&self) -> String {
-        let values = self.values.iter().map(|value| crate::json::string(&value.to_string()));
-        Object::nested()
-            .number("group", self.group)
-            .number("index", self.index)
-            .number("term", self.term)
-            .list("values", values)
-            .end()
-    }
+fn entry(Durable { group, index, term, values, .. }: &Durable) -> Json {
+    let values: Json = values.iter().map(Value::to_string).collect();
+    json!({ "group": group.0, "index": index.0, "term": term.0, "values": values })
 }
 
 #[cfg(test)]
@@ -141,38 +141,46 @@ mod tests {
         let read = Event::Read { consumer: 0, partition: Partition(3), records, high_watermark, source };
         assert_eq!(
             read.json(Instant(5)),
-            "{\"schema\":1,\"at\":5,\"kind\":\"client\",\"event\":\"read\",\"consumer\":0,\"partition\":3,\
-             \"records\":[{\"offset\":4,\"value\":\"p1-2\"}],\"high_watermark\":9,\"source\":\"leader\",\"epoch\":6,\"node\":null,\
-             \"text\":\"consumer 0 reads 4 to 4 of partition 3\"}"
+            json!({
+                "schema": 1, "at": 5, "kind": "client", "event": "read", "consumer": 0, "partition": 3,
+                "records": [{"offset": 4, "value": "p1-2"}], "high_watermark": 9, "source": "leader",
+                "epoch": 6, "node": null, "text": "consumer 0 reads 4 to 4 of partition 3"
+            })
         );
     }
 
     #[test]
     fn what_clients_hear_has_parts_of_its_own() {
         let partition = Partition(3);
-        let has = |event: Event, parts: &str| {
+        let has = |event: Event, parts: Json| {
             let json = event.json(Instant(5));
-            assert!(json.contains(parts), "{json}");
+            assert!(parts.as_object().unwrap().iter().all(|(key, part)| json.get(key) == Some(part)), "{json}");
         };
         let found = Some(Found { offset: Offset(4), timestamp: 70, leader_epoch: Some(6) });
         has(
             Event::RecordTold { partition, asked: Instant(2), sought: Sought::Since(60), found },
-            "\"event\":\"record-told\",\"partition\":3,\"asked\":2,\"since\":60,\"found\":{\"offset\":4,\"timestamp\":70,\"epoch\":6},",
+            json!({
+                "event": "record-told", "partition": 3, "asked": 2, "since": 60, "found": {"offset": 4,
+                "timestamp": 70, "epoch": 6}
+            }),
         );
         has(
             Event::RecordTold { partition, asked: Instant(2), sought: Sought::Latest, found: None },
-            "\"since\":null,\"found\":null,",
+            json!({ "since": null, "found": null }),
         );
         let (group, member) = ("g".to_owned(), "a".to_owned());
         has(
             Event::Group(GroupEvent::Owned { group, generation: 2, member, partitions: [partition].into() }),
-            "\"kind\":\"client\",\"event\":\"owned\",\"group\":\"g\",\"generation\":2,\"member\":\"a\",\"partitions\":[3],",
+            json!({
+                "kind": "client", "event": "owned", "group": "g", "generation": 2, "member": "a",
+                "partitions": [3]
+            }),
         );
         has(
             Event::Group(GroupEvent::CommitTold { partition, position: -1, asked: Instant(2) }),
-            "\"event\":\"commit-told\",\"partition\":3,\"position\":-1,\"asked\":2,",
+            json!({ "event": "commit-told", "partition": 3, "position": -1, "asked": 2 }),
         );
         let kept = vec![(partition, Offset(4), Value { producer: 1, number: 2 })];
-        has(Event::BeganAgain { kept }, "\"kept\":[{\"partition\":3,\"offset\":4,\"value\":\"p1-2\"}],");
+        has(Event::BeganAgain { kept }, json!({ "kept": [{"partition": 3, "offset": 4, "value": "p1-2"}] }));
     }
 }

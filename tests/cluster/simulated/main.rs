@@ -3,6 +3,7 @@
 mod every_boundary;
 mod history;
 mod own;
+mod page;
 mod regressions;
 mod request_memory;
 mod scenarios;
