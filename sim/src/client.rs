@@ -53,7 +53,9 @@ pub trait Client {
     /// Whether everything was done that must be possible after the chaos.
     fn has_healed(&self, history: &History) -> bool;
     /// The partitions without which it has not healed; none if it waits for something else.
-    fn stuck(&self, history: &History) -> Vec<Partition>;
+    fn stuck(&self, _history: &History) -> Vec<Partition> {
+        Vec::new()
+    }
     /// What the client waits for, for whoever asks why a run did not heal.
     fn waits_for(&self, history: &History) -> String;
     /// Whether it logs in with SASL if security is on. Other clients have the certificate of a super user.

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
     use crate::{
         client::{ClientEffects, ClientInput},
-        history::{History, Partition},
+        history::History,
         workload,
     };
 
@@ -172,10 +172,6 @@ mod tests {
 
         fn has_healed(&self, _: &History) -> bool {
             true
-        }
-
-        fn stuck(&self, _: &History) -> Vec<Partition> {
-            Vec::new()
         }
 
         fn waits_for(&self, _: &History) -> String {

@@ -9,16 +9,13 @@ use kauri_protocol::{
     },
 };
 
-use super::{
-    partitions::Partitions,
-    plain::{
-        kafka::{Kafka, Told, version},
-        wire,
-    },
+use super::plain::{
+    kafka::{Kafka, version},
+    wire::{self, Heard},
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    history::{History, Partition},
+    history::History,
     plan::{Plan, TopicPlan},
     rng::Rng,
     time::{Instant, Span},
@@ -53,9 +50,8 @@ impl Admin {
     pub(super) fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed, "admin", 0, 0);
         let version = version(&mut rng, CreateTopicsRequest::API);
-        let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new("admin".to_owned(), plan.nodes.len(), partitions, rng),
+            kafka: Kafka::new("admin".to_owned(), plan, rng),
             missing: plan.workload.topics.clone(),
             growing: Vec::new(),
             version,
@@ -127,7 +123,7 @@ impl Client for Admin {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
             self.ask_at = now + RETRY;
-            let Told::Answer { what, version, mut body } = told else { continue };
+            let Heard::Answer { what, version, mut body } = told else { continue };
             let read = match what {
                 What::Topics => wire::read(&mut body, version).map(|answer| self.answered(&answer)),
                 What::Partitions => wire::read(&mut body, version).map(|answer| self.grew(&answer)),
@@ -154,10 +150,6 @@ impl Client for Admin {
 
     fn has_healed(&self, _history: &History) -> bool {
         !self.is_busy()
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

@@ -19,11 +19,10 @@ use kauri_protocol::{
 
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    partitions::Partitions,
     plain::{
         errands::{Errand, Errands},
         kafka::{Kafka, version},
-        wire,
+        requests, wire,
     },
 };
 use crate::{
@@ -53,7 +52,7 @@ impl ClientPlan for CommitterPlan {
         WorkloadKind::named("committer")
     }
 
-    /// And half of them somebody who keeps his place in a group of his own.
+    /// Half of all seeds have one.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan committers", 0, 0);
         let pauses = [Span::milliseconds(50), Span::milliseconds(200)];
@@ -113,9 +112,8 @@ impl Committer {
         let find_version = version(&mut rng, FindCoordinatorRequest::API);
         let commit_version = version(&mut rng, OffsetCommitRequest::API);
         let fetch_version = version(&mut rng, OffsetFetchRequest::API);
-        let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("committer-{number}{suffix}"), plan.nodes.len(), partitions, rng),
+            kafka: Kafka::new(format!("committer-{number}{suffix}"), plan, rng),
             find_version,
             commit_version,
             fetch_version,
@@ -143,86 +141,6 @@ impl Committer {
                 self.next += 1;
                 Step::Commit(self.next)
             }
-        }
-    }
-
-    fn ask_for(&mut self, now: Instant, step: Step) {
-        let group = Str::from(self.kafka.name.clone());
-        let (name, index) = self.kafka.partitions.name(Partition(0));
-        let name = name.clone();
-        // Version 10 needs the id, which only newer versions of Metadata tell.
-        let (topic_id, newest) = self.kafka.id(&name).map_or((Default::default(), 9), |id| (id, i16::MAX));
-        match step {
-            Step::Find => {
-                let by_list = self.find_version >= 4;
-                let request = FindCoordinatorRequest {
-                    key: if by_list { Str::default() } else { group.clone() },
-                    key_type: 0,
-                    coordinator_keys: if by_list { vec![group] } else { Vec::new() },
-                };
-                let node = self.kafka.any_node();
-                self.kafka.request(now, node, &request, self.find_version, step);
-            }
-            Step::Commit(committed_offset) => {
-                let partition = OffsetCommitRequestPartition {
-                    partition_index: index,
-                    committed_offset,
-                    committed_metadata: Some(Str::default()),
-                    ..Default::default()
-                };
-                let request = OffsetCommitRequest {
-                    group_id: group,
-                    generation_id_or_member_epoch: -1,
-                    retention_time_ms: if self.commit_version == 4 { i64::MAX } else { -1 },
-                    topics: vec![OffsetCommitRequestTopic { name, topic_id, partitions: vec![partition] }],
-                    ..Default::default()
-                };
-                let node = self.coordinator.expect("it was looked for first");
-                self.kafka.request(now, node, &request, self.commit_version.min(newest), step);
-            }
-            Step::Ask { node } => {
-                let topics = Some(vec![OffsetFetchRequestTopic { name, topic_id, partition_indexes: vec![index] }]);
-                let request = if self.fetch_version >= 8 {
-                    let group = OffsetFetchRequestGroup { group_id: group, topics, ..Default::default() };
-                    OffsetFetchRequest { groups: vec![group], ..Default::default() }
-                } else {
-                    OffsetFetchRequest { group_id: group, topics, ..Default::default() }
-                };
-                self.kafka.request(now, node, &request, self.fetch_version.min(newest), step);
-            }
-        }
-    }
-
-    fn take(&mut self, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
-        match step {
-            Step::Find => {
-                let answer: FindCoordinatorResponse = wire::read(body, version)?;
-                let (error, host) = match answer.coordinators.first() {
-                    Some(coordinator) => (coordinator.error_code, coordinator.host.clone()),
-                    None => (answer.error_code, answer.host),
-                };
-                self.coordinator = node_of(&host).filter(|_| error == ErrorCode::None);
-                self.coordinators.extend(self.coordinator);
-                if self.coordinator.is_none() { self.failed(error) } else { Ok(()) }
-            }
-            Step::Commit(number) => {
-                let answer: OffsetCommitResponse = wire::read(body, version)?;
-                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
-                match told.ok_or("it names no partition")?.error_code {
-                    ErrorCode::None => {
-                        self.committed = number;
-                        if let Some((committed, _)) = &mut self.done_since_heal {
-                            *committed = true;
-                        }
-                        Ok(())
-                    }
-                    error => {
-                        self.open.insert(number);
-                        self.failed(error)
-                    }
-                }
-            }
-            Step::Ask { node } => self.told(node, &wire::read(body, version)?),
         }
     }
 
@@ -270,12 +188,79 @@ impl Errand for Committer {
 
     fn ask(&mut self, now: Instant) -> Step {
         let step = self.choose();
-        self.ask_for(now, step);
+        let group = Str::from(self.kafka.name.clone());
+        let (name, index) = self.kafka.partitions.name(Partition(0));
+        let name = name.clone();
+        // Version 10 needs the id, which only newer versions of Metadata tell.
+        let (topic_id, newest) = self.kafka.id(&name).map_or((Default::default(), 9), |id| (id, i16::MAX));
+        match step {
+            Step::Find => {
+                let request = requests::find_group_coordinator(group, self.find_version);
+                let node = self.kafka.any_node();
+                self.kafka.request(now, node, &request, self.find_version, step);
+            }
+            Step::Commit(committed_offset) => {
+                let partition = OffsetCommitRequestPartition {
+                    partition_index: index,
+                    committed_offset,
+                    committed_metadata: Some(Str::default()),
+                    ..Default::default()
+                };
+                let request = OffsetCommitRequest {
+                    group_id: group,
+                    generation_id_or_member_epoch: -1,
+                    retention_time_ms: if self.commit_version == 4 { i64::MAX } else { -1 },
+                    topics: vec![OffsetCommitRequestTopic { name, topic_id, partitions: vec![partition] }],
+                    ..Default::default()
+                };
+                let node = self.coordinator.expect("it was looked for first");
+                self.kafka.request(now, node, &request, self.commit_version.min(newest), step);
+            }
+            Step::Ask { node } => {
+                let topics = Some(vec![OffsetFetchRequestTopic { name, topic_id, partition_indexes: vec![index] }]);
+                let request = if self.fetch_version >= 8 {
+                    let group = OffsetFetchRequestGroup { group_id: group, topics, ..Default::default() };
+                    OffsetFetchRequest { groups: vec![group], ..Default::default() }
+                } else {
+                    OffsetFetchRequest { group_id: group, topics, ..Default::default() }
+                };
+                self.kafka.request(now, node, &request, self.fetch_version.min(newest), step);
+            }
+        }
         step
     }
 
     fn answered(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
-        self.take(step, version, body)
+        match step {
+            Step::Find => {
+                let answer: FindCoordinatorResponse = wire::read(body, version)?;
+                let (error, host) = match answer.coordinators.first() {
+                    Some(coordinator) => (coordinator.error_code, coordinator.host.clone()),
+                    None => (answer.error_code, answer.host),
+                };
+                self.coordinator = node_of(&host).filter(|_| error == ErrorCode::None);
+                self.coordinators.extend(self.coordinator);
+                if self.coordinator.is_none() { self.failed(error) } else { Ok(()) }
+            }
+            Step::Commit(number) => {
+                let answer: OffsetCommitResponse = wire::read(body, version)?;
+                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
+                match told.ok_or("it names no partition")?.error_code {
+                    ErrorCode::None => {
+                        self.committed = number;
+                        if let Some((committed, _)) = &mut self.done_since_heal {
+                            *committed = true;
+                        }
+                        Ok(())
+                    }
+                    error => {
+                        self.open.insert(number);
+                        self.failed(error)
+                    }
+                }
+            }
+            Step::Ask { node } => self.told(node, &wire::read(body, version)?),
+        }
     }
 
     fn lost(&mut self, step: Step) {

@@ -14,12 +14,15 @@ use kauri_protocol::{
         ListOffsetsRequest, MetadataRequest, ProduceRequest,
         fetch::{FetchPartition, FetchTopic},
         list_offsets::{LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsTopic},
-        produce::{PartitionProduceData, TopicProduceData},
     },
     records::{BatchBuilder, Compression, Producer},
 };
 
-use super::{ClientPlan, WorkloadKind, partitions::Partitions, plain::kafka::version};
+use super::{
+    ClientPlan, WorkloadKind,
+    partitions::Partitions,
+    plain::{kafka::version, requests},
+};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket, host},
     history::{History, Partition, Value},
@@ -165,18 +168,9 @@ impl Hostile {
         let place = COVERED_FROM + self.rng.index(batch.len() - COVERED_FROM);
         batch[place] ^= 1 << self.rng.below(8);
         let (topic, index) = self.partitions.name(partition);
-        let data = PartitionProduceData { index, records: Some(Bytes::from(batch)) };
-        let request = ProduceRequest {
-            transactional_id: None,
-            acks: *self.rng.pick(&[-1, 0, 1]),
-            timeout_ms: 1_000,
-            topic_data: vec![TopicProduceData {
-                name: topic.clone(),
-                partition_data: vec![data],
-                ..Default::default()
-            }],
-        };
-        self.frame(&request)
+        let request = requests::produce(topic.clone(), index, Some(Bytes::from(batch)));
+        let acks = *self.rng.pick(&[-1, 0, 1]);
+        self.frame(&ProduceRequest { acks, timeout_ms: 1_000, ..request })
     }
 
     /// A request that changes nothing.
@@ -267,10 +261,6 @@ impl Client for Hostile {
 
     fn has_healed(&self, _history: &History) -> bool {
         true
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

@@ -10,26 +10,23 @@ use kauri_protocol::{
         CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
         IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, MetadataRequest, MetadataResponse,
         ProduceRequest, ProduceResponse,
-        create_topics::CreatableTopic,
         delete_topics::DeleteTopicState,
         incremental_alter_configs::{ChangedConfig, ChangedResource},
-        metadata::MetadataRequestTopic,
-        produce::{PartitionProduceData, TopicProduceData},
     },
     records::{BatchBuilder, Compression, Producer},
 };
 
 use super::{
     ClientPlan, WorkloadKind,
-    partitions::Partitions,
     plain::{
-        kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
-        wire,
+        kafka::{Kafka, PRODUCE_BY_NAME, version},
+        requests,
+        wire::{self, Heard},
     },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
-    history::{History, Partition},
+    history::History,
     plan::{
         Plan,
         limits::{PAUSES, REQUEST_BYTES},
@@ -118,9 +115,8 @@ impl Keeper {
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
-        let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("keeper-{number}"), plan.nodes.len(), partitions, rng),
+            kafka: Kafka::new(format!("keeper-{number}"), plan, rng),
             pause: keeper.pause,
             // A topic with fewer may be gone with a disk.
             replicas: plan.replication_factor(),
@@ -160,18 +156,12 @@ impl Keeper {
         let (name, step) = (self.topic(), self.step);
         match step {
             Step::Create => {
-                let topic = CreatableTopic {
-                    name,
-                    num_partitions: i32::try_from(self.kafka.rng.range(1, 3)).expect("few"),
-                    replication_factor: self.replicas,
-                    ..Default::default()
-                };
-                let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false };
+                let partitions = i32::try_from(self.kafka.rng.range(1, 3)).expect("few");
+                let request = requests::create_topic(name, partitions, self.replicas, Vec::new());
                 self.request(now, &request, self.create_version);
             }
             Step::Find => {
-                let topics = Some(vec![MetadataRequestTopic { name: Some(name), ..Default::default() }]);
-                let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+                let request = requests::metadata(name);
                 self.request(now, &request, self.metadata_version);
             }
             Step::Write { leader } => {
@@ -179,16 +169,7 @@ impl Keeper {
                 // Older than what any broker's clock shows, however wrong it is.
                 builder.append(0, None, Some(&Bytes::from_static(b"first")), &[]).expect("a small record fits");
                 let records = Some(builder.build(Producer::default()).expect("a small batch can be built"));
-                let request = ProduceRequest {
-                    acks: -1,
-                    timeout_ms: 5_000,
-                    topic_data: vec![TopicProduceData {
-                        name,
-                        partition_data: vec![PartitionProduceData { index: 0, records }],
-                        ..Default::default()
-                    }],
-                    ..Default::default()
-                };
+                let request = requests::produce(name, 0, records);
                 self.kafka.request(now, leader, &request, self.produce_version, step);
             }
             Step::Limit => {
@@ -352,16 +333,16 @@ impl Client for Keeper {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
             match told {
-                Told::Answer { version, mut body, .. } => {
+                Heard::Answer { version, mut body, .. } => {
                     if let Err(error) = self.answered(now, version, &mut body) {
                         history.refuse(format!("{}: {error}", self.kafka.name));
                         self.take_new_name();
                     }
                 }
-                Told::Lost { what: Step::Create | Step::Delete } => self.take_new_name(),
-                Told::Lost { what: Step::Find } => {}
-                Told::Lost { what: Step::Limit } => self.is_limited = true,
-                Told::Lost { what: Step::Write { .. } } => {
+                Heard::Lost { what: Step::Create | Step::Delete } => self.take_new_name(),
+                Heard::Lost { what: Step::Find } => {}
+                Heard::Lost { what: Step::Limit } => self.is_limited = true,
+                Heard::Lost { what: Step::Write { .. } } => {
                     self.is_fresh = false;
                     self.step = Step::Find;
                 }
@@ -387,10 +368,6 @@ impl Client for Keeper {
 
     fn has_healed(&self, _history: &History) -> bool {
         self.healed
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

@@ -19,16 +19,13 @@ use kauri_protocol::{
     },
 };
 
-use super::{
-    partitions::Partitions,
-    plain::{
-        kafka::{Kafka, Told, version},
-        wire,
-    },
+use super::plain::{
+    kafka::{Kafka, version},
+    wire::{self, Heard},
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
-    history::{History, Partition},
+    history::History,
     plan::{Operation, PartitionChoice, Plan},
     rng::Rng,
     time::{Instant, Span},
@@ -109,7 +106,7 @@ impl Operator {
         intents.sort_by_key(|intent| intent.at);
         let rng = Rng::new(plan.seed, "operator", 0, 0);
         Self {
-            kafka: Kafka::new("operator".to_owned(), plan.nodes.len(), Partitions::of(&plan.workload), rng),
+            kafka: Kafka::new("operator".to_owned(), plan, rng),
             active: (0..plan.nodes.len()).filter(|node| ends_active(&intents, *node)).collect(),
             intents: intents.into(),
             moves,
@@ -264,8 +261,8 @@ impl Client for Operator {
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.kafka.next(now, history) {
-            let (Told::Answer { what, .. } | Told::Lost { what }) = told;
-            if let Told::Answer { version, mut body, .. } = told {
+            let (Heard::Answer { what, .. } | Heard::Lost { what }) = told;
+            if let Heard::Answer { version, mut body, .. } = told {
                 if let Err(error) = self.answered(what, version, &mut body) {
                     history.refuse(format!("operator: {error}"));
                 }
@@ -302,10 +299,6 @@ impl Client for Operator {
 
     fn has_healed(&self, _history: &History) -> bool {
         self.is_healing && self.intents.is_empty()
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

@@ -16,11 +16,10 @@ use kauri_protocol::{
 
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    partitions::Partitions,
     plain::{
-        kafka::{Kafka, Told, version},
+        kafka::{Kafka, version},
         routes::Leader,
-        wire,
+        wire::{self, Heard},
     },
 };
 use crate::{
@@ -106,7 +105,7 @@ impl Prober {
         let list_version = version(&mut rng, ListOffsetsRequest::API).max(1);
         let epoch_version = version(&mut rng, OffsetForLeaderEpochRequest::API);
         Self {
-            kafka: Kafka::new(format!("probe-{number}"), plan.nodes.len(), Partitions::of(&plan.workload), rng),
+            kafka: Kafka::new(format!("probe-{number}"), plan, rng),
             pause,
             version: list_version,
             epoch_version,
@@ -232,7 +231,7 @@ impl Client for Prober {
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
-            if let Told::Answer { what: question, version, mut body } = told
+            if let Heard::Answer { what: question, version, mut body } = told
                 && let Err(error) = self.answered(now, question, version, &mut body, history)
             {
                 history.refuse(format!("{}: {error}", self.kafka.name));
@@ -251,10 +250,6 @@ impl Client for Prober {
 
     fn has_healed(&self, _history: &History) -> bool {
         self.answered_since_heal
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

@@ -16,11 +16,7 @@ use kauri_protocol::{
     ErrorCode, Message as _, Reader, RequestMessage, Str, Uuid,
     messages::{
         CreateTopicsRequest, CreateTopicsResponse, FetchRequest, FetchResponse, MetadataRequest, MetadataResponse,
-        ProduceRequest, ProduceResponse,
-        create_topics::{CreatableTopic, CreatableTopicConfig},
-        fetch::{FetchPartition, FetchPartitionData, FetchTopic},
-        metadata::MetadataRequestTopic,
-        produce::{PartitionProduceData, TopicProduceData},
+        ProduceRequest, ProduceResponse, fetch::FetchPartitionData,
     },
     records::{BatchBuilder, Batches, Compression, Producer, Record},
 };
@@ -28,11 +24,10 @@ use kauri_protocol::{
 use super::{
     ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
-    partitions::Partitions,
     plain::{
         errands::{Errand, Errands},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
-        wire,
+        requests, wire,
     },
     racks::Racks,
 };
@@ -47,7 +42,6 @@ use crate::{
     time::{Instant, Span},
 };
 
-const FETCH_BYTES: i32 = 100_000;
 /// How long it is remembered that a key was deleted, if it is at all.
 const DELETED_RETENTION: Duration = Duration::from_secs(86_400);
 
@@ -155,9 +149,8 @@ impl Updater {
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let fetch_version = version(&mut rng, FetchRequest::API);
-        let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("updater-{number}{suffix}"), plan.nodes.len(), partitions, rng),
+            kafka: Kafka::new(format!("updater-{number}{suffix}"), plan, rng),
             racks: Racks::new(plan, "updater", number),
             keys: updater.keys,
             value_bytes: usize::try_from(updater.value_bytes).expect("small"),
@@ -207,25 +200,14 @@ impl Updater {
     }
 
     fn create(&self) -> CreateTopicsRequest {
-        let config = |name, value: &str| CreatableTopicConfig {
-            name: Str::from_static(name),
-            value: Some(Str::from(value.to_owned())),
-        };
         let deleted_retention = if self.remembers_deleted { DELETED_RETENTION } else { Duration::ZERO };
         let configs = vec![
-            config("cleanup.policy", "compact"),
-            config("segment.ms", "1"),
-            config("min.cleanable.dirty.ratio", "0.2"),
-            config("delete.retention.ms", &deleted_retention.as_millis().to_string()),
+            requests::config("cleanup.policy", "compact"),
+            requests::config("segment.ms", "1"),
+            requests::config("min.cleanable.dirty.ratio", "0.2"),
+            requests::config("delete.retention.ms", deleted_retention.as_millis()),
         ];
-        let topic = CreatableTopic {
-            name: self.topic(),
-            num_partitions: 1,
-            replication_factor: self.replicas,
-            configs,
-            ..Default::default()
-        };
-        CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false }
+        requests::create_topic(self.topic(), 1, self.replicas, configs)
     }
 
     fn write(&mut self) -> ProduceRequest {
@@ -245,9 +227,7 @@ impl Updater {
             self.writing.push((key, number));
         }
         let records = Some(builder.build(Producer::default()).expect("a batch can be built"));
-        let partition_data = vec![PartitionProduceData { index: 0, records }];
-        let topic_data = vec![TopicProduceData { name: self.topic(), partition_data, ..Default::default() }];
-        ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data, ..Default::default() }
+        requests::produce(self.topic(), 0, records)
     }
 
     fn written(&mut self, base: i64) -> Result<(), String> {
@@ -371,8 +351,7 @@ impl Errand for Updater {
         match step {
             Step::Create => ask(self, now, &self.create(), self.create_version, step),
             Step::Find => {
-                let topics = Some(vec![MetadataRequestTopic { name: Some(self.topic()), ..Default::default() }]);
-                let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+                let request = requests::metadata(self.topic());
                 ask(self, now, &request, self.metadata_version, step);
             }
             Step::Write => {
@@ -381,15 +360,7 @@ impl Errand for Updater {
             }
             Step::Read => {
                 let fetch_offset = self.reading.as_ref().expect("something is read").next;
-                let partition = FetchPartition { fetch_offset, partition_max_bytes: FETCH_BYTES, ..Default::default() };
-                let (topic, topic_id) = (self.topic(), self.topic_id);
-                let mut request = FetchRequest {
-                    max_wait_ms: 500,
-                    min_bytes: 1,
-                    max_bytes: FETCH_BYTES,
-                    topics: vec![FetchTopic { topic, topic_id, partitions: vec![partition] }],
-                    ..Default::default()
-                };
+                let mut request = requests::fetch(self.topic(), self.topic_id, fetch_offset);
                 let by_id = self.topic_id != Uuid::ZERO;
                 let version = if by_id { self.fetch_version } else { self.fetch_version.min(BY_NAME_MAX) };
                 // Replicas compact at different times.

@@ -1,6 +1,6 @@
 //! The budget on the disks of a real cluster.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::LazyLock};
 
 use kauri_core::{
     ids::{FileSequence, GroupId},
@@ -23,7 +23,8 @@ use crate::{
 
 /// The disks of three nodes with a few seconds of records, and nothing wrong with them.
 fn disks() -> Vec<Disk> {
-    disks_after(Vec::new())
+    static DISKS: LazyLock<Vec<Disk>> = LazyLock::new(|| disks_after(Vec::new()));
+    DISKS.iter().map(Disk::durable_state).collect()
 }
 
 fn disks_after(faults: Vec<TimedFault>) -> Vec<Disk> {

@@ -24,7 +24,7 @@ use self::{
 use super::{ClientPlan, Tuning, WorkloadKind, plain::wire::Heard};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
-    history::{History, Partition},
+    history::History,
     plan::{
         Fault, Operation, Plan,
         limits::{PAUSES, REQUEST_BYTES},
@@ -317,10 +317,6 @@ impl Client for Auditor {
 
     fn has_healed(&self, _history: &History) -> bool {
         self.is_done()
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

@@ -25,8 +25,8 @@ use crate::{
         AGAIN_BYTES_MIN, is_first,
         partitions::Partitions,
         plain::{
-            kafka::{Kafka, Told, version},
-            wire,
+            kafka::{Kafka, version},
+            wire::{self, Heard},
         },
         racks::{RACK_VERSION, Racks},
     },
@@ -87,7 +87,7 @@ impl Reader {
         Self {
             next: vec![Offset(0); partitions.count() as usize],
             high_watermarks: vec![None; partitions.count() as usize],
-            kafka: Kafka::new(format!("consumer-{number}"), plan.nodes.len(), partitions, rng),
+            kafka: Kafka::new(format!("consumer-{number}"), plan, rng),
             number: u32::try_from(number).expect("few consumers"),
             reads_again: is_first(plan, number),
             bytes_max: consumer.fetch_bytes_max,
@@ -290,7 +290,7 @@ impl Client for Reader {
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.kafka.next(now, history) {
             match told {
-                Told::Answer { what: asked, version, mut body } => {
+                Heard::Answer { what: asked, version, mut body } => {
                     let node = asked.node;
                     // An answer without records and before its time is no reason to ask as fast as the network allows.
                     self.nodes.insert(node, Some(now + Span::milliseconds(1)));
@@ -306,7 +306,7 @@ impl Client for Reader {
                         Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                     }
                 }
-                Told::Lost { what: Asked { node, .. } } => {
+                Heard::Lost { what: Asked { node, .. } } => {
                     self.followers.retain(|_, follower| *follower != node);
                     // The path may be too slow for so much in the time that this client waits.
                     self.bytes.insert(node, (self.bytes_of(node) / 2).max(BYTES_MIN.min(self.bytes_max)));

@@ -28,12 +28,10 @@ use crate::{
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
-    workload::{
-        partitions::Partitions,
-        plain::{
-            kafka::{Kafka, Told, version},
-            wire,
-        },
+    workload::plain::{
+        kafka::{Kafka, version},
+        requests,
+        wire::{self, Heard},
     },
 };
 
@@ -114,7 +112,7 @@ impl Member {
             leave: version(&mut rng, LeaveGroupRequest::API),
         };
         let session_ms = *rng.pick(&[6_000, 10_000]);
-        let mut kafka = Kafka::new(format!("member-{number}"), plan.nodes.len(), Partitions::of(&plan.workload), rng);
+        let mut kafka = Kafka::new(format!("member-{number}"), plan, rng);
         if versions.join < NEEDS_ID_SINCE {
             // Whoever gives up before the group is complete and asks again is another member, whom the group waits for.
             kafka = kafka.with_patience(REBALANCE + Span::seconds(5));
@@ -151,10 +149,7 @@ impl Member {
         match step {
             Step::Find => {
                 let node = self.kafka.any_node();
-                let group = self.group.clone();
-                let (key, coordinator_keys) =
-                    if versions.find >= 4 { (Str::default(), vec![group]) } else { (group, Vec::new()) };
-                let request = FindCoordinatorRequest { key, key_type: 0, coordinator_keys };
+                let request = requests::find_group_coordinator(self.group.clone(), versions.find);
                 self.kafka.request(now, node, &request, versions.find, step);
             }
             Step::Join => {
@@ -437,13 +432,13 @@ impl Client for Member {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
             match told {
-                Told::Answer { version, mut body, .. } => {
+                Heard::Answer { version, mut body, .. } => {
                     if let Err(error) = self.answered(now, version, &mut body, history) {
                         history.refuse(format!("{}: {error}", self.kafka.name));
                         self.end_life(now);
                     }
                 }
-                Told::Lost { what: Step::Commit } => {
+                Heard::Lost { what: Step::Commit } => {
                     if self.kafka.rng.coin() {
                         self.end_life(now);
                     }
@@ -452,7 +447,7 @@ impl Client for Member {
                     self.step = Step::Find;
                     self.act_at = now + RETRY;
                 }
-                Told::Lost { .. } => {
+                Heard::Lost { .. } => {
                     self.step = Step::Find;
                     self.act_at = now + RETRY;
                 }
@@ -471,10 +466,6 @@ impl Client for Member {
 
     fn has_healed(&self, _history: &History) -> bool {
         self.healed
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

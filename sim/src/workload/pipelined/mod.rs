@@ -25,7 +25,6 @@ use kauri_protocol::{
         FetchRequest, FetchResponse, InitProducerIdRequest, InitProducerIdResponse, MetadataRequest, MetadataResponse,
         ProduceRequest, ProduceResponse,
         fetch::{FetchPartition, FetchTopic},
-        produce::{PartitionProduceData, TopicProduceData},
     },
     records::{BatchBuilder, Batches, Compression, Producer as Identity},
 };
@@ -42,6 +41,7 @@ use super::{
     consumer::plain::BY_NAME_MAX,
     plain::{
         kafka::{PRODUCE_BY_NAME, version},
+        requests,
         wire::{self, Heard, Wire},
     },
 };
@@ -733,9 +733,8 @@ fn request(place: &(Str, i32), batch: &Batch, identity: Identity, value_bytes: u
     }
     let identity = Identity { id: identity.id, epoch: identity.epoch + batch.epoch, base_sequence: batch.sequence };
     let records = Some(builder.build(identity).expect("a small batch can be built"));
-    let partition_data = vec![PartitionProduceData { index: *index, records }];
-    let topic_data = vec![TopicProduceData { name: topic.clone(), partition_data, ..Default::default() }];
-    (format!("{topic}/{index}"), ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data })
+    let request = requests::produce(topic.clone(), *index, records);
+    (format!("{topic}/{index}"), ProduceRequest { timeout_ms: 10_000, ..request })
 }
 
 impl Client for PipelinedProducer {
@@ -803,10 +802,6 @@ impl Client for PipelinedProducer {
 
     fn has_healed(&self, _history: &History) -> bool {
         self.phase == Phase::Done
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

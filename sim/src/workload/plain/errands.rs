@@ -7,10 +7,10 @@ use std::fmt;
 
 use kauri_protocol::{ErrorCode, Reader};
 
-use super::kafka::{Kafka, Told};
+use super::{kafka::Kafka, wire::Heard};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    history::{History, Partition},
+    history::History,
     time::{Instant, Span},
 };
 
@@ -87,12 +87,12 @@ impl<E: Errand> Client for Errands<E> {
             let pause = self.errand.kafka_mut().rng.exponential(self.pause);
             self.act_at = now + pause;
             match told {
-                Told::Answer { what, version, mut body } => {
+                Heard::Answer { what, version, mut body } => {
                     if let Err(error) = self.errand.answered(now, what, version, &mut body) {
                         history.refuse(format!("{}: {error}", self.name));
                     }
                 }
-                Told::Lost { what } => self.errand.lost(what),
+                Heard::Lost { what } => self.errand.lost(what),
             }
             if !self.errand.knows_whom() {
                 self.act_at = now + E::RETRY;
@@ -114,10 +114,6 @@ impl<E: Errand> Client for Errands<E> {
 
     fn has_healed(&self, _history: &History) -> bool {
         self.errand.has_done_everything()
-    }
-
-    fn stuck(&self, _history: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _history: &History) -> String {

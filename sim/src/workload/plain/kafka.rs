@@ -1,7 +1,7 @@
 //! A Kafka client as far as all clients of the workload are alike: connections, and who leads what.
 
 use kauri_protocol::{
-    Message as _, Reader, RequestMessage, Str, Uuid,
+    Message as _, RequestMessage, Str, Uuid,
     api::Api,
     messages::{MetadataRequest, MetadataResponse},
 };
@@ -14,6 +14,7 @@ use super::{
 use crate::{
     client::{ClientEffects, ClientInput},
     history::{History, Partition},
+    plan::Plan,
     rng::Rng,
     time::{Instant, Span},
 };
@@ -26,13 +27,6 @@ pub(crate) const PRODUCE_BY_NAME: i16 = 12;
 enum What<T> {
     Metadata,
     Own(T),
-}
-
-/// What became of a request of the client itself.
-#[derive(Debug)]
-pub(crate) enum Told<T> {
-    Answer { what: T, version: i16, body: Reader },
-    Lost { what: T },
 }
 
 #[derive(Debug)]
@@ -48,12 +42,13 @@ pub(crate) struct Kafka<T> {
 }
 
 impl<T> Kafka<T> {
-    pub(crate) fn new(name: String, nodes: usize, partitions: Partitions, mut rng: Rng) -> Self {
+    pub(crate) fn new(name: String, plan: &Plan, mut rng: Rng) -> Self {
+        let partitions = Partitions::of(&plan.workload);
         let patience = *rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(15)]);
         // Older versions would create topics.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         Self {
-            nodes,
+            nodes: plan.nodes.len(),
             routes: Routes::new(&partitions),
             wire: Wire::new(&name, patience),
             metadata_version,
@@ -118,16 +113,16 @@ impl<T> Kafka<T> {
     }
 
     /// The next thing that became of a request.
-    pub(crate) fn next(&mut self, now: Instant, history: &mut History) -> Option<Told<T>> {
+    pub(crate) fn next(&mut self, now: Instant, history: &mut History) -> Option<Heard<T>> {
         self.wire.give_up(now, &mut self.heard);
         while !self.heard.is_empty() {
             match self.heard.remove(0) {
                 Heard::Answer { what: What::Own(what), version, body } => {
-                    return Some(Told::Answer { what, version, body });
+                    return Some(Heard::Answer { what, version, body });
                 }
                 Heard::Lost { what: What::Own(what) } => {
                     self.routes.doubt(now);
-                    return Some(Told::Lost { what });
+                    return Some(Heard::Lost { what });
                 }
                 Heard::Lost { what: What::Metadata } => self.routes.lost(now),
                 Heard::Answer { what: What::Metadata, version, mut body } => {
@@ -159,10 +154,7 @@ impl<T> Kafka<T> {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        match (self.wire.next_deadline(), self.routes.next_deadline()) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        }
+        self.wire.next_deadline().into_iter().chain(self.routes.next_deadline()).min()
     }
 }
 

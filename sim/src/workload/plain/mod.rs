@@ -3,5 +3,6 @@
 
 pub(super) mod errands;
 pub(super) mod kafka;
+pub(super) mod requests;
 pub(super) mod routes;
 pub(super) mod wire;

@@ -31,8 +31,8 @@ use crate::{
         makes_up,
         partitions::Partitions,
         plain::{
-            kafka::{Kafka, PRODUCE_BY_NAME, Told, version},
-            wire,
+            kafka::{Kafka, PRODUCE_BY_NAME, version},
+            wire::{self, Heard},
         },
     },
 };
@@ -158,7 +158,7 @@ impl Writer {
             next_record_at: Instant::default() + Span::seconds(1),
             healing: false,
             last_error: None,
-            kafka: Kafka::new(format!("producer-{number}"), plan.nodes.len(), partitions, rng),
+            kafka: Kafka::new(format!("producer-{number}"), plan, rng),
         }
     }
 
@@ -283,18 +283,18 @@ impl Writer {
         self.kafka.doubt(now);
     }
 
-    fn told(&mut self, now: Instant, told: Told<What>, history: &mut History) {
+    fn told(&mut self, now: Instant, told: Heard<What>, history: &mut History) {
         match told {
             // The check of the order finds it if it is stored.
-            Told::Lost { what: What::Stale } | Told::Answer { what: What::Stale, .. } => {}
-            Told::Lost { what: What::Identity } => self.identity_asked = false,
-            Told::Lost { what: What::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
+            Heard::Lost { what: What::Stale } | Heard::Answer { what: What::Stale, .. } => {}
+            Heard::Lost { what: What::Identity } => self.identity_asked = false,
+            Heard::Lost { what: What::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
                 self.give_up(now, history);
             }
-            Told::Lost { what: What::Batch { partition, base_sequence } } => {
+            Heard::Lost { what: What::Batch { partition, base_sequence } } => {
                 self.batch_answered(now, (partition, base_sequence), None, history);
             }
-            Told::Answer { what: What::Identity, version, mut body } => {
+            Heard::Answer { what: What::Identity, version, mut body } => {
                 self.identity_asked = false;
                 match wire::read::<InitProducerIdResponse>(&mut body, version) {
                     Ok(answer) if answer.error_code == ErrorCode::None => {
@@ -309,7 +309,7 @@ impl Writer {
                     Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                 }
             }
-            Told::Answer { what: What::Batch { partition, base_sequence }, version, mut body } => {
+            Heard::Answer { what: What::Batch { partition, base_sequence }, version, mut body } => {
                 let answer = wire::read::<ProduceResponse>(&mut body, version).and_then(|answer| {
                     let (asked, _) = self.kafka.partitions.name(partition);
                     // The id is not known any more if the topic was created again.

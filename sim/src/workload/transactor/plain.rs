@@ -15,11 +15,9 @@ use kauri_protocol::{
     ErrorCode, Reader, Str,
     messages::{
         add_partitions_to_txn::AddPartitionsToTxnTopic,
-        create_topics::{CreatableTopic, CreatableTopicConfig},
         fetch::{FetchPartition, FetchTopic},
         metadata::MetadataRequestTopic,
         offset_fetch::OffsetFetchRequestTopic,
-        produce::{PartitionProduceData, TopicProduceData},
         txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
         *,
     },
@@ -33,8 +31,7 @@ use crate::{
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        partitions::Partitions,
-        plain::{errands::Errand, kafka::Kafka, wire},
+        plain::{errands::Errand, kafka::Kafka, requests, wire},
         racks::{RACK_VERSION, Racks},
     },
 };
@@ -206,12 +203,7 @@ impl Transactor {
             idle,
             may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION.min(TRANSACTIONAL_ID_EXPIRATION)),
             offsets_expire,
-            kafka: Kafka::new(
-                format!("transactor-{number}{suffix}"),
-                plan.nodes.len(),
-                Partitions::of(&plan.workload),
-                rng,
-            ),
+            kafka: Kafka::new(format!("transactor-{number}{suffix}"), plan, rng),
             racks: Racks::new(plan, "transactor", number),
             exists: false,
             nodes: BTreeMap::new(),
@@ -377,17 +369,8 @@ impl Transactor {
                     .append(NO_TIMESTAMP, Some(&[key]), Some(&super::ledger::value(transaction)), &[])
                     .expect("it is small");
                 let records = builder.build(Producer { id: producer_id, epoch: producer_epoch, base_sequence }).ok();
-                let topic_data = vec![TopicProduceData {
-                    name,
-                    partition_data: vec![PartitionProduceData { index: partition, records }],
-                    ..Default::default()
-                }];
-                let request = ProduceRequest {
-                    transactional_id: Some(transactional_id),
-                    acks: -1,
-                    timeout_ms: 5_000,
-                    topic_data,
-                };
+                let request = requests::produce(name, partition, records);
+                let request = ProduceRequest { transactional_id: Some(transactional_id), ..request };
                 (request.into(), version(3, 11, 12))
             }
             Operation::AddOffsets => (
@@ -431,16 +414,8 @@ impl Transactor {
             ("segment.ms", "2000"),
             ("min.cleanable.dirty.ratio", "0.1"),
         ];
-        let configs =
-            configs.map(|(name, value)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) });
-        let topic = CreatableTopic {
-            name: self.topic(),
-            num_partitions: self.partitions,
-            replication_factor: self.replicas,
-            configs: configs.into(),
-            ..Default::default()
-        };
-        CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false }
+        let configs = configs.map(|(name, value)| requests::config(name, value));
+        requests::create_topic(self.topic(), self.partitions, self.replicas, configs.into())
     }
 
     fn fetch(&mut self, partition: i32, fetch_offset: i64) -> FetchRequest {

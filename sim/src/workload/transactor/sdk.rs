@@ -16,7 +16,7 @@ use kauri_protocol::ErrorCode;
 use super::sdk_ledger::{INPUTS, Ledger};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    history::{History, Partition},
+    history::History,
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
@@ -369,10 +369,6 @@ impl Client for Services {
 
     fn has_healed(&self, _: &History) -> bool {
         self.common.ledger.borrow().is_complete()
-    }
-
-    fn stuck(&self, _: &History) -> Vec<Partition> {
-        Vec::new()
     }
 
     fn waits_for(&self, _: &History) -> String {

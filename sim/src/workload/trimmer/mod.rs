@@ -16,13 +16,10 @@ use kauri_protocol::{
         CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse, FetchRequest,
         FetchResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, ListOffsetsRequest,
         ListOffsetsResponse, MetadataRequest, MetadataResponse, ProduceRequest, ProduceResponse,
-        create_topics::{CreatableTopic, CreatableTopicConfig},
         delete_records::{DeleteRecordsPartition, DeleteRecordsTopic},
-        fetch::{FetchPartition, FetchPartitionData, FetchTopic},
+        fetch::FetchPartitionData,
         incremental_alter_configs::{ChangedConfig, ChangedResource},
         list_offsets::{EARLIEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsTopic},
-        metadata::MetadataRequestTopic,
-        produce::{PartitionProduceData, TopicProduceData},
     },
     records::{BatchBuilder, Batches, Compression, Producer},
 };
@@ -31,11 +28,10 @@ use self::ages::Ages;
 use super::{
     ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
-    partitions::Partitions,
     plain::{
         errands::{Errand, Errands},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
-        wire,
+        requests, wire,
     },
 };
 use crate::{
@@ -51,7 +47,6 @@ use crate::{
 
 /// What a topic keeps that is told to keep little.
 const KEPT_BYTES: u64 = 300_000;
-const FETCH_BYTES: i32 = 100_000;
 const SEGMENT_MS: Str = Str::from_static("segment.ms");
 /// With each new timestamp, or never in a run.
 const SEGMENT_MILLISECONDS: [i64; 2] = [1, 7 * 86_400_000];
@@ -189,9 +184,8 @@ impl Trimmer {
         let list_version = version(&mut rng, ListOffsetsRequest::API).max(1);
         let fetch_version = version(&mut rng, FetchRequest::API);
         let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
-        let partitions = Partitions::of(&plan.workload);
         Self {
-            kafka: Kafka::new(format!("trimmer-{number}{suffix}"), plan.nodes.len(), partitions, rng),
+            kafka: Kafka::new(format!("trimmer-{number}{suffix}"), plan, rng),
             value_bytes: usize::try_from(value_bytes).expect("small"),
             // A topic with fewer may be gone with a disk.
             replicas: plan.replication_factor(),
@@ -270,170 +264,9 @@ impl Trimmer {
         }
     }
 
-    fn ask_for(&mut self, now: Instant, step: Step) {
-        let name = self.topic();
-        match step {
-            Step::Create => {
-                let kept = Some(Str::from(KEPT_BYTES.to_string()));
-                let mut configs = self.ages.configs();
-                let after = self.kafka.rng.pick(&SEGMENT_MILLISECONDS).to_string();
-                configs.push(CreatableTopicConfig { name: SEGMENT_MS, value: Some(Str::from(after)) });
-                if self.keeps_little {
-                    configs.push(CreatableTopicConfig { name: Str::from_static("retention.bytes"), value: kept });
-                }
-                let topic = CreatableTopic {
-                    name,
-                    num_partitions: 1,
-                    replication_factor: self.replicas,
-                    configs,
-                    ..Default::default()
-                };
-                let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false };
-                let node = self.kafka.any_node();
-                self.kafka.request(now, node, &request, self.create_version, step);
-            }
-            Step::Find => {
-                let topics = Some(vec![MetadataRequestTopic { name: Some(name), ..Default::default() }]);
-                let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
-                let node = self.kafka.any_node();
-                self.kafka.request(now, node, &request, self.metadata_version, step);
-            }
-            Step::Write { first, records } => {
-                // A number is used once: what became of a request that was lost is not known.
-                self.number += records;
-                let mut builder = BatchBuilder::new(Compression::None);
-                for number in first..first + records {
-                    let mut value = vec![0; self.value_bytes];
-                    value[..8].copy_from_slice(&number.to_le_bytes());
-                    builder
-                        .append(self.ages.timestamp(now), None, Some(&Bytes::from(value)), &[])
-                        .expect("a few records fit");
-                }
-                let records = Some(builder.build(Producer::default()).expect("a batch can be built"));
-                let partition_data = vec![PartitionProduceData { index: 0, records }];
-                let topic_data = vec![TopicProduceData { name, partition_data, ..Default::default() }];
-                let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data, ..Default::default() };
-                self.request_leader(now, &request, self.produce_version, step);
-            }
-            Step::Delete { to } => {
-                let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: to }];
-                let topics = vec![DeleteRecordsTopic { name, partitions }];
-                let request = DeleteRecordsRequest { topics, timeout_ms: 5_000 };
-                self.request_leader(now, &request, self.delete_version, step);
-            }
-            Step::Start => {
-                let partition =
-                    ListOffsetsPartition { partition_index: 0, timestamp: EARLIEST_TIMESTAMP, ..Default::default() };
-                let topics = vec![ListOffsetsTopic { name, partitions: vec![partition] }];
-                let request = ListOffsetsRequest { topics, ..Default::default() };
-                self.request_leader(now, &request, self.list_version, step);
-            }
-            Step::Read => {
-                let fetch_offset = self.reading.expect("something is read").next;
-                let partition = FetchPartition { fetch_offset, partition_max_bytes: FETCH_BYTES, ..Default::default() };
-                let request = FetchRequest {
-                    max_wait_ms: 500,
-                    min_bytes: 1,
-                    max_bytes: FETCH_BYTES,
-                    topics: vec![FetchTopic { topic: name, topic_id: self.topic_id, partitions: vec![partition] }],
-                    ..Default::default()
-                };
-                let by_id = self.topic_id != Uuid::ZERO;
-                let version = if by_id { self.fetch_version } else { self.fetch_version.min(BY_NAME_MAX) };
-                self.request_leader(now, &request, version, step);
-            }
-            Step::EndSegments { after } => {
-                let value = Some(Str::from(after.to_string()));
-                let config = ChangedConfig { name: SEGMENT_MS, config_operation: 0, value };
-                let resource = ChangedResource { resource_type: 2, resource_name: name, configs: vec![config] };
-                let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-                let node = self.kafka.any_node();
-                self.kafka.request(now, node, &request, self.alter_version, step);
-            }
-        }
-    }
-
     fn request_leader<M: RequestMessage>(&mut self, now: Instant, request: &M, version: i16, step: Step) {
         let leader = self.leader.expect("it was looked for first");
         self.kafka.request(now, leader, request, version, step);
-    }
-
-    /// Takes an answer. One that cannot be is an error.
-    fn take(&mut self, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
-        match step {
-            Step::Create => {
-                let answer: CreateTopicsResponse = wire::read(body, version)?;
-                let error = answer.topics.first().ok_or("it names no topic")?.error_code;
-                // An earlier attempt may have done it.
-                self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
-                self.exists.then_some(()).map_or_else(|| self.failed(error), Ok)
-            }
-            Step::Find => {
-                let answer: MetadataResponse = wire::read(body, version)?;
-                let topic = answer.topics.first().ok_or("it names no topic")?;
-                let leader = topic.partitions.first().map(|partition| partition.leader_id);
-                let leader = answer.brokers.iter().find(|broker| Some(broker.node_id) == leader);
-                self.leader = leader.and_then(|leader| node_of(&leader.host));
-                self.topic_id = topic.topic_id;
-                if self.leader.is_none() { self.failed(topic.error_code) } else { Ok(()) }
-            }
-            Step::Write { first, records } => {
-                let answer: ProduceResponse = wire::read(body, version)?;
-                let told = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-                let told = told.ok_or("it names no partition")?;
-                if told.error_code != ErrorCode::None {
-                    return self.failed(told.error_code);
-                }
-                if told.base_offset < self.end() {
-                    return Err(format!("a record got offset {} behind {}", told.base_offset, self.end()));
-                }
-                self.acknowledged.extend((told.base_offset..).zip(first..first + records));
-                self.acknowledgements += records;
-                self.done(0);
-                Ok(())
-            }
-            Step::Delete { to } => {
-                let answer: DeleteRecordsResponse = wire::read(body, version)?;
-                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
-                let told = told.ok_or("it names no partition")?;
-                if told.error_code != ErrorCode::None {
-                    return self.failed(told.error_code);
-                }
-                if told.low_watermark < to {
-                    return Err(format!(
-                        "records up to {to} are deleted, and the log starts at {}",
-                        told.low_watermark
-                    ));
-                }
-                self.starts(told.low_watermark)?;
-                self.done(1);
-                Ok(())
-            }
-            Step::Start => {
-                let answer: ListOffsetsResponse = wire::read(body, version)?;
-                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
-                let told = told.ok_or("it names no partition")?;
-                if told.error_code != ErrorCode::None {
-                    return self.failed(told.error_code);
-                }
-                self.starts(told.offset)?;
-                if self.ages.must_go() && self.acknowledged.is_empty() {
-                    self.done(1);
-                }
-                self.done(2);
-                Ok(())
-            }
-            Step::Read => {
-                let answer: FetchResponse = wire::read(body, version)?;
-                let told = answer.responses.first().and_then(|topic| topic.partitions.first());
-                self.read(told.ok_or("it names no partition")?)
-            }
-            Step::EndSegments { .. } => {
-                let answer: IncrementalAlterConfigsResponse = wire::read(body, version)?;
-                let error = answer.responses.first().ok_or("it names no topic")?.error_code;
-                if error == ErrorCode::None { Ok(()) } else { self.failed(error) }
-            }
-        }
     }
 
     /// The log was said to start there.
@@ -527,12 +360,143 @@ impl Errand for Trimmer {
 
     fn ask(&mut self, now: Instant) -> Step {
         let step = self.choose();
-        self.ask_for(now, step);
+        let name = self.topic();
+        match step {
+            Step::Create => {
+                let mut configs = self.ages.configs();
+                configs.push(requests::config("segment.ms", self.kafka.rng.pick(&SEGMENT_MILLISECONDS)));
+                configs.extend(self.keeps_little.then(|| requests::config("retention.bytes", KEPT_BYTES)));
+                let request = requests::create_topic(name, 1, self.replicas, configs);
+                let node = self.kafka.any_node();
+                self.kafka.request(now, node, &request, self.create_version, step);
+            }
+            Step::Find => {
+                let request = requests::metadata(name);
+                let node = self.kafka.any_node();
+                self.kafka.request(now, node, &request, self.metadata_version, step);
+            }
+            Step::Write { first, records } => {
+                // A number is used once: what became of a request that was lost is not known.
+                self.number += records;
+                let mut builder = BatchBuilder::new(Compression::None);
+                for number in first..first + records {
+                    let mut value = vec![0; self.value_bytes];
+                    value[..8].copy_from_slice(&number.to_le_bytes());
+                    builder
+                        .append(self.ages.timestamp(now), None, Some(&Bytes::from(value)), &[])
+                        .expect("a few records fit");
+                }
+                let records = Some(builder.build(Producer::default()).expect("a batch can be built"));
+                let request = requests::produce(name, 0, records);
+                self.request_leader(now, &request, self.produce_version, step);
+            }
+            Step::Delete { to } => {
+                let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: to }];
+                let topics = vec![DeleteRecordsTopic { name, partitions }];
+                let request = DeleteRecordsRequest { topics, timeout_ms: 5_000 };
+                self.request_leader(now, &request, self.delete_version, step);
+            }
+            Step::Start => {
+                let partition =
+                    ListOffsetsPartition { partition_index: 0, timestamp: EARLIEST_TIMESTAMP, ..Default::default() };
+                let topics = vec![ListOffsetsTopic { name, partitions: vec![partition] }];
+                let request = ListOffsetsRequest { topics, ..Default::default() };
+                self.request_leader(now, &request, self.list_version, step);
+            }
+            Step::Read => {
+                let fetch_offset = self.reading.expect("something is read").next;
+                let request = requests::fetch(name, self.topic_id, fetch_offset);
+                let by_id = self.topic_id != Uuid::ZERO;
+                let version = if by_id { self.fetch_version } else { self.fetch_version.min(BY_NAME_MAX) };
+                self.request_leader(now, &request, version, step);
+            }
+            Step::EndSegments { after } => {
+                let value = Some(Str::from(after.to_string()));
+                let config = ChangedConfig { name: SEGMENT_MS, config_operation: 0, value };
+                let resource = ChangedResource { resource_type: 2, resource_name: name, configs: vec![config] };
+                let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
+                let node = self.kafka.any_node();
+                self.kafka.request(now, node, &request, self.alter_version, step);
+            }
+        }
         step
     }
 
     fn answered(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
-        self.take(step, version, body)
+        match step {
+            Step::Create => {
+                let answer: CreateTopicsResponse = wire::read(body, version)?;
+                let error = answer.topics.first().ok_or("it names no topic")?.error_code;
+                // An earlier attempt may have done it.
+                self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
+                self.exists.then_some(()).map_or_else(|| self.failed(error), Ok)
+            }
+            Step::Find => {
+                let answer: MetadataResponse = wire::read(body, version)?;
+                let topic = answer.topics.first().ok_or("it names no topic")?;
+                let leader = topic.partitions.first().map(|partition| partition.leader_id);
+                let leader = answer.brokers.iter().find(|broker| Some(broker.node_id) == leader);
+                self.leader = leader.and_then(|leader| node_of(&leader.host));
+                self.topic_id = topic.topic_id;
+                if self.leader.is_none() { self.failed(topic.error_code) } else { Ok(()) }
+            }
+            Step::Write { first, records } => {
+                let answer: ProduceResponse = wire::read(body, version)?;
+                let told = answer.responses.first().and_then(|topic| topic.partition_responses.first());
+                let told = told.ok_or("it names no partition")?;
+                if told.error_code != ErrorCode::None {
+                    return self.failed(told.error_code);
+                }
+                if told.base_offset < self.end() {
+                    return Err(format!("a record got offset {} behind {}", told.base_offset, self.end()));
+                }
+                self.acknowledged.extend((told.base_offset..).zip(first..first + records));
+                self.acknowledgements += records;
+                self.done(0);
+                Ok(())
+            }
+            Step::Delete { to } => {
+                let answer: DeleteRecordsResponse = wire::read(body, version)?;
+                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
+                let told = told.ok_or("it names no partition")?;
+                if told.error_code != ErrorCode::None {
+                    return self.failed(told.error_code);
+                }
+                if told.low_watermark < to {
+                    return Err(format!(
+                        "records up to {to} are deleted, and the log starts at {}",
+                        told.low_watermark
+                    ));
+                }
+                self.starts(told.low_watermark)?;
+                self.done(1);
+                Ok(())
+            }
+            Step::Start => {
+                let answer: ListOffsetsResponse = wire::read(body, version)?;
+                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
+                let told = told.ok_or("it names no partition")?;
+                if told.error_code != ErrorCode::None {
+                    return self.failed(told.error_code);
+                }
+                self.starts(told.offset)?;
+                if self.ages.must_go() && self.acknowledged.is_empty() {
+                    self.done(1);
+                }
+                self.done(2);
+                Ok(())
+            }
+            Step::Read => {
+                let answer: FetchResponse = wire::read(body, version)?;
+                let told = answer.responses.first().and_then(|topic| topic.partitions.first());
+                self.read(told.ok_or("it names no partition")?)
+            }
+            Step::EndSegments { .. } => {
+                let answer: IncrementalAlterConfigsResponse = wire::read(body, version)?;
+                let error = answer.responses.first().ok_or("it names no topic")?.error_code;
+                if error == ErrorCode::None { Ok(()) } else { self.failed(error) }
+            }
+        }
     }
 
     fn lost(&mut self, _step: Step) {
