@@ -31,7 +31,7 @@ Examples:
   kauri-sim real --seeds 0..6 --nodes 3
   kauri-sim new my-tests && cd my-tests && cargo test
 
-Exit code: 0 if all checks passed, 1 if one failed, 2 if the command line was wrong. why, html and disks exit with
+Exit code: 0 if all checks passed, 1 if one failed, 2 if the command line was wrong. why, html and disks exit with \
 0 whatever they show, and shrink with 1 if there is nothing that fails.";
 
 /// Deterministic simulation of complete Kauri clusters
