@@ -1,18 +1,44 @@
-//! `kauri-tests NAME`: one black-box test by name. `kauri-tests docs` writes the tables of the documentation anew.
+//! The command line of `kauri-tests`.
 
-use std::{path::Path, process::ExitCode};
+use std::path::Path;
 
-fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if arguments == ["docs"] {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the repository");
-        return match kauri_tests::tables::write(root) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                eprintln!("the documentation cannot be written: {error}");
-                ExitCode::FAILURE
-            }
-        };
+use clap::{Parser, Subcommand};
+use kauri_tests::{
+    scenario::{Extent, Scenario},
+    tables,
+};
+
+/// Black-box tests of Kauri. Run them in the root of the repository.
+///
+/// `.ci/run NAME` and `tests/soak NAME` also install the clients that a scenario needs. The nodes run the program in
+/// KAURI_BINARY, or else the `kauri` beside this program.
+#[derive(Parser)]
+#[command(
+    after_help = "Examples:\n  kauri-tests kill-leader --full\n  kauri-tests with 3 -- tests/clients/kcat/scenario"
+)]
+struct Arguments {
+    /// Run the long form of the scenario
+    #[arg(long, global = true)]
+    full: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Regenerate the reference pages in docs/
+    Docs,
+    #[command(flatten)]
+    Scenario(Scenario),
+}
+
+fn main() {
+    let Arguments { full, command } = Arguments::parse();
+    match command {
+        Command::Docs => {
+            let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package is in the repository");
+            tables::write(root).expect("the pages can be written");
+        }
+        Command::Scenario(scenario) => scenario.run(if full { Extent::Full } else { Extent::Quick }),
     }
-    kauri_tests::scenario::run(&arguments)
 }

@@ -1,4 +1,4 @@
-"""Fills the disks of a cluster, deletes half of the records, and goes on: full_disk.py BOOTSTRAP DIRECTORY..."""
+"""Fills the disks of a cluster, deletes half of the records, and goes on: full_disk.py DIRECTORY..."""
 
 import os
 import sys
@@ -12,7 +12,7 @@ PARTITIONS = 2
 VALUE = b"x" * 50_000
 SECONDS_MAX = 120
 
-bootstrap, directories = sys.argv[1], sys.argv[2:]
+bootstrap, directories = os.environ["KAURI_BOOTSTRAP"], sys.argv[1:]
 config = {"bootstrap.servers": bootstrap}
 admin = AdminClient(config)
 

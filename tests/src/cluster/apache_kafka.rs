@@ -4,9 +4,9 @@
 //! the thread panics.
 
 use std::{
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
 };
 
 use tempfile::TempDir;
@@ -15,6 +15,7 @@ use super::{READY_PATIENCE, free_ports};
 use crate::{
     kafka::{self, Connection},
     patience::until,
+    process::Process,
 };
 
 /// Any 16 bytes, in base 64.
@@ -25,7 +26,7 @@ const CLUSTER_ID: &str = "a2F1cmkta2Fma2EtdGVzdA";
 pub struct ApacheKafka {
     jars: PathBuf,
     addresses: Vec<String>,
-    processes: Vec<Option<Child>>,
+    processes: Vec<Option<Process>>,
     directory: TempDir,
 }
 
@@ -49,12 +50,12 @@ impl ApacheKafka {
                 cluster.file(id, "data").display()
             );
             fs::write(cluster.file(id, "properties"), text).expect("a temporary directory takes files");
-            let mut format = cluster.java(id, "kafka.tools.StorageTool");
+            let mut format = cluster.java("kafka.tools.StorageTool");
             format.args(["format", "--cluster-id", CLUSTER_ID, "--config"]).arg(cluster.file(id, "properties"));
-            cluster.processes.push(Some(format.spawn().expect("java can be started")));
+            cluster.processes.push(Some(Process::spawn_logged(&mut format, &cluster.file(id, "log"))));
         }
         for id in 1..=cluster.processes.len() as i32 {
-            let status = cluster.process(id).take().expect("it was started").wait().expect("a child can be waited for");
+            let status = cluster.process(id).take().expect("it was started").wait();
             assert!(status.success(), "the storage of broker {id} cannot be formatted");
             cluster.restart(id);
         }
@@ -69,15 +70,14 @@ impl ApacheKafka {
 
     /// kill -9.
     pub fn kill(&mut self, id: i32) {
-        let mut process = self.process(id).take().expect("a broker that is killed runs");
-        process.kill().expect("a child can be killed");
-        process.wait().expect("a child can be waited for");
+        self.process(id).take().expect("a broker that is killed runs").kill();
     }
 
     /// Starts a broker that does not run, and does not wait for it.
     pub fn restart(&mut self, id: i32) {
-        let process = self.java(id, "kafka.Kafka").arg(self.file(id, "properties")).spawn();
-        assert!(self.process(id).replace(process.expect("java can be started")).is_none(), "broker {id} runs already");
+        let process =
+            Process::spawn_logged(self.java("kafka.Kafka").arg(self.file(id, "properties")), &self.file(id, "log"));
+        assert!(self.process(id).replace(process).is_none(), "broker {id} runs already");
     }
 
     fn wait_until_ready(&mut self) {
@@ -88,23 +88,21 @@ impl ApacheKafka {
         };
         until("Apache Kafka serves", 3 * READY_PATIENCE, || {
             for process in self.processes.iter_mut().flatten() {
-                assert_eq!(process.try_wait().expect("a child can be waited for"), None, "a broker has ended");
+                assert_eq!(process.ended(), None, "a broker has ended");
             }
             self.addresses.iter().all(knows_all).then_some(())
         });
     }
 
-    fn java(&self, id: i32, class: &str) -> Command {
-        let log = File::options().create(true).append(true).open(self.file(id, "log")).expect("a log can be opened");
+    fn java(&self, class: &str) -> Command {
         let mut command = Command::new("java");
         // These brokers live for a minute: the optimising compiler would only take processors from them.
         command.args(["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
         command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]).arg(self.jars.join("*")).arg(class);
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor can be cloned")).stderr(log);
         command
     }
 
-    fn process(&mut self, id: i32) -> &mut Option<Child> {
+    fn process(&mut self, id: i32) -> &mut Option<Process> {
         &mut self.processes[id as usize - 1]
     }
 
@@ -115,11 +113,7 @@ impl ApacheKafka {
 
 impl Drop for ApacheKafka {
     fn drop(&mut self) {
-        for process in self.processes.iter_mut().flatten() {
-            // It may have ended by itself.
-            drop(process.kill());
-            drop(process.wait());
-        }
+        self.processes.clear();
         if std::thread::panicking() {
             self.directory.disable_cleanup(true);
             eprintln!("data and logs of Apache Kafka are kept in {}", self.directory.path().display());

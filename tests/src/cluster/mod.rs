@@ -1,4 +1,4 @@
-//! Clusters of separate processes.
+//! The launcher: starts clusters of separate processes for all scenarios and scripts.
 //!
 //! Each node is a `kauri server` with a configuration file, a data directory and a log in one temporary directory, which
 //! is removed at the end, unless the thread panics.
@@ -37,18 +37,26 @@ const ATTEMPTS: usize = 5;
 /// What a cluster is made of.
 #[derive(Debug, Default)]
 pub struct Setup {
-    /// Further lines for each node's configuration file.
+    /// Further lines for each node's configuration file. `{node}` is replaced by the node's id.
     pub configuration: String,
     /// The addresses that the nodes tell clients, in the order of their ids. Without them they tell their own.
     pub advertised: Vec<String>,
     /// Whether the power of its disks can be cut.
     pub has_power_disks: bool,
+    /// Puts each data directory on a tmpfs of this size.
+    pub tmpfs_bytes: Option<u64>,
     /// Whether node N is in the rack `rack-N`.
     pub racks: bool,
     /// Another binary than the usual one.
     pub binary: Option<PathBuf>,
     /// Variables for its processes.
-    pub environment: Vec<(&'static str, String)>,
+    pub environment: Vec<(String, String)>,
+}
+
+impl Setup {
+    pub fn with(configuration: &str) -> Self {
+        Self { configuration: configuration.to_owned(), ..Self::default() }
+    }
 }
 
 #[derive(Debug)]
@@ -65,7 +73,7 @@ impl Cluster {
 
     /// With further lines for each node's configuration file.
     pub fn start_with(nodes: usize, configuration: &str) -> Self {
-        Self::start_as(nodes, &Setup { configuration: configuration.to_owned(), ..Setup::default() })
+        Self::start_as(nodes, &Setup::with(configuration))
     }
 
     pub fn start_as(nodes: usize, setup: &Setup) -> Self {
@@ -73,9 +81,8 @@ impl Cluster {
     }
 
     /// Does not wait until the nodes serve: for those that need a login.
-    pub fn start_unchecked(nodes: usize, configuration: &str) -> Self {
-        let setup = Setup { configuration: configuration.to_owned(), ..Setup::default() };
-        let mut cluster = Self::configure(nodes, &setup, &free_ports(2 * nodes));
+    pub fn start_unchecked(nodes: usize, setup: &Setup) -> Self {
+        let mut cluster = Self::configure(nodes, setup, &free_ports(2 * nodes));
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster
     }
@@ -87,16 +94,15 @@ impl Cluster {
     }
 
     pub fn join_unchecked(&mut self, configuration: &str) {
-        self.configure_joining(configuration).start();
+        self.configure_joining(Setup::with(configuration)).start();
     }
 
     /// Adds a node like [`Self::join`], and does not start it.
-    pub fn configure_joining(&mut self, configuration: &str) -> &mut Node {
+    pub fn configure_joining(&mut self, mut setup: Setup) -> &mut Node {
         let (id, ports) = (self.nodes.last().expect("a cluster has nodes").id + 1, free_ports(2));
         let (join, own) = (&self.nodes[0].peer_address, ports[1]);
-        let configuration = format!("join = [\"{join}\"]\npeer_listen = \"127.0.0.1:{own}\"\n{configuration}");
-        let mut node =
-            Node::configure(self.directory(), id, ports[0], &[], &Setup { configuration, ..Setup::default() });
+        setup.configuration += &format!("\njoin = [\"{join}\"]\npeer_listen = \"127.0.0.1:{own}\"");
+        let mut node = Node::configure(self.directory(), id, ports[0], &[], &setup);
         node.peer_address = format!("127.0.0.1:{own}");
         self.nodes.push(node);
         self.node(id)
@@ -129,7 +135,7 @@ impl Cluster {
         until("a cluster that serves", READY_PATIENCE, || {
             for node in &mut self.nodes {
                 if let Some(status) = node.ended() {
-                    let log = fs::read_to_string(&node.log).expect("a node that was started has a log");
+                    let log = node.read_log();
                     if log.contains("Address already in use") {
                         return Some(false);
                     }
@@ -172,6 +178,20 @@ impl Cluster {
     /// The most memory that each node's process ever had.
     pub fn peak_memory_bytes(&self) -> Vec<u64> {
         self.nodes.iter().map(Node::peak_memory_bytes).collect()
+    }
+
+    /// Sends SIGTERM to one node after the other. Each must still run, and must exit with 0.
+    pub fn stop(&mut self) {
+        self.assert_all_running();
+        for node in &mut self.nodes {
+            let status = node.terminate();
+            assert!(status.success(), "node {} exited with {status} after SIGTERM", node.id);
+        }
+    }
+
+    pub fn stop_and_verify(&mut self) {
+        self.stop();
+        self.nodes.iter().for_each(Node::verify_log);
     }
 
     /// Every node must still be the process that was started.

@@ -1,16 +1,16 @@
 //! One `kauri server` process.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Output},
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::{Setup, power::PowerDisk};
-use crate::{kafka::Connection, patience::until};
+use crate::{kafka::Connection, patience::until, process::Process};
 
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -28,10 +28,11 @@ pub struct Node {
     pub log: PathBuf,
     config: PathBuf,
     binary: PathBuf,
-    environment: Vec<(&'static str, String)>,
-    process: Option<Child>,
+    environment: Vec<(String, String)>,
+    process: Option<Process>,
     /// What the data directory lies on, if its power can be cut. Unmounted after the process has ended.
     disk: Option<PowerDisk>,
+    _tmpfs: Option<Tmpfs>,
 }
 
 impl Node {
@@ -42,7 +43,7 @@ impl Node {
         let metrics = format!("127.0.1.1:{client_port}");
         let mut text = format!(
             "node = {id}\ndata_dir = {data_directory:?}\nlisten = \"{address}\"\nmetrics_listen = \"{metrics}\"\n{}\n",
-            setup.configuration
+            setup.configuration.replace("{node}", &id.to_string())
         );
         if let Some(advertised) = setup.advertised.get(id as usize - 1) {
             text += &format!("advertised = \"{advertised}\"\n");
@@ -59,6 +60,7 @@ impl Node {
         Self {
             id,
             disk: setup.has_power_disks.then(|| PowerDisk::mount(&data_directory)),
+            _tmpfs: setup.tmpfs_bytes.map(|bytes| Tmpfs::mount(&data_directory, bytes)),
             address,
             peer_address: own.map(|(_, port)| format!("127.0.0.1:{port}")).unwrap_or_default(),
             metrics,
@@ -79,38 +81,30 @@ impl Node {
     /// The flags override its configuration.
     pub fn start_with(&mut self, flags: &[&str]) {
         assert!(self.process.is_none(), "node {} runs already", self.id);
-        let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log can be opened");
-        let clone = |file: &File| file.try_clone().expect("a descriptor can be cloned");
-        let process = Command::new(&self.binary)
+        let mut command = Command::new(&self.binary);
+        command
             .args(["server", "--config"])
             .arg(&self.config)
             .args(flags)
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| name == "RUST_BACKTRACE"))
-            .envs(self.environment.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
-            .stdout(clone(&log))
-            .stderr(log)
-            .spawn()
-            .unwrap_or_else(|error| panic!("{} cannot be started: {error}", self.binary.display()));
-        self.process = Some(process);
+            .envs(self.environment.iter().map(|(name, value)| (name, value)));
+        self.process = Some(Process::spawn_logged(&mut command, &self.log));
     }
 
     /// Whether the process runs; a paused one does.
     pub fn is_running(&mut self) -> bool {
-        self.process.as_mut().is_some_and(|process| process.try_wait().expect("a child can be waited for").is_none())
+        self.process.as_mut().is_some_and(|process| process.ended().is_none())
     }
 
     /// How the process ended by itself, if it did.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.process.as_mut()?.try_wait().expect("a child can be waited for")
+        self.process.as_mut()?.ended()
     }
 
     /// kill -9.
     pub fn kill(&mut self) {
-        let mut process = self.process.take().expect("a node that is killed runs");
-        process.kill().expect("a child can be killed");
-        process.wait().expect("a child can be waited for");
+        self.process.take().expect("a node that is killed runs").kill();
     }
 
     /// The disk that its data directory lies on. Only one that was asked for is there.
@@ -120,20 +114,20 @@ impl Node {
 
     /// SIGTERM, and the wait for the end that follows.
     pub fn terminate(&mut self) -> ExitStatus {
-        self.signal(Signal::TERM);
+        self.process().signal(Signal::TERM);
         let mut process = self.process.take().expect("it was signalled");
         let what = format!("the end of node {} after SIGTERM", self.id);
-        until(&what, STOP_PATIENCE, || process.try_wait().expect("a child can be waited for"))
+        until(&what, STOP_PATIENCE, || process.ended())
     }
 
     /// SIGSTOP.
     pub fn pause(&self) {
-        self.signal(Signal::STOP);
+        self.process().signal(Signal::STOP);
     }
 
     /// SIGCONT.
     pub fn resume(&self) {
-        self.signal(Signal::CONT);
+        self.process().signal(Signal::CONT);
     }
 
     /// The most memory the process ever had resident (VmHWM).
@@ -146,15 +140,9 @@ impl Node {
         self.memory("VmRSS")
     }
 
-    /// How many threads the process has.
-    pub fn thread_count(&self) -> u64 {
-        self.status("Threads").parse().expect("a number of threads is a number")
-    }
-
     /// The processor time that the process has used, of all its threads.
     pub fn processor_time(&self) -> Duration {
-        let process = self.process.as_ref().expect("a node that is looked at runs");
-        let text = fs::read_to_string(format!("/proc/{}/stat", process.id())).expect("a running process has counters");
+        let text = fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("a running process has counters");
         // The name of the program, which may contain anything, ends with the last parenthesis; see proc(5).
         let (_, fields) = text.rsplit_once(") ").expect("the kernel puts the name in parentheses");
         let ticks = |number: usize| -> u64 {
@@ -169,6 +157,31 @@ impl Node {
         Connection::open(&self.address).unwrap_or_else(|error| panic!("node {} takes no connection: {error}", self.id))
     }
 
+    pub fn pid(&self) -> u32 {
+        self.process().id()
+    }
+
+    pub fn read_log(&self) -> String {
+        fs::read_to_string(&self.log).expect("a node that was started has a log")
+    }
+
+    /// Runs `kauri ARGUMENTS --data-dir DIRECTORY` on this node's data directory.
+    pub fn run_offline(&self, arguments: &[&str]) -> Output {
+        let mut command = Command::new(&self.binary);
+        command.args(arguments).arg("--data-dir").arg(&self.data_directory).env_clear();
+        command.output().expect("the binary was run before")
+    }
+
+    /// Asserts that `kauri log verify` finds no damage. The node must be down.
+    pub fn verify_log(&self) {
+        let output = self.run_offline(&["log", "verify"]);
+        assert!(output.status.success(), "kauri log verify of node {}: {output:?}", self.id);
+    }
+
+    fn process(&self) -> &Process {
+        self.process.as_ref().expect("the node runs")
+    }
+
     fn memory(&self, name: &str) -> u64 {
         let text = self.status(name);
         let kibibytes = text.strip_suffix("kB").expect("the kernel counts in kB").trim();
@@ -176,25 +189,28 @@ impl Node {
     }
 
     fn status(&self, name: &str) -> String {
-        let process = self.process.as_ref().expect("a node that is looked at runs");
         let status =
-            fs::read_to_string(format!("/proc/{}/status", process.id())).expect("a running process has a status");
+            fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("a running process has a status");
         let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.expect("the kernel tells it of every process").trim().to_owned()
     }
+}
 
-    fn signal(&self, signal: Signal) {
-        let process = self.process.as_ref().expect("a node that is signalled runs");
-        kill_process(Pid::from_child(process), signal).expect("a child can be signalled");
+/// A mounted file system of a fixed size, in memory.
+#[derive(Debug)]
+struct Tmpfs(PathBuf);
+
+impl Tmpfs {
+    fn mount(path: &Path, bytes: u64) -> Self {
+        fs::create_dir(path).expect("a temporary directory takes directories");
+        let options = ["-t", "tmpfs", "-o", &format!("size={bytes},mode=700"), "kauri-test"];
+        assert!(Process::spawn(Command::new("mount").args(options).arg(path)).wait().success(), "mounting needs root");
+        Self(path.to_owned())
     }
 }
 
-impl Drop for Node {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            // Whoever ended by itself needs no kill.
-            drop(process.kill());
-            drop(process.wait());
-        }
+        Process::spawn(Command::new("umount").arg(&self.0)).wait();
     }
 }

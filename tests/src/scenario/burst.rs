@@ -1,9 +1,6 @@
 //! Thousands of clients that come within a second, all to one node: its peers must not take it for dead.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use kauri_protocol::{header::request_frame, messages::MetadataRequest};
 use tokio::{
@@ -78,6 +75,5 @@ async fn arrive(address: &str, clients: usize) -> (Duration, usize) {
 
 /// How often nodes took others for dead.
 fn verdicts(nodes: &[Node]) -> Vec<usize> {
-    let logs = nodes.iter().map(|node| fs::read_to_string(&node.log).expect("a node that was started has a log"));
-    logs.map(|log| log.matches(VERDICT).count()).collect()
+    nodes.iter().map(|node| node.read_log().matches(VERDICT).count()).collect()
 }

@@ -9,7 +9,6 @@ use std::{
     fs,
     io::{self, ErrorKind, Read},
     path::{Path, PathBuf},
-    process::Command,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
     time::{Duration, Instant},
@@ -20,7 +19,7 @@ use kauri_protocol::records::{BatchBuilder, Compression, NO_PRODUCER};
 
 use super::Extent;
 use crate::{
-    cluster::{Cluster, binary},
+    cluster::Cluster,
     kafka::{Client, metadata},
     patience::until,
     rate::Rate,
@@ -81,25 +80,16 @@ pub(super) fn run(extent: Extent) {
         println!("node {}: at most {} MiB of write-ahead log, of {} MiB", node.id, largest >> 20, BUDGET_BYTES >> 20);
         assert!(largest <= BUDGET_BYTES, "the log of node {} is beyond its budget", node.id);
     }
-    let log = fs::read_to_string(&cluster.node(AWAY).log).expect("a node that ran has a log");
+    let log = cluster.node(AWAY).read_log();
     let switched = log.matches("installed a snapshot").count();
     println!("{switched} replicas of node {AWAY} took the state over");
     assert!(switched > 0, "the node caught up without a state transfer");
 
-    for node in &mut cluster.nodes {
-        assert!(node.terminate().success(), "a node that is asked to stop does");
-    }
+    cluster.stop_and_verify();
     let compared = compare_segments(&directories);
     println!("{} MiB of segments are equal on all nodes", compared >> 20);
     // What the log of a node still holds may not be in its segments yet.
     assert!(compared > 0 && compared >= bytes.saturating_sub(BUDGET_BYTES), "what no log holds is in segments");
-    for directory in &directories {
-        let verified = Command::new(binary()).args(["log", "verify", "--data-dir"]).arg(directory).output();
-        let verified = verified.expect("the binary runs");
-        let text = String::from_utf8_lossy(&verified.stdout);
-        assert!(verified.status.success(), "kauri log verify: {text}");
-    }
-    println!("kauri log verify: nothing is damaged on any node");
 }
 
 struct Ending<'a>(&'a AtomicBool);

@@ -7,11 +7,11 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{Read, Write},
     net::TcpStream,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitCode, Stdio},
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -21,9 +21,10 @@ use std::{
 };
 
 use kauri_sim::real::free_ports;
+use serde_json::json;
 
 use super::Extent;
-use crate::{cluster::Cluster, kafka::Client, patience::until};
+use crate::{cluster::Cluster, kafka::Client, patience::until, process::Process};
 
 const TOPIC: &str = "lines";
 const GROUP: &str = "connect";
@@ -31,21 +32,18 @@ const GROUP: &str = "connect";
 const PATIENCE: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(5);
 
-pub(super) fn run(extent: Extent, jars: &str) -> ExitCode {
+pub(super) fn run(extent: Extent, jars: &str) {
     let rounds = if extent == Extent::Full { 5 } else { 1 };
     let mut cluster = Cluster::start(3);
     Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, 3, 3);
     let (from, to) = (cluster.directory().join("from"), cluster.directory().join("to"));
     let writer = Writer::start(&from);
     let mut workers: Vec<Worker> = free_ports(2).into_iter().map(|port| Worker::start(&cluster, jars, port)).collect();
-    let connector = |kind: &str, more: &str, file: &Path| {
-        format!(
-            r#"{{"name":"{kind}","config":{{"connector.class":"org.apache.kafka.connect.file.FileStream{kind}Connector","tasks.max":"1","file":"{}",{more}}}}}"#,
-            file.display()
-        )
-    };
-    workers[0].create(&connector("Source", &format!(r#""topic":"{TOPIC}""#), &from));
-    workers[0].create(&connector("Sink", &format!(r#""topics":"{TOPIC}""#), &to));
+    for (kind, topic_key, file) in [("Source", "topic", &from), ("Sink", "topics", &to)] {
+        let class = format!("org.apache.kafka.connect.file.FileStream{kind}Connector");
+        let config = json!({ "connector.class": class, "tasks.max": "1", "file": file, topic_key: TOPIC });
+        workers[0].create(&json!({ "name": kind, "config": config }).to_string());
+    }
     writer.until_copied(&to);
     println!("two workers copy a file");
 
@@ -60,7 +58,7 @@ pub(super) fn run(extent: Extent, jars: &str) -> ExitCode {
         let began = Instant::now();
         // Whatever it did, the other one takes over; then it comes back.
         let worker = round % workers.len();
-        workers[worker].kill();
+        workers[worker].process.kill();
         writer.until_copied(&to);
         println!(
             "round {round}: new lines arrive {:.1} s after node {coordinator} was killed, and {:.1} s after a worker was",
@@ -77,7 +75,6 @@ pub(super) fn run(extent: Extent, jars: &str) -> ExitCode {
     assert_eq!(stored.len(), written, "the topic has lines twice");
     println!("{written} lines: all copied, and each once in the topic");
     cluster.assert_all_running();
-    ExitCode::SUCCESS
 }
 
 /// The numbers that stand in a file, which may end in the middle of one.
@@ -88,7 +85,7 @@ fn lines(path: &Path) -> BTreeSet<usize> {
 }
 
 struct Worker {
-    process: Child,
+    process: Process,
     port: u16,
     log: PathBuf,
 }
@@ -107,17 +104,12 @@ impl Worker {
         );
         fs::write(&config, text).expect("a temporary directory takes files");
         let log = config.with_extension("log");
-        let out = OpenOptions::new().create(true).append(true).open(&log).expect("a log can be opened");
-        let process = Command::new("java")
+        let mut command = Command::new("java");
+        command
             .args(["-Xmx512m", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", &format!("{jars}/*")])
             .arg("org.apache.kafka.connect.cli.ConnectDistributed")
-            .arg(&config)
-            .stdin(Stdio::null())
-            .stdout(out.try_clone().expect("a descriptor can be cloned"))
-            .stderr(out)
-            .spawn()
-            .unwrap_or_else(|error| panic!("java cannot be run: {error}"));
-        Self { process, port, log }
+            .arg(&config);
+        Self { process: Process::spawn_logged(&mut command, &log), port, log }
     }
 
     /// Creates a connector, as soon as the worker takes one.
@@ -135,7 +127,7 @@ impl Worker {
     /// Asks until the answer is a success: workers refuse while they rebalance.
     fn until_it_says(&mut self, request: &str) {
         until("an answer of a worker", PATIENCE, || {
-            if let Some(status) = self.process.try_wait().expect("a child can be waited for") {
+            if let Some(status) = self.process.ended() {
                 panic!("a worker ended with {status}:\n{}", fs::read_to_string(&self.log).unwrap_or_default());
             }
             let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
@@ -144,19 +136,6 @@ impl Worker {
             stream.read_to_string(&mut answer).ok()?;
             answer.split(' ').nth(1)?.starts_with('2').then_some(())
         });
-    }
-
-    fn kill(&mut self) {
-        self.process.kill().expect("a child can be killed");
-        self.process.wait().expect("a child can be waited for");
-    }
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        // Whoever ended by itself needs no kill.
-        drop(self.process.kill());
-        drop(self.process.wait());
     }
 }
 

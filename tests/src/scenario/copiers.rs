@@ -8,7 +8,7 @@ use std::{
     fs::{self, File},
     io::Write,
     path::{Path, PathBuf},
-    process::{Child, ExitCode, Stdio},
+    process::Stdio,
     sync::mpsc,
     thread,
     time::{Duration, Instant},
@@ -19,6 +19,7 @@ use crate::{
     cluster::{Cluster, Setup, binary, with_parent},
     kafka::Client,
     patience::until,
+    process::Process,
 };
 
 const INPUT: &str = "input";
@@ -32,16 +33,29 @@ const PAUSE_WITH_PROXY: Duration = Duration::from_millis(20);
 /// A program that counts does so by the record's number modulo this.
 const COUNTERS: u64 = 7;
 
-struct Copiers<'a> {
-    command: &'a [&'a str],
+#[derive(clap::Args)]
+pub struct Options {
+    /// How many copiers run at a time
+    copies: usize,
+    /// How often a node and a copier are killed
+    rounds: usize,
+    /// Deliver some transactional requests late
+    #[arg(long = "proxy")]
+    has_proxy: bool,
+    #[arg(last = true, required = true)]
+    command: Vec<String>,
+}
+
+struct Copiers {
+    command: Vec<String>,
     bootstrap: String,
     directory: PathBuf,
-    processes: Vec<Child>,
+    processes: Vec<Process>,
     /// Copiers that ended by themselves, as after being fenced, and were started again.
     exits: usize,
 }
 
-pub(super) fn run(copies: usize, rounds: usize, has_proxy: bool, command: &[&str]) -> ExitCode {
+pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
     let proxy = has_proxy.then(|| Proxy::bind(3));
     let setup = Setup {
         configuration: "group_initial_rebalance_delay_ms = 500\n".to_owned(),
@@ -60,9 +74,9 @@ pub(super) fn run(copies: usize, rounds: usize, has_proxy: bool, command: &[&str
     let (stop, stopped) = mpsc::channel::<()>();
     let mut writer = with_parent(&binary());
     writer.args(["produce", INPUT, "--key-separator", " ", "--timeout", "120", "--bootstrap", &bootstrap]);
-    let mut writer = writer.stdin(Stdio::piped()).spawn().expect("kauri can be run");
+    let mut writer = Process::spawn(writer.stdin(Stdio::piped()));
     let writer = thread::spawn(move || {
-        let (mut input, mut written) = (writer.stdin.take().expect("it is piped"), 0);
+        let (mut input, mut written) = (writer.take_stdin(), 0);
         while stopped.recv_timeout(if has_proxy { PAUSE_WITH_PROXY } else { PAUSE })
             == Err(mpsc::RecvTimeoutError::Timeout)
         {
@@ -70,7 +84,7 @@ pub(super) fn run(copies: usize, rounds: usize, has_proxy: bool, command: &[&str
             written += 1;
         }
         drop(input);
-        assert!(writer.wait().expect("a child can be waited for").success(), "the input was not written");
+        assert!(writer.wait().success(), "the input was not written");
         written
     });
     let directory = cluster.directory().to_owned();
@@ -83,8 +97,7 @@ pub(super) fn run(copies: usize, rounds: usize, has_proxy: bool, command: &[&str
         let after_node = copiers.catch_up();
         cluster.node(node).start();
         let number = round % copies;
-        copiers.processes[number].kill().expect("a child can be killed");
-        copiers.processes[number].wait().expect("a child can be waited for");
+        copiers.processes[number].kill();
         copiers.processes[number] = copiers.start(number);
         let after_copier = copiers.catch_up();
         println!(
@@ -108,7 +121,6 @@ pub(super) fn run(copies: usize, rounds: usize, has_proxy: bool, command: &[&str
     );
     proxy.iter().for_each(Proxy::report);
     cluster.assert_all_running();
-    ExitCode::SUCCESS
 }
 
 /// Each number is there once. So is each count of each counter, if the values have counts.
@@ -146,18 +158,18 @@ pub(super) fn values(bootstrap: &str, topic: &str, read_committed: bool) -> Opti
     Some(lines.lines().map(numbers).collect())
 }
 
-impl Copiers<'_> {
+impl Copiers {
     fn log(&self, number: usize) -> PathBuf {
         self.directory.join(format!("copier-{number}.log"))
     }
 
-    fn start(&self, number: usize) -> Child {
+    fn start(&self, number: usize) -> Process {
         let log = File::options().create(true).append(true).open(self.log(number)).expect("a log can be opened");
-        let mut command = with_parent(Path::new(self.command[0]));
+        let mut command = with_parent(Path::new(&self.command[0]));
         command.args(&self.command[1..]).args([&self.bootstrap, INPUT, OUTPUT, &format!("copier-{number}")]);
         command.envs(std::env::vars_os());
         command.env("KAURI_STATE", self.directory.join(format!("copier-{number}"))).stdin(Stdio::null());
-        command.stdout(Stdio::null()).stderr(log).spawn().expect("the copier can be run")
+        Process::spawn(command.stdout(Stdio::null()).stderr(log))
     }
 
     /// Waits until the committed output has as many records as the input has now.
@@ -167,7 +179,7 @@ impl Copiers<'_> {
             until("the input", PATIENCE, || values(&self.bootstrap, INPUT, false).filter(|all| !all.is_empty())).len();
         until("the copy of the input so far", PATIENCE, || {
             for number in 0..self.processes.len() {
-                if self.processes[number].try_wait().expect("a child can be waited for").is_some() {
+                if self.processes[number].ended().is_some() {
                     self.exits += 1;
                     assert!(self.exits <= 20, "the copiers keep exiting");
                     self.processes[number] = self.start(number);
@@ -181,12 +193,10 @@ impl Copiers<'_> {
     }
 }
 
-impl Drop for Copiers<'_> {
+impl Drop for Copiers {
     fn drop(&mut self) {
         for number in 0..self.processes.len() {
-            // Whoever ended by itself needs no kill.
-            drop(self.processes[number].kill());
-            drop(self.processes[number].wait());
+            self.processes[number].kill();
             if thread::panicking() || self.exits > 0 {
                 let log = fs::read_to_string(self.log(number)).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().filter(|line| !line.starts_with('\t')).collect();

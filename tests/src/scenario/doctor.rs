@@ -5,7 +5,6 @@ use std::{
     time::Duration,
 };
 
-use super::Extent;
 use crate::{
     cluster::{Cluster, binary},
     kafka::Client,
@@ -14,7 +13,7 @@ use crate::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-pub(super) fn run(_: Extent) {
+pub(super) fn run() {
     let mut cluster = Cluster::start(3);
     Client::new(&cluster.bootstrap(), PATIENCE).create_topic("orders", 3, 3);
     said(&cluster, 0, "3 partitions on 3 nodes can be written");

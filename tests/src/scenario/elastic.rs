@@ -17,11 +17,11 @@ use super::{
     Extent,
     feed::{runtime, sdk_client},
     metrics,
-    wipe::{in_sync, verify_log},
+    wipe::in_sync,
     writer::Writer,
 };
 use crate::{
-    cluster::{self, Cluster},
+    cluster::{self, Cluster, Setup},
     kafka::Client,
     patience::until,
 };
@@ -36,11 +36,13 @@ const SAMPLE_SECONDS: &str = "10";
 
 pub(super) fn run(extent: Extent) {
     grow_drain_and_shrink(if extent == Extent::Full { 296 } else { 12 });
-    one_to_three_to_one();
-    join_with_automatic_ids();
     join_with_a_cluster_key();
-    upgrade_and_replace();
-    spread_traffic();
+    if extent == Extent::Full {
+        one_to_three_to_one();
+        join_with_automatic_ids();
+        upgrade_and_replace();
+        spread_traffic();
+    }
 }
 
 /// The counts are even, and node 1 leads all partitions that have producers.
@@ -310,7 +312,7 @@ fn join_with_automatic_ids() {
     kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
     writer.wait_for(RECORDS, PATIENCE);
-    (4..=6).for_each(|_| cluster.configure_joining("").start_with(&AUTO));
+    (4..=6).for_each(|_| cluster.configure_joining(Setup::default()).start_with(&AUTO));
     let settled_ids = |cluster: &mut Cluster| -> Vec<i32> {
         cluster.wait_until_ready();
         kauri(cluster, "balance --watch", 0);
@@ -341,7 +343,7 @@ fn join_with_automatic_ids() {
 
     // A new node at the old address of node 5 derives the id that node 5 still has.
     let vacant = cluster.node(5).peer_address.clone();
-    cluster.configure_joining("").start_with(&[&AUTO[..], &["--peer-listen", &vacant]].concat());
+    cluster.configure_joining(Setup::default()).start_with(&[&AUTO[..], &["--peer-listen", &vacant]].concat());
     let refused = cluster.node(7).data_directory.clone();
     await_end(&mut cluster, 7);
     fs::remove_dir_all(refused).expect("a data directory can be removed");
@@ -353,7 +355,7 @@ fn join_with_automatic_ids() {
     // A node with an id of its own joins at the address of a member that is down.
     let taken = cluster.node(6).peer_address.clone();
     assert!(cluster.node(6).terminate().success());
-    cluster.configure_joining("").start_with(&["--peer-listen", &taken]);
+    cluster.configure_joining(Setup::default()).start_with(&["--peer-listen", &taken]);
     cluster.nodes.retain(|node| node.id != 6);
     cluster.wait_until_ready();
     assert!(kauri(&cluster, "doctor", 0).contains(&format!("node 7 has its peer address {taken}")));
@@ -370,7 +372,7 @@ fn join_with_a_cluster_key() {
         assert!(made.status.success(), "kauri key new: {made:?}");
         path
     });
-    let mut cluster = Cluster::start_unchecked(1, &format!("cluster_key = {key:?}"));
+    let mut cluster = Cluster::start_unchecked(1, &Setup::with(&format!("cluster_key = {key:?}")));
     let admin = |cluster: &Cluster, words: &str| kauri(cluster, &format!("{words} --cluster-key {key}"), 0);
     admin(&cluster, "topic create secret");
     admin(&cluster, "bench produce --topic secret --records 100");
@@ -402,9 +404,9 @@ pub(super) fn measure_a_move(extent: Extent) {
         kauri(&cluster, &format!("topic reassign load --partition {partition} --to {nodes}"), 0);
     }
     let filled = kauri(&cluster, &format!("bench produce --topic bulk --records {} --json", gib << 20), 0);
-    let rate = number(&filled, "records_per_second") / 2.0;
+    let rate = number(&filled, "/records_per_second") / 2.0;
     let load = format!("bench produce --topic load --rate {rate:.0} --seconds {SAMPLE_SECONDS} --json");
-    let p99 = |cluster: &Cluster| number(&kauri(cluster, &load, 0), "p99");
+    let p99 = |cluster: &Cluster| number(&kauri(cluster, &load, 0), "/latency_ms/p99");
     let mut before: Vec<f64> = (0..if extent == Extent::Full { 6 } else { 3 }).map(|_| p99(&cluster)).collect();
 
     cluster.join("balance = \"suggest\"");
@@ -439,10 +441,10 @@ pub(super) fn measure_a_move(extent: Extent) {
     cluster.assert_all_running();
 }
 
-/// A member of the JSON object that `kauri bench` prints.
-fn number(output: &str, name: &str) -> f64 {
-    let (_, rest) = output.split_once(&format!("\"{name}\":")).unwrap_or_else(|| panic!("no {name} in {output}"));
-    rest.split([',', '}']).next().and_then(|text| text.parse().ok()).expect("it is a number")
+/// A number in the report of `kauri bench --json`, by its JSON pointer.
+fn number(output: &str, pointer: &str) -> f64 {
+    let report = output.lines().find_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    report.and_then(|report| report.pointer(pointer)?.as_f64()).unwrap_or_else(|| panic!("no {pointer} in {output}"))
 }
 
 /// The process of a removed or refused node ends by itself, and the cluster forgets the node.
@@ -455,11 +457,7 @@ fn await_end(cluster: &mut Cluster, id: i32) {
 fn verify(cluster: &mut Cluster, mut writer: Writer) {
     writer.wait_for(RECORDS, PATIENCE);
     let verified = writer.verify(cluster, TOPIC, PARTITIONS);
-    cluster.assert_all_running();
-    for node in &mut cluster.nodes {
-        assert!(node.terminate().success(), "node {} stops after SIGTERM", node.id);
-        verify_log(&node.data_directory);
-    }
+    cluster.stop_and_verify();
     println!("{} records, {} acknowledged: each once and in order", verified.records, verified.acknowledged);
 }
 

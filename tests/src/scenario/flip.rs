@@ -66,13 +66,16 @@ pub(super) fn run(extent: Extent) {
             let hit: Vec<&Payload> =
                 payloads.iter().filter(|((_, index), _)| index % 3 == remainder).map(|(_, payload)| payload).collect();
             hit.iter().for_each(|payload| flip(payload));
-            assert!(!verify(cluster.node(id)).status.success(), "node {id} has damage that is not found");
+            assert!(
+                !cluster.node(id).run_offline(&["log", "verify"]).status.success(),
+                "node {id} has damage that is not found"
+            );
             flipped.push(hit.len());
         }
         let said = [2, 3].map(|id| told(cluster.node(id), IS_WHOLE));
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster.wait_until_ready();
-        check_records(&cluster, &written);
+        check_records(&cluster, TOPIC, &written);
         for (id, said) in [2, 3].into_iter().zip(said) {
             let node = cluster.node(id);
             let damaged = told(node, IS_DAMAGED);
@@ -89,27 +92,23 @@ pub(super) fn run(extent: Extent) {
     cluster.assert_all_running();
     for node in &mut cluster.nodes {
         node.kill();
-        let verified = verify(node);
-        assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
-        print!("node {}: {}", node.id, String::from_utf8_lossy(&verified.stdout));
+        node.verify_log();
     }
 }
 
 /// Stops all nodes in order, so that checkpoints vouch for everything in the segments, and damages those of two nodes.
 /// Readers find what the leaders lost, the scrubber the rest.
 fn flip_segments(cluster: &mut Cluster, round: u64, written: &[String]) {
-    for node in &mut cluster.nodes {
-        assert!(node.terminate().success(), "node {} ends in order", node.id);
-    }
+    cluster.stop();
     let nodes = [(2, round), (3, round + 1)];
     let repaired = nodes.map(|(id, _)| chunks_repaired(cluster.node(id)));
     nodes.iter().for_each(|(id, chunk)| flip_chunks(cluster.node(*id), *chunk));
     // What no checkpoint names is no damage: a start writes it again from the log.
-    let flipped = nodes.map(|(id, _)| damaged_chunks(&verify(cluster.node(id))));
+    let flipped = nodes.map(|(id, _)| damaged_chunks(&cluster.node(id).run_offline(&["log", "verify"])));
     assert!(flipped.iter().all(|chunks| *chunks > 0), "nothing in segments is damaged: {flipped:?}");
     cluster.nodes.iter_mut().for_each(Node::start);
     cluster.wait_until_ready();
-    check_records(cluster, written);
+    check_records(cluster, TOPIC, written);
     for (place, (id, _)) in nodes.into_iter().enumerate() {
         let node = cluster.node(id);
         until("repaired segments", SCRUB_PATIENCE, || {
@@ -125,8 +124,8 @@ fn flip_segments(cluster: &mut Cluster, round: u64, written: &[String]) {
 }
 
 /// Everything is read, once.
-fn check_records(cluster: &Cluster, written: &[String]) {
-    let read = kauri(cluster, TOPIC, &["consume", "--exit"], Vec::new());
+pub(super) fn check_records(cluster: &Cluster, topic: &str, written: &[String]) {
+    let read = kauri(cluster, topic, &["consume", "--exit"], Vec::new());
     let mut read: Vec<String> =
         String::from_utf8(read.stdout).expect("text was written").lines().map(str::to_owned).collect();
     let mut expected = written.to_vec();
@@ -141,13 +140,13 @@ const SWITCHED: &str = "installed a snapshot";
 
 /// How often a node's log says so.
 fn told(node: &Node, what: &str) -> usize {
-    let log = fs::read_to_string(&node.log).expect("a node that was started has a log");
+    let log = node.read_log();
     log.lines().filter(|line| line.contains(what)).count()
 }
 
 /// Chunks of segments that a node wrote again, as its log says.
 fn chunks_repaired(node: &Node) -> u64 {
-    let log = fs::read_to_string(&node.log).expect("a node that was started has a log");
+    let log = node.read_log();
     let said = log.lines().filter(|line| line.contains("damage of a segment is repaired"));
     said.map(|line| {
         let chunks = line.split(' ').find_map(|field| field.strip_prefix("chunks="));
@@ -192,18 +191,11 @@ pub(super) fn kauri(cluster: &Cluster, topic: &str, arguments: &[&str], input: V
     output
 }
 
-fn verify(node: &Node) -> Output {
-    let output =
-        Command::new(cluster::binary()).args(["log", "verify", "--data-dir"]).arg(&node.data_directory).output();
-    output.expect("the binary was run before")
-}
-
 /// Where the payloads of entries of the topic lie, by group and index; the newest place of each. Only those behind a
 /// write, and with the last write: earlier ones may be part of a checkpoint. Not those of the last write: as long as
 /// nothing follows it, damage there cannot be told from a write that was cut short.
 fn payloads(node: &Node, after: u64) -> (BTreeMap<(u64, u64), Payload>, u64) {
-    let dump = Command::new(cluster::binary()).args(["log", "dump", "--data-dir"]).arg(&node.data_directory).output();
-    let dump = dump.expect("the binary was run before");
+    let dump = node.run_offline(&["log", "dump"]);
     assert!(dump.status.success(), "the log of node {} cannot be printed", node.id);
     let mut payloads = BTreeMap::new();
     let mut last = 0;

@@ -3,10 +3,7 @@
 //! Each node is a rack with one consumer, so the bytes that a node has served as a follower belong to one client. A consumer
 //! is a group member (tests/clients/README.md) that takes its rack from `KAURI_CLIENT_RACK`.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -34,17 +31,13 @@ const RECORDS: usize = 10;
 /// Less than the five minutes after which clients ask the leader again by themselves.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// `commands`: a consumer for each node, separated by `--`. The node of the last one is stopped.
-pub(super) fn run(commands: &[&str]) -> ExitCode {
-    let commands: Vec<&[&str]> = commands.split(|word| *word == "--").collect();
-    assert_eq!(commands.len(), NODES, "one command for each node");
+pub(super) fn run(commands: &[String]) {
     for is_killed in [false, true] {
-        lose_a_follower(&commands, is_killed);
+        lose_a_follower(commands, is_killed);
     }
-    ExitCode::SUCCESS
 }
 
-fn lose_a_follower(commands: &[&[&str]], is_killed: bool) {
+fn lose_a_follower(commands: &[String], is_killed: bool) {
     let configuration = "group_initial_rebalance_delay_ms = 0".to_owned();
     let mut cluster = Cluster::start_as(NODES, &Setup { configuration, racks: true, ..Setup::default() });
     let bootstrap = cluster.bootstrap();
@@ -66,7 +59,7 @@ fn lose_a_follower(commands: &[&[&str]], is_killed: bool) {
     };
     let await_consumers = |written: usize| {
         for (work, command) in works.iter().zip(commands) {
-            let what = format!("{written} records from {}", command.join(" "));
+            let what = format!("{written} records from {command}");
             until(&what, PATIENCE, || (work.records().len() == written).then_some(()));
         }
     };
@@ -84,9 +77,9 @@ fn lose_a_follower(commands: &[&[&str]], is_killed: bool) {
         };
         cluster.nodes.iter().all(is_ready).then_some(leaders)
     });
-    let start = |(node, (command, work)): (usize, (&&[&str], &Work))| {
-        let rack = format!("KAURI_CLIENT_RACK=rack-{node}");
-        Member::start(&[&["env", &rack], *command].concat(), &bootstrap, TOPIC, &format!("rack-{node}"), work)
+    let start = |(node, (command, work)): (usize, (&String, &Work))| {
+        let command = format!("env KAURI_CLIENT_RACK=rack-{node} {command}");
+        Member::start(&command, &bootstrap, TOPIC, &format!("rack-{node}"), work)
     };
     let members: Vec<Member> = (1..).zip(commands.iter().zip(&works)).map(start).collect();
     await_consumers(backlog);

@@ -4,21 +4,20 @@
 //! the end every record was processed, whoever did it.
 
 use std::{
-    collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
 
-use kauri_client::Record;
 use tokio::{runtime::Runtime, task::JoinHandle};
 
 use super::{
     Extent,
     feed::{Feed, runtime, sdk_client},
     kill::summary,
+    members::Work,
 };
 use crate::{cluster::Cluster, kafka::Client, patience::until};
 
@@ -35,7 +34,7 @@ pub(super) fn run(extent: Extent) {
     let mut cluster = Cluster::start(3);
     Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
     let feed = Feed::start(&cluster, TOPIC, PARTITIONS);
-    let work = Arc::new(Work::default());
+    let work = Work::default();
     let mut members: Vec<Member> = (0..MEMBERS).map(|_| Member::start(&cluster, &work)).collect();
     let first = until("a group in which everybody has a part", PATIENCE, || {
         let states: Vec<State> = members.iter().map(Member::state).collect();
@@ -88,20 +87,6 @@ fn everybody_commits(members: &[Member], since: Instant) -> Duration {
     last.max().expect("there are members").duration_since(since)
 }
 
-/// How often each record was processed, by partition and offset.
-#[derive(Debug, Default)]
-struct Work(Mutex<BTreeMap<(i32, i64), u32>>);
-
-impl Work {
-    fn records(&self) -> MutexGuard<'_, BTreeMap<(i32, i64), u32>> {
-        self.0.lock().expect("nobody panics with it")
-    }
-
-    fn process(&self, record: &Record) {
-        *self.records().entry((record.partition, record.offset)).or_default() += 1;
-    }
-}
-
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
     generation: i32,
@@ -119,11 +104,11 @@ struct Member {
 }
 
 impl Member {
-    fn start(cluster: &Cluster, work: &Arc<Work>) -> Self {
+    fn start(cluster: &Cluster, work: &Work) -> Self {
         let runtime = runtime();
         let (state, stops) = (Arc::new(Mutex::new(State::default())), Arc::new(AtomicBool::new(false)));
         let kauri = sdk_client(&runtime, cluster);
-        let task = runtime.spawn(work_on(kauri, Arc::clone(work), Arc::clone(&state), Arc::clone(&stops)));
+        let task = runtime.spawn(work_on(kauri, work.clone(), Arc::clone(&state), Arc::clone(&stops)));
         Self { runtime, task, state, stops }
     }
 
@@ -142,7 +127,7 @@ impl Member {
     }
 }
 
-async fn work_on(kauri: kauri_client::Client, work: Arc<Work>, state: Arc<Mutex<State>>, stops: Arc<AtomicBool>) {
+async fn work_on(kauri: kauri_client::Client, work: Work, state: Arc<Mutex<State>>, stops: Arc<AtomicBool>) {
     let subscribe = kauri.subscribe(TOPIC).group(GROUP).manual_commits().session_timeout(Duration::from_secs(10));
     let mut consumer = subscribe.await.expect("the topic exists");
     while !stops.load(Ordering::Acquire) {
@@ -156,7 +141,7 @@ async fn work_on(kauri: kauri_client::Client, work: Arc<Work>, state: Arc<Mutex<
         }
         let Ok(record) = next else { continue };
         let record = record.expect("the client is open").expect("nothing is wrong with the partitions");
-        work.process(&record);
+        *work.records().entry((record.partition, record.offset)).or_default() += 1;
         if record.offset % COMMIT_EVERY == 0 {
             let begun = Instant::now();
             if consumer.commit_record(&record).await.is_ok() {

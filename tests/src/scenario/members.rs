@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     io::{BufRead, BufReader},
-    process::{Child, Command, ExitCode, Stdio},
+    process::{Command, Stdio},
     sync::{Arc, Mutex, MutexGuard},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -15,7 +15,7 @@ use std::{
 
 use kauri_client::admin::{GroupDescription, GroupOffsets};
 use kauri_protocol::messages::ElectLeadersRequest;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 use super::{
@@ -26,6 +26,7 @@ use crate::{
     cluster::Cluster,
     kafka::{Client, Connection},
     patience::until,
+    process::Process,
 };
 
 const TOPIC: &str = "shared";
@@ -35,7 +36,7 @@ const MEMBERS: usize = 3;
 /// Clients wait for seconds between their attempts, and the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-pub(super) fn run(extent: Extent, command: &[&str]) -> ExitCode {
+pub(super) fn run(extent: Extent, command: &str) {
     let rounds = if extent == Extent::Full { 5 } else { 1 };
     let mut cluster = Cluster::start(3);
     Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
@@ -52,14 +53,14 @@ pub(super) fn run(extent: Extent, command: &[&str]) -> ExitCode {
         let began = Instant::now();
         // One is gone and another says nothing for longer than its session, and with them the node that would notice.
         members.remove(0).kill();
-        members[0].signal(Signal::STOP);
+        members[0].process.signal(Signal::STOP);
         let coordinator = Client::new(&cluster.bootstrap(), PATIENCE).coordinator_id(GROUP);
         cluster.node(coordinator).kill();
         observer.until_shared_by(1, &mut members);
         let alone = began.elapsed();
         cluster.node(coordinator).start();
         cluster.wait_until_ready();
-        members[0].signal(Signal::CONT);
+        members[0].process.signal(Signal::CONT);
         members.push(start());
         observer.until_shared_by(MEMBERS, &mut members);
         work.until_all_get_on();
@@ -81,7 +82,6 @@ pub(super) fn run(extent: Extent, command: &[&str]) -> ExitCode {
     let again = work.records().values().filter(|times| **times > 1).count();
     println!("{written} records: each processed, {again} of them more than once; all committed");
     cluster.assert_all_running();
-    ExitCode::SUCCESS
 }
 
 /// Looks at the group from outside.
@@ -152,23 +152,22 @@ impl Work {
 }
 
 pub(super) struct Member {
-    process: Child,
-    /// There until the process has ended.
-    reader: Option<JoinHandle<()>>,
+    process: Process,
+    reader: JoinHandle<()>,
 }
 
 impl Member {
-    pub(super) fn start(command: &[&str], bootstrap: &str, topic: &str, group: &str, work: &Work) -> Self {
-        let mut process = Command::new(command[0])
-            .args(&command[1..])
-            .env("KAURI_BOOTSTRAP", bootstrap)
-            .env("KAURI_TOPIC", topic)
-            .env("KAURI_GROUP", group)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap_or_else(|error| panic!("{} cannot be run: {error}", command[0]));
-        let lines = BufReader::new(process.stdout.take().expect("it is piped")).lines();
+    pub(super) fn start(command: &str, bootstrap: &str, topic: &str, group: &str, work: &Work) -> Self {
+        let mut process = Process::spawn(
+            Command::new("sh")
+                .args(["-c", &format!("exec {command}")])
+                .env("KAURI_BOOTSTRAP", bootstrap)
+                .env("KAURI_TOPIC", topic)
+                .env("KAURI_GROUP", group)
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped()),
+        );
+        let lines = BufReader::new(process.take_stdout()).lines();
         let work = work.clone();
         let reader = thread::spawn(move || {
             // The last line of a process that was killed may not be whole.
@@ -176,43 +175,24 @@ impl Member {
                 *work.records().entry(record).or_default() += 1;
             }
         });
-        Self { process, reader: Some(reader) }
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.process), signal).expect("a child can be signalled");
+        Self { process, reader }
     }
 
     fn assert_running(&mut self) {
-        let ended = self.process.try_wait().expect("a child can be waited for");
+        let ended = self.process.ended();
         assert_eq!(ended, None, "a member ended by itself");
     }
 
     fn kill(mut self) {
-        self.process.kill().expect("a child can be killed");
-        self.process.wait().expect("a child can be waited for");
-        self.read_the_rest();
-    }
-
-    fn read_the_rest(&mut self) {
-        self.reader.take().expect("it is read once").join().expect("the reader does not panic");
+        self.process.kill();
+        self.reader.join().expect("the reader does not panic");
     }
 
     /// Has it leave the group.
     pub(super) fn end(mut self) {
-        self.signal(Signal::TERM);
-        until("the end of a member", PATIENCE, || self.process.try_wait().expect("a child can be waited for"));
-        self.read_the_rest();
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        // Only somebody who panics leaves one behind. It may be stopped, or wait for a cluster that is gone.
-        if self.reader.is_some() {
-            drop(self.process.kill());
-            drop(self.process.wait());
-        }
+        self.process.signal(Signal::TERM);
+        until("the end of a member", PATIENCE, || self.process.ended());
+        self.reader.join().expect("the reader does not panic");
     }
 }
 

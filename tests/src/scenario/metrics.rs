@@ -10,10 +10,7 @@ use std::{
 use bytes::Bytes;
 use kauri_protocol::records::{BatchBuilder, Compression, Producer};
 
-use super::{
-    Extent,
-    feed::{runtime, sdk_client},
-};
+use super::feed::{runtime, sdk_client};
 use crate::{
     cluster::{Cluster, Node},
     kafka::Client,
@@ -25,7 +22,7 @@ const GROUP: &str = "readers \"of\" it";
 const RECORDS: usize = 10;
 const PATIENCE: Duration = Duration::from_secs(30);
 
-pub(super) fn run(_: Extent) {
+pub(super) fn run() {
     let mut cluster = Cluster::start(3);
     let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
     client.create_topic(TOPIC, 2, 3);

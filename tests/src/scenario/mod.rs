@@ -1,7 +1,6 @@
-//! What is shown, one file per scenario.
+//! The scenarios and their arguments.
 //!
-//! Each has a quick form for every change and a full form (`--full`), whose output is kept as evidence: it prints the
-//! numbers it measured.
+//! The table in tests/checks says which of them CI runs. tests/clients/README.md specifies members, senders and copiers.
 
 mod burst;
 mod catch_up;
@@ -27,12 +26,16 @@ mod power_cut;
 mod proxy;
 mod recover;
 mod replicas;
+mod scripts;
 mod sdk;
 mod wipe;
-mod with;
 mod writer;
 
-use std::process::ExitCode;
+use std::path::PathBuf;
+
+use clap::Subcommand;
+
+use crate::cluster::Setup;
 
 /// How much of a scenario to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,107 +44,151 @@ pub enum Extent {
     Full,
 }
 
-struct Scenario {
-    name: &'static str,
-    about: &'static str,
-    run: fn(Extent),
+#[derive(Subcommand)]
+pub enum Scenario {
+    /// Kill a leader while a producer writes
+    KillLeader,
+    /// Kill all nodes while a producer writes
+    KillAll,
+    /// Kill a consumer group's coordinator, and then a member
+    Groups,
+    /// Run thousands of group members, and let a hundred join at once
+    ManyGroups,
+    /// Delete data directories while a producer writes
+    Wipe,
+    /// Add, drain, upgrade and remove nodes while a producer writes
+    Elastic,
+    /// Measure produce latency while a fourth node is filled
+    LargeMove,
+    /// Check that a balanced cluster moves nothing
+    BalanceRest,
+    /// Grow from one node to thirty, and shrink again
+    ThirtyNodes,
+    /// Check that a fourth node evens out disk usage; needs root and 14 GiB of memory
+    DiskBalance,
+    /// Fill all disks, delete records and write again; needs root
+    FullDisk,
+    /// Corrupt sectors on two of three nodes
+    Flip,
+    /// Recover from the loss of two of three data directories
+    Recover,
+    /// Cut the power of one, two and all nodes while a producer writes
+    PowerCut,
+    /// Check that power cuts reveal a planted bug
+    PowerCutPlanted,
+    /// Check the Prometheus metrics
+    Metrics,
+    /// Check `kauri doctor` while nodes are killed
+    Doctor,
+    /// Check peak memory under full load
+    Memory,
+    /// Measure thousands of replicas on one node
+    Replicas,
+    /// Measure thousands of partitions on three nodes
+    Partitions,
+    /// Let a node catch up by snapshot
+    CatchUp,
+    /// Write, read and compact a topic while a node is killed
+    Compaction,
+    /// Connect thousands of clients to one node at once
+    Burst,
+    /// Serve 15,000 fetch sessions on one node
+    Connections,
+    /// Send malformed and abusive requests beside a normal client
+    Hostile,
+    /// Check the SDK, also while a node restarts
+    Sdk,
+    /// Run the same checks of the SDK on Apache Kafka
+    SdkKafka { jars: PathBuf },
+    /// Kill workers of Kafka Connect, and nodes
+    Connect { jars: String },
+    /// Move partitions and unregister a node with Kafka's tools
+    ReassignTools { jars: PathBuf },
+    /// Raise the feature level with kafka-features
+    FeatureTool { jars: PathBuf },
+    /// Kill and pause members of a consumer group, and kill nodes
+    Members {
+        /// The shell command of a member
+        member: String,
+    },
+    /// Check that consumers in three racks read from followers
+    FollowerFetch {
+        /// The shell command of a member for each rack; the node of the last one is stopped
+        #[arg(required = true, num_args = 3)]
+        members: Vec<String>,
+    },
+    /// Kill programs that copy a topic exactly once, and nodes
+    Copiers(copiers::Options),
+    /// Compare the delivery reports of producers under faults with the stored records
+    Delivery(delivery::Options),
+    /// Run a command beside a cluster, whose addresses are in KAURI_BOOTSTRAP
+    With {
+        nodes: usize,
+        /// Start Apache Kafka from the jars in this directory
+        #[arg(long, value_name = "JARS")]
+        apache_kafka: Option<PathBuf>,
+        #[arg(last = true, required = true)]
+        command: Vec<String>,
+    },
+    /// Start nodes, print them at once as a line of JSON, and kill them when standard input closes
+    Cluster {
+        nodes: usize,
+        /// Lines for each configuration file; {node} is replaced by the node's id
+        #[arg(long, value_name = "TOML", default_value = "")]
+        config: String,
+        /// An environment variable for the nodes
+        #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+        env: Vec<(String, String)>,
+    },
 }
 
-const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "kill-leader", about: "kill -9 of a leader under writers", run: kill::leader },
-    Scenario { name: "kill-all", about: "kill -9 of all nodes under writers", run: kill::all },
-    Scenario { name: "groups", about: "kill -9 of a group's coordinator, and of a member", run: groups::run },
-    Scenario {
-        name: "many-groups",
-        about: "thousands of members, and a hundred that join at once",
-        run: many_groups::run,
-    },
-    Scenario { name: "wipe", about: "data directories lost under writers", run: wipe::run },
-    Scenario { name: "elastic", about: "nodes join, are drained and leave under writers", run: elastic::run },
-    Scenario { name: "large-move", about: "a fourth node is filled beside producers", run: elastic::measure_a_move },
-    Scenario { name: "balance-rest", about: "nothing moves once the cluster is even", run: elastic::rest },
-    Scenario { name: "thirty-nodes", about: "from one node to thirty and back", run: elastic::thirty_nodes },
-    Scenario { name: "flip", about: "bad sectors on two of three nodes", run: flip::run },
-    Scenario { name: "recover", about: "two of three data directories lost for good", run: recover::run },
-    Scenario { name: "power-cut", about: "power cuts of one, two and all nodes under writers", run: power_cut::run },
-    Scenario { name: "power-cut-planted", about: "what power cuts do to a planted bug", run: power_cut::planted },
-    Scenario {
-        name: "sdk",
-        about: "what applications do with the SDK, also while a node restarts",
-        run: sdk::on_kauri,
-    },
-    Scenario { name: "metrics", about: "what nodes tell Prometheus", run: metrics::run },
-    Scenario { name: "memory", about: "much data in and out, with little memory", run: memory::run },
-    Scenario {
-        name: "replicas",
-        about: "thousands of replicas on one node: starts, memory, idleness",
-        run: replicas::run,
-    },
-    Scenario { name: "partitions", about: "thousands of partitions on three nodes", run: partitions::run },
-    Scenario { name: "doctor", about: "what kauri doctor says while nodes are killed", run: doctor::run },
-    Scenario { name: "catch-up", about: "a node returns after more was written than logs hold", run: catch_up::run },
-    Scenario { name: "compaction", about: "a table that is changed, read and compacted", run: compaction::run },
-    Scenario { name: "burst", about: "thousands of clients that come to one node at once", run: burst::run },
-    Scenario { name: "connections", about: "15,000 consumers with fetch sessions on one node", run: connections::run },
-    Scenario { name: "hostile", about: "nonsense and misuse beside a client that behaves", run: hostile::run },
-];
-
-/// Runs the scenario that the command line names.
-pub fn run(arguments: &[String]) -> ExitCode {
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let (name, extent) = match words[..] {
-        ["with", nodes, "--", ref command @ ..] if !command.is_empty() => return with::run(nodes, command),
-        ["members", "--", ref command @ ..] if !command.is_empty() => return members::run(Extent::Quick, command),
-        ["members", "--full", "--", ref command @ ..] if !command.is_empty() => {
-            return members::run(Extent::Full, command);
+impl Scenario {
+    /// Panics if a check fails.
+    pub fn run(self, extent: Extent) {
+        match self {
+            Self::KillLeader => kill::leader(extent),
+            Self::KillAll => kill::all(extent),
+            Self::Groups => groups::run(extent),
+            Self::ManyGroups => many_groups::run(extent),
+            Self::Wipe => wipe::run(extent),
+            Self::Elastic => elastic::run(extent),
+            Self::LargeMove => elastic::measure_a_move(extent),
+            Self::BalanceRest => elastic::rest(extent),
+            Self::ThirtyNodes => elastic::thirty_nodes(extent),
+            Self::DiskBalance => scripts::disk_balance(),
+            Self::FullDisk => scripts::full_disk(),
+            Self::Flip => flip::run(extent),
+            Self::Recover => recover::run(extent),
+            Self::PowerCut => power_cut::run(extent),
+            Self::PowerCutPlanted => power_cut::planted(extent),
+            Self::Metrics => metrics::run(),
+            Self::Doctor => doctor::run(),
+            Self::Memory => memory::run(extent),
+            Self::Replicas => replicas::run(extent),
+            Self::Partitions => partitions::run(extent),
+            Self::CatchUp => catch_up::run(extent),
+            Self::Compaction => compaction::run(extent),
+            Self::Burst => burst::run(extent),
+            Self::Connections => connections::run(extent),
+            Self::Hostile => hostile::run(extent),
+            Self::Sdk => sdk::on_kauri(),
+            Self::SdkKafka { jars } => sdk::on_apache_kafka(&jars),
+            Self::Connect { jars } => connect::run(extent, &jars),
+            Self::ReassignTools { jars } => scripts::reassign_tools(&jars),
+            Self::FeatureTool { jars } => scripts::feature_tool(&jars),
+            Self::Members { member } => members::run(extent, &member),
+            Self::FollowerFetch { members } => follower_fetch::run(&members),
+            Self::Copiers(options) => copiers::run(options),
+            Self::Delivery(options) => delivery::run(&options),
+            Self::With { nodes, apache_kafka, command } => scripts::with(nodes, apache_kafka.as_deref(), &command),
+            Self::Cluster { nodes, config, env } => {
+                scripts::serve(nodes, &Setup { environment: env, ..Setup::with(&config) });
+            }
         }
-        ["copiers", copies, rounds, "--", ref command @ ..]
-        | ["copiers", "--proxy", copies, rounds, "--", ref command @ ..]
-            if !command.is_empty() =>
-        {
-            let (Ok(copies), Ok(rounds)) = (copies.parse(), rounds.parse()) else { return usage() };
-            return copiers::run(copies, rounds, words[1] == "--proxy", command);
-        }
-        ["follower-fetch", "--", ref commands @ ..] => return follower_fetch::run(commands),
-        ["delivery", ref options @ ..] => return delivery::run(options),
-        ["connect", jars] => return connect::run(Extent::Quick, jars),
-        ["connect", "--full", jars] => return connect::run(Extent::Full, jars),
-        ["sdk", "--apache-kafka", jars] => return sdk::on_apache_kafka(jars.as_ref()),
-        [name] => (name, Extent::Quick),
-        [name, "--full"] => (name, Extent::Full),
-        _ => return usage(),
-    };
-    let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == name) else { return usage() };
-    (scenario.run)(extent);
-    println!("{name}: passed");
-    ExitCode::SUCCESS
-}
-
-fn usage() -> ExitCode {
-    eprintln!("kauri-tests NAME [--full]");
-    for scenario in SCENARIOS {
-        eprintln!("  {:17} {}", scenario.name, scenario.about);
     }
-    eprintln!(
-        "kauri-tests members [--full] -- COMMAND...\n  kills members of a group and nodes; see tests/clients/README.md for what a member is"
-    );
-    eprintln!(
-        "kauri-tests copiers [--proxy] COPIES ROUNDS -- COMMAND...\n  kills programs that copy a topic exactly once, and nodes; the proxy delivers requests late; see tests/clients/README.md"
-    );
-    eprintln!(
-        "kauri-tests follower-fetch -- COMMAND... -- COMMAND... -- COMMAND...\n  three members in three racks read from followers, and the last one from leaders when its node stops"
-    );
-    eprintln!(
-        "kauri-tests connect [--full] JARS\n  kills workers of Kafka Connect, whose jars are in this directory, and nodes"
-    );
-    eprintln!(
-        "kauri-tests delivery [--minutes N] [--seed N] --sender NAME COMMAND... --member NAME COMMAND...\n  producers and groups under faults, while topics change; what was reported is compared with what is stored"
-    );
-    eprintln!(
-        "kauri-tests sdk --apache-kafka JARS\n  the scenario sdk on Apache Kafka, whose jars are in this directory"
-    );
-    eprintln!(
-        "kauri-tests with N -- COMMAND...\n  runs a command beside a cluster of N processes; KAURI_BOOTSTRAP has its addresses"
-    );
-    ExitCode::from(2)
+}
+
+fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("it has no `=`")?;
+    Ok((name.to_owned(), value.to_owned()))
 }

@@ -110,7 +110,7 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&Kept) -> bool) 
         configuration: CONFIGURATION.to_owned(),
         has_power_disks: true,
         binary: Some(binary),
-        environment: bug.iter().map(|bug| ("PLANTED_BUG", (*bug).to_owned())).collect(),
+        environment: bug.iter().map(|bug| ("PLANTED_BUG".to_owned(), (*bug).to_owned())).collect(),
         ..Setup::default()
     };
     let mut all = Kept::default();

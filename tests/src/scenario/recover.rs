@@ -8,18 +8,17 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    process::{Command, Output},
     time::{Duration, Instant},
 };
 
 use super::{
     Extent,
-    flip::kauri,
+    flip::{check_records, kauri},
     kill::summary,
-    wipe::{in_sync, verify_log},
+    wipe::in_sync,
 };
 use crate::{
-    cluster::{self, Cluster, Node},
+    cluster::{Cluster, Node},
     kafka::Client,
     patience::until,
 };
@@ -44,7 +43,7 @@ pub(super) fn run(extent: Extent) {
         write(&cluster, values, &mut written);
         until_in_sync(&mut cluster);
         let directory = cluster.node(survivor).data_directory.clone();
-        let running = recover(&directory, &["--dry-run"]);
+        let running = cluster.node(survivor).run_offline(&["recover", "--dry-run"]);
         assert_eq!(running.status.code(), Some(3), "a node runs there");
         assert!(String::from_utf8_lossy(&running.stderr).contains("a node runs on"));
 
@@ -53,40 +52,40 @@ pub(super) fn run(extent: Extent) {
             fs::remove_dir_all(&node.data_directory).expect("a data directory can be removed");
         }
         let before = content(&directory);
-        let planned = recover(&directory, &["--dry-run"]);
+        let planned = cluster.node(survivor).run_offline(&["recover", "--dry-run"]);
         assert_eq!(planned.status.code(), Some(0), "{}", String::from_utf8_lossy(&planned.stderr));
         let text = String::from_utf8(planned.stdout).expect("the plan is text");
         for partition in 0..PARTITIONS {
             assert!(text.contains(&format!("{TOPIC}-{partition} (group")), "{text}");
         }
         assert!(text.contains("goes on alone") && text.contains("MAY BE LOST"), "{text}");
-        let refused = recover(&directory, &["--json"]);
+        let refused = cluster.node(survivor).run_offline(&["recover", "--json"]);
         assert_eq!(refused.status.code(), Some(3));
         assert!(String::from_utf8_lossy(&refused.stdout).contains("\"needed\":true"));
         assert!(content(&directory) == before, "a plan changed a file");
 
-        let done = recover(&directory, &["--yes"]);
+        let done = cluster.node(survivor).run_offline(&["recover", "--yes"]);
         let said = String::from_utf8_lossy(&done.stdout);
         assert_eq!(done.status.code(), Some(0), "{}{said}", String::from_utf8_lossy(&done.stderr));
         if round == 0 {
             print!("{said}");
         }
-        let again = recover(&directory, &["--yes"]);
+        let again = cluster.node(survivor).run_offline(&["recover", "--yes"]);
         assert_eq!(again.status.code(), Some(0));
         assert!(String::from_utf8_lossy(&again.stdout).contains("There is nothing to do."));
-        verify_log(&directory);
+        cluster.node(survivor).verify_log();
 
         let started = Instant::now();
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster.wait_until_ready();
-        assert_read(&cluster, &written);
+        check_records(&cluster, TOPIC, &written);
         until_in_sync(&mut cluster);
         let refilled = started.elapsed();
         write(&cluster, (0..100).map(|record| format!("{round}-after-{record}")), &mut written);
         until_in_sync(&mut cluster);
 
         cluster.node(survivor).kill();
-        assert_read(&cluster, &written);
+        check_records(&cluster, TOPIC, &written);
         cluster.node(survivor).start();
         cluster.wait_until_ready();
         println!(
@@ -99,7 +98,7 @@ pub(super) fn run(extent: Extent) {
     cluster.assert_all_running();
     for node in &mut cluster.nodes {
         node.kill();
-        verify_log(&node.data_directory);
+        node.verify_log();
     }
     summary("from the start on empty disks to in sync", &until_refilled);
 }
@@ -112,27 +111,11 @@ fn write(cluster: &Cluster, values: impl Iterator<Item = String>, written: &mut 
     written.extend(values);
 }
 
-fn assert_read(cluster: &Cluster, written: &[String]) {
-    let read = kauri(cluster, TOPIC, &["consume", "--exit"], Vec::new());
-    let text = String::from_utf8(read.stdout).expect("text was written");
-    let (mut read, mut expected): (Vec<&str>, Vec<&str>) =
-        (text.lines().collect(), written.iter().map(String::as_str).collect());
-    read.sort_unstable();
-    expected.sort_unstable();
-    assert!(read == expected, "{} records were written and {} read", expected.len(), read.len());
-}
-
 /// Every node has a replica of every partition that follows.
 fn until_in_sync(cluster: &mut Cluster) {
     let witness = cluster.nodes[0].address.clone();
     let all = PARTITIONS as usize;
     until("all replicas in sync", PATIENCE, || (1..=3).all(|node| in_sync(&witness, TOPIC, node) == all).then_some(()));
-}
-
-fn recover(directory: &Path, flags: &[&str]) -> Output {
-    let mut command = Command::new(cluster::binary());
-    command.args(["recover", "--data-dir"]).arg(directory).args(flags).env_clear();
-    command.output().expect("the binary was run before")
 }
 
 /// All files below a directory.

@@ -8,7 +8,6 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::Path,
     process::Command,
     time::{Duration, Instant},
 };
@@ -76,12 +75,7 @@ pub(super) fn run(extent: Extent) {
     let verified = writer.verify(&cluster, TOPIC, PARTITIONS);
     cluster.node(2).start();
     cluster.wait_until_ready();
-    cluster.assert_all_running();
-    for node in &mut cluster.nodes {
-        let status = node.terminate();
-        assert!(status.success(), "node {} ended with {status} after SIGTERM", node.id);
-        verify_log(&node.data_directory);
-    }
+    cluster.stop_and_verify();
     summary("from the start on an empty disk to in sync", &until_refilled);
     println!("{} records, {} acknowledged: each once and in order", verified.records, verified.acknowledged);
 }
@@ -114,16 +108,4 @@ pub(super) fn in_sync(bootstrap: &str, topic: &str, node: i32) -> usize {
     assert!(output.status.success(), "kauri topic describe: {}", String::from_utf8_lossy(&output.stderr));
     let nodes = text.lines().filter_map(|line| Some(line.split_once("in sync ")?.1));
     nodes.filter(|nodes| nodes.split(',').any(|word| word.parse() == Ok(node))).count()
-}
-
-/// `kauri log verify` finds nothing.
-pub(super) fn verify_log(data_directory: &Path) {
-    let output = Command::new(cluster::binary())
-        .args(["log", "verify", "--data-dir"])
-        .arg(data_directory)
-        .env_clear()
-        .output()
-        .expect("the binary can be run");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "kauri log verify of {}: {said}", data_directory.display());
 }

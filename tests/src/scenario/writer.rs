@@ -4,18 +4,18 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{BufRead, BufReader, Write},
-    path::{Path, PathBuf},
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    path::PathBuf,
+    process::{ChildStdin, ChildStdout, Command, Stdio},
     time::Duration,
 };
 
 use kauri_protocol::records::{BatchHeader, BatchView};
 
-use crate::{cluster::Cluster, kafka::Client, patience::until};
+use crate::{cluster::Cluster, kafka::Client, patience::until, process::Process};
 
 #[derive(Debug)]
 pub(super) struct Writer {
-    process: Child,
+    process: Process,
     commands: ChildStdin,
     reports: BufReader<ChildStdout>,
     acknowledgements: PathBuf,
@@ -53,17 +53,17 @@ pub(super) struct Kept {
 impl Writer {
     pub(super) fn start(cluster: &Cluster, topic: &str, partitions: i32) -> Self {
         let acknowledgements = cluster.directory().join("acknowledged");
-        let mut process = Command::new(python())
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python/writer.py"))
-            .args([topic, &partitions.to_string()])
-            .arg(&acknowledgements)
-            .env("KAURI_BOOTSTRAP", cluster.bootstrap())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap_or_else(|error| panic!("{} cannot be run: {error}", python().display()));
-        let commands = process.stdin.take().expect("it is piped");
-        let reports = BufReader::new(process.stdout.take().expect("it is piped"));
+        let mut process = Process::spawn(
+            Command::new(python())
+                .arg("tests/clients/python/writer.py")
+                .args([topic, &partitions.to_string()])
+                .arg(&acknowledgements)
+                .env("KAURI_BOOTSTRAP", cluster.bootstrap())
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped()),
+        );
+        let commands = process.take_stdin();
+        let reports = BufReader::new(process.take_stdout());
         Self { process, commands, reports, acknowledgements }
     }
 
@@ -77,7 +77,7 @@ impl Writer {
     pub(super) fn verify(mut self, cluster: &Cluster, topic: &str, partitions: i32) -> Verified {
         writeln!(self.commands, "stop").expect("the writer runs");
         self.read_report();
-        let status = self.process.wait().expect("a child can be waited for");
+        let status = self.process.wait();
         assert!(status.success(), "the writer failed with {status}");
 
         let mut acknowledged = self.acknowledged().records;
@@ -144,14 +144,6 @@ impl Writer {
             Progress { acknowledged: number(acknowledged), longest_gap: Duration::from_millis(number(gap)) }
         };
         report.split(' ').map(partition).collect()
-    }
-}
-
-impl Drop for Writer {
-    fn drop(&mut self) {
-        // It has ended, unless a test failed.
-        drop(self.process.kill());
-        drop(self.process.wait());
     }
 }
 

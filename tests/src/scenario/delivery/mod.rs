@@ -25,7 +25,6 @@ use std::{
     io::{BufWriter, Write},
     net::SocketAddr,
     path::Path,
-    process::ExitCode,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -68,15 +67,29 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const STEP: Duration = Duration::from_millis(20);
 
 /// A client as a line for the shell.
+#[derive(Clone)]
 pub(super) struct Program {
     name: String,
     command: String,
 }
 
-struct Options {
+fn program(text: &str) -> Result<Program, &'static str> {
+    super::name_and_value(text).map(|(name, command)| Program { name, command })
+}
+
+#[derive(clap::Args)]
+pub struct Options {
+    /// Run as many rounds as fit into this time, and at least one
+    #[arg(long, default_value_t = 2)]
     minutes: u32,
+    /// The seed of the first round's faults
+    #[arg(long, default_value_t = 0)]
     seed: u64,
+    /// The shell command of a producer
+    #[arg(long = "sender", value_name = "NAME=COMMAND", value_parser = program, required = true)]
     senders: Vec<Program>,
+    /// The shell command of a group member
+    #[arg(long = "member", value_name = "NAME=COMMAND", value_parser = program)]
     members: Vec<Program>,
 }
 
@@ -89,8 +102,7 @@ struct Round {
     done: Done,
 }
 
-pub(super) fn run(arguments: &[&str]) -> ExitCode {
-    let Some(options) = Options::parse(arguments) else { return super::usage() };
+pub(super) fn run(options: &Options) {
     let (began, whole) = (Instant::now(), Duration::from_secs(60) * options.minutes);
     let mut totals = vec![Verdict::default(); options.senders.len()];
     let (mut done, mut findings, mut rounds) = (Done::default(), 0, 0);
@@ -101,12 +113,12 @@ pub(super) fn run(arguments: &[&str]) -> ExitCode {
         // Whoever panics or is ended leaves it behind.
         let directory = TempDir::with_prefix("kauri-delivery-").expect("a temporary directory can be made").keep();
         eprintln!("seed {seed}: data and logs of its nodes are in {}", directory.display());
-        let played = play(&options, seed, &directory);
+        let played = play(options, seed, &directory);
         let is_broken = played.is_err();
         let found = match played {
             Ok(round) => {
                 done.add(round.done);
-                let found = round.findings(&options);
+                let found = round.findings(options);
                 round.verdicts.into_iter().zip(&mut totals).for_each(|(verdict, total)| total.add(verdict));
                 let faults: Vec<String> = round.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
                 println!("seed {seed}: {} s; faults: {}; {}", began.elapsed().as_secs(), faults.join(", "), round.done);
@@ -128,13 +140,8 @@ pub(super) fn run(arguments: &[&str]) -> ExitCode {
         }
     }
     println!("\n{rounds} rounds in {} s: {done}\n", began.elapsed().as_secs());
-    table(&options, &totals);
-    if findings > 0 {
-        println!("\ndelivery: {findings} findings");
-        return ExitCode::FAILURE;
-    }
-    println!("\ndelivery: everything held");
-    ExitCode::SUCCESS
+    table(options, &totals);
+    assert_eq!(findings, 0, "see the lines with FOUND");
 }
 
 fn table(options: &Options, totals: &[Verdict]) {
@@ -147,28 +154,6 @@ fn table(options: &Options, totals: &[Verdict]) {
         println!("{name:16}{counts}{:>11.1} s", silence.as_secs_f64());
     }
     println!("\nsilence: the longest time in which a partition took nothing of what waited for it, with a majority up");
-}
-
-impl Options {
-    fn parse(arguments: &[&str]) -> Option<Self> {
-        let mut options = Self { minutes: 2, seed: 0, senders: Vec::new(), members: Vec::new() };
-        let mut rest = arguments;
-        while let [option, value, after @ ..] = rest {
-            rest = after;
-            match *option {
-                "--minutes" => options.minutes = value.parse().ok()?,
-                "--seed" => options.seed = value.parse().ok()?,
-                "--sender" | "--member" => {
-                    let [command, after @ ..] = rest else { return None };
-                    rest = after;
-                    let program = Program { name: (*value).to_owned(), command: (*command).to_owned() };
-                    if *option == "--sender" { &mut options.senders } else { &mut options.members }.push(program);
-                }
-                _ => return None,
-            }
-        }
-        (rest.is_empty() && !options.senders.is_empty()).then_some(options)
-    }
 }
 
 impl Round {
@@ -304,8 +289,8 @@ struct Group {
 
 impl Group {
     fn start(program: &Program, bootstrap: &str) -> Self {
-        let (work, command) = (Work::default(), format!("exec {}", program.command));
-        let member = |_| Member::start(&["sh", "-c", &command], bootstrap, SHARED, &program.name, &work);
+        let work = Work::default();
+        let member = |_| Member::start(&program.command, bootstrap, SHARED, &program.name, &work);
         Self { name: program.name.clone(), members: (0..MEMBERS).map(member).collect(), work }
     }
 

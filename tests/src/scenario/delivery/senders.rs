@@ -4,7 +4,7 @@ use std::{
     fs::File,
     io::{BufRead, BufReader, BufWriter, Write},
     path::Path,
-    process::{Child, ChildStdin, Command, Stdio},
+    process::{ChildStdin, Command, Stdio},
     sync::{Arc, Mutex, PoisonError},
     thread::{self, JoinHandle},
     time::Instant,
@@ -14,11 +14,11 @@ use super::{
     Program,
     verdict::{Account, Report, Sent},
 };
+use crate::process::Process;
 
 pub(super) struct Sender {
-    process: Child,
-    /// There until the process has ended.
-    reader: Option<JoinHandle<Account>>,
+    process: Process,
+    reader: JoinHandle<Account>,
 }
 
 /// What all senders are to write to.
@@ -29,16 +29,16 @@ pub(super) struct Orders(Arc<Mutex<Vec<ChildStdin>>>);
 pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> (Vec<Sender>, Orders) {
     let mut inputs = Vec::new();
     let senders = programs.iter().map(|Program { name, command }| {
-        let mut process = Command::new("sh")
-            .args(["-c", &format!("exec {command}")])
-            .env("KAURI_BOOTSTRAP", bootstrap)
-            .env("KAURI_SENDER", name)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap_or_else(|error| panic!("{command} cannot be run: {error}"));
-        inputs.push(process.stdin.take().expect("it is piped"));
-        let lines = BufReader::new(process.stdout.take().expect("it is piped")).lines();
+        let mut process = Process::spawn(
+            Command::new("sh")
+                .args(["-c", &format!("exec {command}")])
+                .env("KAURI_BOOTSTRAP", bootstrap)
+                .env("KAURI_SENDER", name)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped()),
+        );
+        inputs.push(process.take_stdin());
+        let lines = BufReader::new(process.take_stdout()).lines();
         let name = name.clone();
         let copy = File::create(directory.join(format!("{name}.sent"))).expect("a temporary directory takes files");
         let mut copy = BufWriter::new(copy);
@@ -50,7 +50,7 @@ pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> 
             }
             account
         });
-        Sender { process, reader: Some(reader) }
+        Sender { process, reader }
     });
     let senders = senders.collect();
     (senders, Orders(Arc::new(Mutex::new(inputs))))
@@ -74,30 +74,15 @@ impl Orders {
 impl Sender {
     /// Whether its process has ended, which it must do well.
     pub(super) fn has_ended(&mut self) -> bool {
-        let status = self.process.try_wait().expect("a child can be waited for");
+        let status = self.process.ended();
         assert!(status.is_none_or(|status| status.success()), "a sender ended with {status:?}");
         status.is_some()
     }
 
     /// Everything that it said. One that still runs is killed: what it did not report by now is unreported.
     pub(super) fn account(mut self) -> Account {
-        self.end();
-        let reader = self.reader.take().expect("it is read once");
-        reader.join().expect("a sender says nothing but reports")
-    }
-
-    fn end(&mut self) {
-        // Whoever ended by itself needs no kill.
-        drop(self.process.kill());
-        self.process.wait().expect("a child can be waited for");
-    }
-}
-
-impl Drop for Sender {
-    fn drop(&mut self) {
-        if self.reader.is_some() {
-            self.end();
-        }
+        self.process.kill();
+        self.reader.join().expect("a sender says nothing but reports")
     }
 }
 

@@ -12,7 +12,6 @@ mod transactions;
 use std::{
     fmt::Debug,
     path::Path,
-    process::ExitCode,
     time::{Duration, Instant},
 };
 
@@ -22,7 +21,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::Extent;
 use crate::cluster::{ApacheKafka, Cluster};
 
 /// For one check, on a busy machine.
@@ -41,18 +39,16 @@ trait Brokers {
     fn restart(&mut self, id: i32);
 }
 
-pub(super) fn on_kauri(_: Extent) {
+pub(super) fn on_kauri() {
     run(|nodes, creates| {
         Cluster::start_with(nodes, &format!("auto_create_topics = {creates}\ngroup_initial_rebalance_delay_ms = 0"))
     });
 }
 
-pub(super) fn on_apache_kafka(jars: &Path) -> ExitCode {
+pub(super) fn on_apache_kafka(jars: &Path) {
     run(|nodes, creates| {
         ApacheKafka::start(jars, nodes, &format!("{KAFKA_PROPERTIES}\nauto.create.topics.enable={creates}"))
     });
-    println!("sdk on Apache Kafka: passed");
-    ExitCode::SUCCESS
 }
 
 /// `start` takes the number of brokers, and whether they create missing topics.
