@@ -33,7 +33,7 @@ def parse():
     parser.add_argument("--baseline", type=pathlib.Path, metavar="KAURI", help="another build of Kauri to compare with")
     parser.add_argument("--runs", type=int, choices=range(1, 10), default=3, metavar="N", help="of each workload (3)")
     parser.add_argument("--quick", action="store_true", help="one short run of each: shows only that the race works")
-    parser.add_argument("--output", type=pathlib.Path, default="docs", metavar="DIR", help="for the page and its files (docs)")
+    parser.add_argument("--output", type=pathlib.Path, default="docs/reference", metavar="DIR", help="for the page and its files (docs/reference)")
     parser.add_argument("--resume", action="store_true", help="keep the parts that an interrupted race has finished")
     parser.add_argument("--page-only", action="store_true", help="write the page again from benchmarks/results.json")
     # For tests/race.

@@ -22,7 +22,7 @@ METHOD = """\
 - Three nodes and the client share the machine and its disk. Every record has three replicas, and `acks=all`. Records have 1 KiB
   and topics 6 partitions unless a title says otherwise.
 - **Kauri syncs every record on a majority before it acknowledges. Kafka does not sync**, and has `min.insync.replicas=2`.
-  NATS runs with its default, and with `sync_interval: always`. [clusters.py](../tests/benchmarks/clusters.py) has all settings.
+  NATS runs with its default, and with `sync_interval: always`. [clusters.py](../../tests/benchmarks/clusters.py) has all settings.
 - The clusters of Kauri and Kafka are warmed up, stay running and take turns, run by run. The two of NATS take turns afterwards.
 - A cell shows the median and the range of its runs. A cell without a range is a single run. Runs last seconds, so Kafka's
   writes mostly stay in the page cache, and one stall can decide a p99.
