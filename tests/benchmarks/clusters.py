@@ -1,4 +1,4 @@
-"""Up to three nodes of each system on free loopback ports, and what the operating system counts of them.
+"""Up to three nodes of each system on free loopback ports, and their resource usage.
 
 A cluster owns its processes and its temporary directory, and leaves neither behind. It runs no workload.
 """
@@ -68,7 +68,7 @@ class Cluster:
         shutil.rmtree(self.directory)
 
     def start(self, node):
-        # A node of Kauri would take these for its settings.
+        # A node would read KAURI_ variables as settings.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("KAURI_")}
         with open(self.directory / f"{node}.out", "ab") as log:
             self.processes[node] = subprocess.Popen(self.commands[node], stdout=log, stderr=log, env=environment)
@@ -131,7 +131,7 @@ class Kauri(Cluster):
 
 
 class Kafka(Cluster):
-    # Those of kafka-server-start.sh.
+    # The JVM options of kafka-server-start.sh.
     JVM = "-Xms1G -Xmx1G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 -XX:MaxInlineLevel=15"
 
     def prepare(self, node):

@@ -1,4 +1,4 @@
-"""What the disk does to a plain program that writes and syncs: the lower bound for any system that waits for fsync."""
+"""The latency of plain writes with fsync: the lower bound for any system that waits for fsync."""
 
 import os
 import tempfile

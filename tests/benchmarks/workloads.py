@@ -153,7 +153,7 @@ class Workloads:
         return run(self.tools / "nats", "--no-context", "--server", cluster.bootstrap, *words)
 
     def nats_is_ready(self, cluster):
-        """Its leader needs a moment after the election until it knows the other servers."""
+        """The JetStream leader needs a moment after the election until it knows the other servers."""
         try:
             self.nats(cluster, "stream", "add", "ready", "--subjects", "ready", "--replicas", 3, "--defaults")
         except Failure:
@@ -165,7 +165,7 @@ class Workloads:
         def megabytes(arguments):
             return float(self.nats_bench(cluster, f"{arguments} --msgs {records}")["BytesPerSec"]) / 1e6
 
-        # Its benchmark takes a count, not a time. A short run finds the count.
+        # The NATS benchmark takes a count, not a time. A short run finds the count.
         trial = self.nats_bench(cluster, "pub async race --create --replicas 3 --maxbytes 8GB --msgs 5000")
         records = int(trial["MsgsPerSec"]) * seconds
         figures = with_costs(cluster, lambda: (records * 1024, megabytes("pub async race")))

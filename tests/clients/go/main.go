@@ -21,7 +21,7 @@ const (
 	stepMs     = 1_000
 )
 
-// An hour ago: older records may go by retention.
+// An hour ago: retention could delete much older records.
 var startMs = time.Now().UnixMilli() - 3_600_000
 
 type way struct {
@@ -148,7 +148,7 @@ func main() {
 	fmt.Println("ok franz-go")
 }
 
-// administer changes what the topic has, and keeps a place in it for a group without members.
+// administer alters the topic, and commits an offset for a group without members.
 func administer(ctx context.Context, admin *kadm.Client, topic string, middle int64) {
 	value := "2000000"
 	changed, err := admin.AlterTopicConfigs(ctx, []kadm.AlterConfig{{Op: kadm.SetConfig, Name: "max.message.bytes", Value: &value}}, topic)

@@ -33,7 +33,7 @@ public class EarlyCommit {
             field(accumulator, "incomplete").set(accumulator, new IncompleteBatches() {
                 @Override
                 public boolean isEmpty() {
-                    // The sender waits here for the commit, and then says what was true before the send.
+                    // The sender waits here for the commit, and then returns the state from before the send.
                     if (!isOpen.getAndSet(false)) {
                         return super.isEmpty();
                     }

@@ -61,7 +61,7 @@ public class KafkaUiCalls {
         }
     }
 
-    /** From these Kafka UI concludes which pages and buttons it shows. */
+    /** These calls tell Kafka UI which pages and buttons it shows. */
     static void start(Admin admin) throws Exception {
         var cluster = admin.describeCluster(new DescribeClusterOptions().includeAuthorizedOperations(true));
         var nodes = cluster.nodes().get().stream().map(Node::id).toList();

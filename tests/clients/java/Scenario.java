@@ -35,7 +35,7 @@ public class Scenario {
     static final String BOOTSTRAP = System.getenv("KAURI_BOOTSTRAP");
     static final int PARTITIONS = 3;
     static final int RECORDS = 60;
-    /** An hour ago: older records may go by retention. */
+    /** An hour ago: retention could delete much older records. */
     static final long START_MS = System.currentTimeMillis() - 3_600_000L;
     static final long STEP_MS = 1_000;
 
@@ -172,7 +172,7 @@ public class Scenario {
                 "max.partition.fetch.bytes", 50_000));
     }
 
-    /** So many records of each partition, from an offset on. */
+    /** Reads a fixed number of records from each partition, starting at an offset. */
     static Map<TopicPartition, List<ConsumerRecord<byte[], byte[]>>> read(Map<TopicPartition, Long> from, long count) {
         Map<TopicPartition, List<ConsumerRecord<byte[], byte[]>>> found = new HashMap<>();
         try (var consumer = consumer()) {

@@ -8,7 +8,7 @@ import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
-/** A producer with Kafka's own client that says what it sends and what it is told; see ../README.md. */
+/** A producer with Kafka's own client that prints each record and its delivery report; see ../README.md. */
 public class Sender {
     private static final String NAME = System.getenv("KAURI_SENDER");
     /** How many partitions to write to, by topic. */
@@ -78,7 +78,7 @@ public class Sender {
         for (Thread thread : threads.values()) {
             thread.join();
         }
-        // Waits for everything that is under way.
+        // Waits for all records in flight.
         producer.close();
     }
 }

@@ -14,7 +14,7 @@ async function main() {
     await consumer.disconnect()
     process.exit(0)
   })
-  // Writes to pipes are done when they return.
+  // Node writes to pipes synchronously.
   await consumer.run({ eachMessage: async ({ partition, message }) => void process.stdout.write(`${partition} ${message.offset}\n`) })
 }
 

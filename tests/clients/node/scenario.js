@@ -6,7 +6,7 @@ const { CompressionTypes, Kafka, logLevel } = require('kafkajs')
 
 const PARTITIONS = 3
 const RECORDS = 60
-// An hour ago: older records may go by retention.
+// An hour ago: retention could delete much older records.
 const START_MS = Date.now() - 3_600_000
 
 function check(holds, sentence) {
@@ -70,7 +70,7 @@ async function main() {
       const sent = await producer.send({ topic, acks, compression, messages: records(way, partition) })
       check(acks === 0 || (sent.length === 1 && sent[0].errorCode === 0), JSON.stringify(sent))
     }
-    // What is not acknowledged may be lost with the connection.
+    // Unacknowledged records may be lost with the connection.
     done += RECORDS
     await eventually(async () => (await admin.fetchTopicOffsets(topic)).every(({ high }) => high === `${done}`))
     await producer.disconnect()

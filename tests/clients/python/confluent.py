@@ -40,7 +40,7 @@ def produce(topic, number, way, compression, acks, idempotent):
 
 
 def consumer():
-    # A group id is demanded by the library; nothing is committed.
+    # The library requires a group id; nothing is committed.
     return Consumer({"bootstrap.servers": BOOTSTRAP, "group.id": "unused", "enable.auto.commit": False, "enable.partition.eof": True})
 
 

@@ -18,13 +18,13 @@ admin = AdminClient(config)
 
 
 def free():
-    """Megabytes on each disk."""
+    """Free megabytes on each disk."""
     found = [os.statvfs(directory) for directory in directories]
     return [disk.f_bavail * disk.f_frsize >> 20 for disk in found]
 
 
 def patiently(what, attempt):
-    """Clients come back when a leader is on its way to another node."""
+    """Retries while a leader is moving to another node."""
     until = time.monotonic() + SECONDS_MAX
     while True:
         try:

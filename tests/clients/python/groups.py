@@ -1,4 +1,4 @@
-"""Groups of confluent-kafka (librdkafka) consumers: work is shared, and goes on where it was left.
+"""Groups of confluent-kafka (librdkafka) consumers: members share the partitions, and resume at the committed offsets.
 
 Needs KAURI_BOOTSTRAP. Ends with an error if anything is not as its users expect it.
 """
@@ -17,7 +17,7 @@ RECORDS = 600
 
 
 class Member(threading.Thread):
-    """A consumer that counts what it gets until it is stopped; it commits whenever it gives a partition up."""
+    """A consumer that counts its records until it is stopped; it commits whenever it gives a partition up."""
 
     def __init__(self, topic, group, **config):
         super().__init__()

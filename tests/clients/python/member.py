@@ -14,7 +14,7 @@ def stop(*_):
 
 
 def processed(records):
-    # One write for each answer, before the next one is asked for: then it counts.
+    # Print the records before the next poll, which may commit them.
     sys.stdout.write("".join(f"{partition} {offset}\n" for partition, offset in records))
     sys.stdout.flush()
 
@@ -30,7 +30,7 @@ def confluent():
         "client.rack": os.environ.get("KAURI_CLIENT_RACK", ""),
         # A partition that was added is found at the next refresh, after 5 minutes by default.
         "topic.metadata.refresh.interval.ms": 30000,
-        # Nodes come and go, and every lost connection would be a line.
+        # Otherwise the client logs every connection that a killed node closes.
         "log_level": 2,
     }
     consumer = Consumer(config)

@@ -1,4 +1,4 @@
-"""What every Python client writes, and the comparison of what it reads."""
+"""The records that every Python client writes, and the check of the records that it reads."""
 
 import os
 import time
@@ -6,7 +6,7 @@ import time
 BOOTSTRAP = os.environ["KAURI_BOOTSTRAP"]
 PARTITIONS = 3
 RECORDS = 60  # per partition and way of producing
-START_MS = int(time.time() * 1000) - 3_600_000  # an hour ago: older records may go by retention
+START_MS = int(time.time() * 1000) - 3_600_000  # an hour ago: retention could delete much older records
 STEP_MS = 1_000
 
 # (name, compression, acks, idempotent)
@@ -41,7 +41,7 @@ def records(way_number, way, partition):
     """The records of one way of producing, in order. Timestamps grow over all ways."""
     result = []
     for number in range(RECORDS):
-        # A record without key and value is one that kafka-python does not write.
+        # kafka-python refuses a record with neither key nor value.
         key = None if number % 7 == 3 and number % 11 != 5 else f"{way}/{partition}/{number}".encode()
         if number % 11 == 5:
             value = None

@@ -1,4 +1,4 @@
-"""A producer of librdkafka that says what it sends and what it is told; see ../README.md."""
+"""A producer of librdkafka that prints each record and its delivery report; see ../README.md."""
 
 import os
 import sys
@@ -51,7 +51,7 @@ def is_known(topic, partition):
 
 
 def write(topic, partition):
-    # This client refuses records for partitions that it has not heard of.
+    # This client refuses records for partitions that are not in its metadata.
     while wanted[topic] > partition and not is_known(topic, partition):
         time.sleep(0.005)
     while wanted[topic] > partition:

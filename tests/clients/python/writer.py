@@ -32,7 +32,7 @@ class Partition:
         self.count += 1
 
     def gap_ms(self):
-        """The longest gap since the last call; one that still lasts counts as long as it is, and goes on."""
+        """The longest gap since the last call, including a gap that has not ended yet."""
         longest = max(self.longest, time.monotonic() - self.last)
         self.longest = 0.0
         return round(longest * 1000)
@@ -46,7 +46,7 @@ def main():
         "enable.idempotence": True,
         "linger.ms": 2,
         "message.timeout.ms": 300_000,
-        # What a client adds to an outage should be small beside it.
+        # Short backoffs, so that the measured outage is that of the cluster.
         "retry.backoff.ms": 20,
         "retry.backoff.max.ms": 100,
         "reconnect.backoff.ms": 20,

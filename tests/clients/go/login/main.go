@@ -74,7 +74,7 @@ func run(mechanism, user, secret, topic string, count int) ([]string, error) {
 			}
 		}
 		time.Sleep(100 * time.Millisecond)
-		// Without a context it returns what has arrived.
+		// Without a context the poll returns the buffered records at once.
 		fetches := client.PollFetches(nil)
 		if err := fetches.Err(); err != nil {
 			return nil, err

@@ -1,7 +1,7 @@
-// A producer with franz-go that says what it sends and what it is told; see ../../README.md.
+// A producer with franz-go that prints each record and its delivery report; see ../../README.md.
 //
-// This client takes a topic that was deleted and created again for another one, and fails all records for it (UNKNOWN_TOPIC_ID)
-// unless the program has it forget the topic. This program does not.
+// This client treats a recreated topic as a different topic, and fails all records for it (UNKNOWN_TOPIC_ID)
+// unless the program purges the topic. This program does not.
 package main
 
 import (
@@ -62,7 +62,7 @@ func (to partition) isWanted() bool {
 }
 
 func write(to partition) {
-	// This client refuses records for partitions that it has not heard of, and hears of a topic when it gets a record for it.
+	// This client refuses records for partitions that are not in its metadata, and loads a topic's metadata with its first record.
 	for to.index > 0 && to.isWanted() {
 		if leader, _, _ := client.PartitionLeader(to.topic, int32(to.index)); leader >= 0 {
 			break
@@ -111,7 +111,7 @@ func main() {
 	}
 	wanted.Range(func(topic, _ any) bool { wanted.Store(topic, 0); return true })
 	writers.Wait()
-	// Waits for everything that is under way.
+	// Waits for all records in flight.
 	client.Flush(context.Background())
 	client.Close()
 }
