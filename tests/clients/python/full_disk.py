@@ -36,7 +36,8 @@ def patiently(what, attempt):
 
 def fill():
     """Writes until records are refused for ten seconds; returns how many were acknowledged."""
-    producer = Producer({**config, "enable.idempotence": True, "delivery.timeout.ms": 10_000})
+    # In a long queue, records would time out on a slow machine before the disks are full.
+    producer = Producer({**config, "enable.idempotence": True, "delivery.timeout.ms": 10_000, "queue.buffering.max.messages": 200})
     counts = {"acknowledged": 0, "refused": 0}
     until = time.monotonic() + SECONDS_MAX
 
@@ -59,6 +60,7 @@ topic = NewTopic(TOPIC, num_partitions=PARTITIONS, replication_factor=3)
 patiently("creating the topic", lambda: admin.create_topics([topic])[TOPIC].result(30))
 acknowledged = fill()
 print(f"{acknowledged} records of {len(VALUE)} bytes filled the disks: {free()} MB are free")
+assert min(free()) < 50, "records were refused before a disk was full"
 
 consumer = Consumer({**config, "group.id": "full-disk"})
 started = time.monotonic()
