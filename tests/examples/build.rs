@@ -1,0 +1,20 @@
+//! Copies the Rust blocks of each page into a module. Doc tests would not run the test functions in them.
+
+use std::{env, fs, io, path::Path};
+
+const PAGES: [(&str, &str); 3] = [
+    ("readme", "../../README.md"),
+    ("sdk_readme", "../../client/README.md"),
+    ("testing_your_service", "../../docs/guide/testing-your-service.md"),
+];
+
+fn main() -> io::Result<()> {
+    let mut modules = String::new();
+    for (module, page) in PAGES {
+        println!("cargo::rerun-if-changed={page}");
+        let code: String = fs::read_to_string(page)?.split("```").filter_map(|it| it.strip_prefix("rust\n")).collect();
+        assert!(!code.is_empty(), "{page} has no Rust block");
+        modules += &format!("mod {module} {{\n{code}}}\n");
+    }
+    fs::write(Path::new(&env::var_os("OUT_DIR").expect("Cargo sets it")).join("pages.rs"), modules)
+}
