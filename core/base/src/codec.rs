@@ -1,12 +1,15 @@
 //! Bytes of Kauri's own records: commands, images, identities, messages between nodes.
 //!
-//! Owns two things only: fixed-width big-endian numbers with counted strings and lists ([`Encode`]), and a bounded
-//! reader over them ([`Decoder`]). Invariant: a decoder never panics, and never lets its caller reserve more memory
-//! than the bytes that are really there can fill. What a format means, and its version, belongs to the type that is
-//! encoded. Kafka's own formats are not here but in kauri-protocol.
+//! A type gets its encoding ([`Codec`]) from [`record!`](crate::record). Irregular layouts are written by hand, with
+//! [`Encode`] and [`Decoder`]. Invariant: a decoder never panics, and rejects a count that the remaining bytes cannot
+//! hold. Kafka's formats are in kauri-protocol.
+
+mod record;
+mod types;
 
 use std::fmt;
 
+pub use self::record::smallest;
 use crate::ids::Uuid;
 
 /// Why bytes are not what their reader expected.
@@ -20,6 +23,8 @@ pub enum CodecError {
     Utf8,
     #[error("version {found} of {what} is not known; the newest known is {newest}")]
     Version { what: &'static str, found: u8, newest: u8 },
+    #[error("{what} has no variant with tag {tag}")]
+    Tag { what: &'static str, tag: u8 },
     #[error("{0} has a value it cannot have")]
     Value(&'static str),
     #[error("{0} bytes follow the end")]
@@ -29,6 +34,63 @@ pub enum CodecError {
 /// 64 bits of FNV-1a: compares states and configurations, protects nothing.
 pub fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
+}
+
+/// A type with an encoding in Kauri's own formats.
+pub trait Codec: Sized {
+    /// No value encodes to fewer bytes. Decoding a list checks its count against this.
+    const BYTES_MIN: usize;
+
+    fn encode(&self, out: &mut Vec<u8>);
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError>;
+
+    fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.encode(&mut out);
+        out
+    }
+
+    /// Decodes one value. Trailing bytes are an error.
+    fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
+        let mut from = Decoder::new(bytes);
+        let value = Self::decode(&mut from)?;
+        from.finish()?;
+        Ok(value)
+    }
+
+    /// A version byte, then the value.
+    fn to_versioned(&self, version: u8) -> Vec<u8> {
+        let mut out = vec![version];
+        self.encode(&mut out);
+        out
+    }
+
+    /// The inverse of [`Codec::to_versioned`]. See [`Decoder::version`] for the arguments.
+    fn from_versioned(bytes: &[u8], what: &'static str, newest: u8) -> Result<Self, CodecError> {
+        let mut from = Decoder::new(bytes);
+        from.version(what, newest)?;
+        Self::from_bytes(from.rest)
+    }
+}
+
+/// An enum whose tag can be stored apart from its fields, for example in the header of a Raft entry.
+pub trait Tagged: Sized {
+    fn tag(&self) -> u8;
+
+    fn encode_fields(&self, out: &mut Vec<u8>);
+
+    fn decode_fields(tag: u8, from: &mut Decoder<'_>) -> Result<Self, CodecError>;
+}
+
+/// Encodes the elements in the format of a `Vec`.
+pub fn encode_list<'a, T: Codec + 'a>(elements: impl ExactSizeIterator<Item = &'a T>, out: &mut Vec<u8>) {
+    out.put_count(elements.len());
+    for element in elements {
+        let start = out.len();
+        element.encode(out);
+        debug_assert!(out.len() - start >= T::BYTES_MIN, "the decoder would reject this list");
+    }
 }
 
 /// Appends values to a growing buffer.
@@ -130,6 +192,11 @@ impl<'a> Decoder<'a> {
             return Err(CodecError::Version { what, found, newest });
         }
         Ok(found)
+    }
+
+    /// Decodes the next value.
+    pub fn read<T: Codec>(&mut self) -> Result<T, CodecError> {
+        T::decode(self)
     }
 
     pub fn remaining(&self) -> usize {

@@ -8,13 +8,15 @@ use std::fmt;
 
 pub use kauri_protocol::wire::Uuid;
 
-use crate::codec::{self, CodecError, Decoder, Encode};
+use crate::{codec, record};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
-        $(#[$doc])*
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(pub $inner);
+        record! {
+            $(#[$doc])*
+            #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+            pub struct $name(pub $inner);
+        }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -26,9 +28,11 @@ macro_rules! number {
 
 macro_rules! uuid {
     ($(#[$doc:meta])* $name:ident) => {
-        $(#[$doc])*
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(pub Uuid);
+        record! {
+            $(#[$doc])*
+            #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+            pub struct $name(pub Uuid);
+        }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -53,9 +57,11 @@ pub struct Waiter {
     pub part: u32,
 }
 
-/// The kind of state machine that a Raft group runs. Coordinators choose their own numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MachineKind(pub u8);
+record! {
+    /// The kind of state machine that a Raft group runs. Coordinators choose their own numbers.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct MachineKind(pub u8);
+}
 
 impl MachineKind {
     pub const METADATA: Self = Self(0);
@@ -63,10 +69,12 @@ impl MachineKind {
     pub const PARTITION: Self = Self(1);
 }
 
-/// Says which formats are written: of commands, images, checkpoint sections and peer frames. Each group's state names its
-/// level, so replicas of different builds write the same bytes. See docs/design/formats.md.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FeatureLevel(pub u8);
+record! {
+    /// Says which formats are written: of commands, images, checkpoint sections and peer frames. Each group's state names its
+    /// level, so replicas of different builds write the same bytes. See docs/design/formats.md.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct FeatureLevel(pub u8);
+}
 
 impl FeatureLevel {
     /// The level of a group before its first command.
@@ -104,15 +112,6 @@ impl UserId {
     /// `name`: the principal without `User:`.
     pub fn of(name: &str) -> Self {
         Self(codec::hash(name.as_bytes()))
-    }
-
-    /// Writes the owner of a resource, or the sender of a command.
-    pub fn encode_owner(owner: Option<Self>, out: &mut Vec<u8>) {
-        out.put_option(owner, |owner, out| out.put_u64(owner.0));
-    }
-
-    pub fn decode_owner(from: &mut Decoder<'_>) -> Result<Option<Self>, CodecError> {
-        from.option(|from| from.u64().map(Self))
     }
 }
 

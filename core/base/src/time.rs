@@ -12,9 +12,11 @@ use std::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Monotonic(pub u64);
 
-/// Milliseconds since 1970 (UTC), as the node's clock believes. May be wrong by years and may jump.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Wall(pub i64);
+crate::record! {
+    /// Milliseconds since 1970 (UTC), as the node's clock believes. May be wrong by years and may jump.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct Wall(pub i64);
+}
 
 /// Both clocks, read once per turn by the driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

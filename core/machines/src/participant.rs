@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{self, Codec, CodecError, Decoder, Encode},
     ids::{ProducerEpoch, ProducerId},
     limits::{ENDED_TRANSACTIONS_MAX, OPEN_TRANSACTIONS_MAX},
     time::Wall,
@@ -17,23 +17,25 @@ use kauri_base::{
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::TransactionTag;
 
-/// A producer id with an epoch. A higher epoch fences the lower ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ProducerIdentity {
-    pub id: ProducerId,
-    pub epoch: ProducerEpoch,
-}
+record! {
+    /// A producer id with an epoch. A higher epoch fences the lower ones.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct ProducerIdentity {
+        pub id: ProducerId,
+        pub epoch: ProducerEpoch,
+    }
 
-/// The coordinator's decision on one transaction. It never changes, so anybody may repeat it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Marker {
-    pub producer: ProducerIdentity,
-    /// The epoch is above the transaction's own.
-    pub fences: bool,
-    pub number: u64,
-    pub is_commit: bool,
-    /// The term in which the coordinator decided.
-    pub coordinator_epoch: i32,
+    /// The coordinator's decision on one transaction. It never changes, so anybody may repeat it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Marker {
+        pub producer: ProducerIdentity,
+        /// The epoch is above the transaction's own.
+        pub fences: bool,
+        pub number: u64,
+        pub is_commit: bool,
+        /// The term in which the coordinator decided.
+        pub coordinator_epoch: i32,
+    }
 }
 
 /// A transaction that has written here and has no marker yet.
@@ -159,34 +161,31 @@ impl<T> Transactions<T> {
             self.ended.remove(&id);
         }
     }
+}
 
-    pub(crate) fn encode(&self, out: &mut Vec<u8>, encode: impl Fn(&T, &mut Vec<u8>)) {
+impl<T: Codec> Codec for Transactions<T> {
+    const BYTES_MIN: usize = 8;
+
+    fn encode(&self, out: &mut Vec<u8>) {
         let open = self.open.values().filter(|_| !planted!(ImageWithoutOpenTransactions));
         out.put_count(open.clone().count());
         for open in open {
             open.producer.encode(out);
             open.tag.encode(out);
-            out.put_i64(open.since.0);
-            encode(&open.written, out);
+            open.since.encode(out);
+            open.written.encode(out);
         }
-        out.put_count(self.ended.len());
-        for (marker, at) in self.ended.values() {
-            marker.encode(out);
-            out.put_i64(at.0);
-        }
+        codec::encode_list(self.ended.values(), out);
     }
 
-    pub(crate) fn decode(
-        from: &mut Decoder<'_>,
-        decode: impl Fn(&mut Decoder<'_>) -> Result<T, CodecError>,
-    ) -> Result<Self, CodecError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let mut all = Self { open: BTreeMap::new(), ended: BTreeMap::new(), ended_by_age: BTreeSet::new() };
         for _ in 0..from.count(35)? {
-            let (producer, tag) = (ProducerIdentity::decode(from)?, TransactionTag::decode(from)?);
-            all.write(OpenTransaction { producer, tag, since: Wall(from.i64()?), written: decode(from)? });
+            let (producer, tag) = from.read()?;
+            all.write(OpenTransaction { producer, tag, since: from.read()?, written: from.read()? });
         }
-        for _ in 0..from.count(31)? {
-            all.remember(Marker::decode(from)?, Wall(from.i64()?));
+        for _ in 0..from.count(<(Marker, Wall)>::BYTES_MIN)? {
+            all.remember(from.read()?, from.read()?);
         }
         Ok(all)
     }
@@ -196,29 +195,5 @@ impl ProducerIdentity {
     /// From the numbers of a request.
     pub fn new(id: i64, epoch: i16) -> Self {
         Self { id: ProducerId(id), epoch: ProducerEpoch(epoch) }
-    }
-
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i64(self.id.0);
-        out.put_i16(self.epoch.0);
-    }
-
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self::new(from.i64()?, from.i16()?))
-    }
-}
-
-impl Marker {
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        self.producer.encode(out);
-        out.put_bool(self.fences);
-        out.put_u64(self.number);
-        out.put_bool(self.is_commit);
-        out.put_i32(self.coordinator_epoch);
-    }
-
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let (producer, fences) = (ProducerIdentity::decode(from)?, from.bool()?);
-        Ok(Self { producer, fences, number: from.u64()?, is_commit: from.bool()?, coordinator_epoch: from.i32()? })
     }
 }

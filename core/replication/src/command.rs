@@ -11,17 +11,18 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use kauri_base::{
-    codec,
-    codec::{CodecError, Decoder, Encode},
+    codec::{self, Codec, CodecError, Decoder, Encode},
     ids::{FeatureLevel, GroupId, LogIndex, ReplicaId, Term},
     time::Wall,
 };
 use kauri_log::segment::AppliedBatch;
 
-/// Names the request of a client that waits at the replica that proposed its command. Unique for that replica while
-/// its process lives.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct WaiterToken(pub u64);
+record! {
+    /// Names the request of a client that waits at the replica that proposed its command. Unique for that replica while
+    /// its process lives.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct WaiterToken(pub u64);
+}
 
 impl WaiterToken {
     /// Nobody waits for this command.
@@ -47,26 +48,16 @@ pub struct CommandHeader {
     pub transaction: Option<TransactionTag>,
 }
 
-/// Names one transaction of a producer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransactionTag {
-    /// Counts the transactions of a transactional id.
-    pub number: u64,
-    /// The Raft group of its coordinator.
-    pub coordinator: GroupId,
-    /// Kafka's transaction.version: 1 or 2 (KIP-890).
-    pub version: u8,
-}
-
-impl TransactionTag {
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.number);
-        out.put_u64(self.coordinator.0);
-        out.put_u8(self.version);
-    }
-
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { number: from.u64()?, coordinator: GroupId(from.u64()?), version: from.u8()? })
+record! {
+    /// Names one transaction of a producer.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct TransactionTag {
+        /// Counts the transactions of a transactional id.
+        pub number: u64,
+        /// The Raft group of its coordinator.
+        pub coordinator: GroupId,
+        /// Kafka's transaction.version: 1 or 2 (KIP-890).
+        pub version: u8,
     }
 }
 

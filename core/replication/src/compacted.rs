@@ -15,12 +15,14 @@ use crate::rpc::{self, offset};
 
 pub type PeerRequest = rpc::Request<Ask>;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// A file that holds everything before this offset, as far as it is left.
-    Before(Offset),
-    /// Bytes of the file with this number, from a place on.
-    Bytes { file: u64, place: u64, bytes_max: u32 },
+record! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Ask where Self::check {
+        /// A file that holds everything before this offset, as far as it is left.
+        Before(Offset) = 1,
+        /// Bytes of the file with this number, from a place on.
+        Bytes { file: u64, place: u64, bytes_max: u32 } = 2,
+    }
 }
 
 pub type PeerResponse = rpc::Response<Reply>;
@@ -38,29 +40,12 @@ pub enum Reply {
     Busy,
 }
 
-impl rpc::RequestBody for Ask {
-    fn encode(self, out: &mut Vec<u8>) {
-        match self {
-            Self::Before(before) => {
-                out.put_u8(1);
-                out.put_i64(before.0);
-            }
-            Self::Bytes { file, place, bytes_max } => {
-                out.put_u8(2);
-                out.put_u64(file);
-                out.put_u64(place);
-                out.put_u32(bytes_max);
-            }
+impl Ask {
+    fn check(&self) -> Result<(), &'static str> {
+        match *self {
+            Self::Before(offset) => rpc::check_offset(offset),
+            Self::Bytes { .. } => Ok(()),
         }
-    }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let ask = match from.u8()? {
-            1 => Self::Before(offset(from)?),
-            2 => Self::Bytes { file: from.u64()?, place: from.u64()?, bytes_max: from.u32()? },
-            _ => return Err(CodecError::Value("the kind of a request")),
-        };
-        Ok(ask)
     }
 }
 

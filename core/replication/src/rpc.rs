@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     ids::{GroupId, Offset, ReplicaId},
 };
 
@@ -33,6 +33,16 @@ pub struct Response<R> {
 pub trait RequestBody: Copy {
     fn encode(self, out: &mut Vec<u8>);
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError>;
+}
+
+impl<T: Codec + Copy> RequestBody for T {
+    fn encode(self, out: &mut Vec<u8>) {
+        Codec::encode(&self, out);
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        from.read()
+    }
 }
 
 pub trait ResponseBody: Sized {
@@ -94,8 +104,10 @@ fn decode_head(from: &mut Decoder<'_>) -> Result<Head, CodecError> {
 }
 
 pub(crate) fn offset(from: &mut Decoder<'_>) -> Result<Offset, CodecError> {
-    match from.i64()? {
-        offset if offset >= 0 => Ok(Offset(offset)),
-        _ => Err(CodecError::Value("an offset")),
-    }
+    let offset = from.read()?;
+    check_offset(offset).map(|()| offset).map_err(CodecError::Value)
+}
+
+pub(crate) fn check_offset(offset: Offset) -> Result<(), &'static str> {
+    if offset.0 >= 0 { Ok(()) } else { Err("an offset") }
 }

@@ -13,22 +13,24 @@ use crate::rpc;
 
 pub type PeerRequest = rpc::Request<RangeAsk>;
 
-/// What is asked about a range of the bytes of a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RangeAsk {
-    pub position: u64,
-    pub bytes: u64,
-    pub kind: Ask,
-}
+record! {
+    /// What is asked about a range of the bytes of a partition.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct RangeAsk where Self::check {
+        pub kind: Ask,
+        pub position: u64,
+        pub bytes: u64,
+    }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// The bytes themselves, or the first of them.
-    Bytes,
-    /// The same, also where they are damaged: nobody has them as they were.
-    BytesAsTheyAre,
-    /// The checksum of the segment that begins at the position and has so many bytes.
-    Digest,
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Ask {
+        /// The bytes themselves, or the first of them.
+        Bytes = 1,
+        /// The same, also where they are damaged: nobody has them as they were.
+        BytesAsTheyAre = 3,
+        /// The checksum of the segment that begins at the position and has so many bytes.
+        Digest = 2,
+    }
 }
 
 pub type PeerResponse = rpc::Response<Reply>;
@@ -48,29 +50,10 @@ pub enum Reply {
     Busy,
 }
 
-impl rpc::RequestBody for RangeAsk {
-    fn encode(self, out: &mut Vec<u8>) {
-        out.put_u8(match self.kind {
-            Ask::Bytes => 1,
-            Ask::Digest => 2,
-            Ask::BytesAsTheyAre => 3,
-        });
-        out.put_u64(self.position);
-        out.put_u64(self.bytes);
-    }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let ask = match from.u8()? {
-            1 => Ask::Bytes,
-            2 => Ask::Digest,
-            3 => Ask::BytesAsTheyAre,
-            _ => return Err(CodecError::Value("the kind of a request")),
-        };
-        let (position, bytes) = (from.u64()?, from.u64()?);
-        if bytes == 0 || position.checked_add(bytes).is_none_or(|end| end > 1 << 62) {
-            return Err(CodecError::Value("a place in a partition"));
-        }
-        Ok(Self { position, bytes, kind: ask })
+impl RangeAsk {
+    fn check(&self) -> Result<(), &'static str> {
+        let is_valid = self.bytes > 0 && self.position.checked_add(self.bytes).is_some_and(|end| end <= 1 << 62);
+        if is_valid { Ok(()) } else { Err("a place in a partition") }
     }
 }
 

@@ -1,17 +1,14 @@
 //! The payload of a coordinator's Raft entry: all commands of one turn, each with the token of the request that waits for it.
 
 use bytes::Bytes;
-use kauri_base::codec::{CodecError, Decoder, Encode};
+use kauri_base::codec::{Codec, Encode};
 use kauri_replication::command::{Entry, WaiterToken};
 
 /// The kind in the header of these entries.
 pub const ENTRY_KIND: u8 = 1;
 
 /// A command of a coordinator. Its bytes are on every replica's disk.
-pub trait Command: Sized {
-    fn encode(&self, out: &mut Vec<u8>);
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError>;
-}
+pub use kauri_base::codec::Codec as Command;
 
 #[derive(Debug, Default)]
 pub struct Batch {
@@ -20,7 +17,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    pub fn push(&mut self, token: WaiterToken, command: &impl Command) {
+    pub fn push(&mut self, token: WaiterToken, command: &impl Codec) {
         self.commands += 1;
         self.bytes.put_u64(token.0);
         command.encode(&mut self.bytes);
@@ -39,20 +36,12 @@ impl Batch {
     }
 }
 
-/// Reads what [`Batch::encode`] wrote.
-pub fn decode<C: Command>(data: &[u8]) -> Result<Vec<(WaiterToken, C)>, CodecError> {
-    let mut from = Decoder::new(data);
-    let commands = from.list(9, |from| Ok((WaiterToken(from.u64()?), C::decode(from)?)))?;
-    from.finish()?;
-    Ok(commands)
-}
-
 /// The commands of a committed entry. Panics if it is malformed, which quarantines the replica.
-pub fn commands<C: Command>(entry: &Entry) -> Vec<(WaiterToken, C)> {
+pub fn commands<C: Codec>(entry: &Entry) -> Vec<(WaiterToken, C)> {
     assert_eq!(entry.header.kind, ENTRY_KIND, "entries of coordinators are of one kind");
     // What a leader appends only to make its history distinct.
     if entry.data.is_empty() {
         return Vec::new();
     }
-    decode(&entry.data).expect("a leader encoded it at a level that this replica supports")
+    Vec::from_bytes(&entry.data).expect("a leader encoded it at a level that this replica supports")
 }

@@ -16,6 +16,7 @@ use std::{fmt::Debug, time::Duration};
 
 pub use any_coordinator::{AnyOutput, AnyReply, AnyState, Registered};
 use kauri_base::{
+    codec::Codec,
     config::NodeConfig,
     ids::{GroupId, MachineKind, PartitionIndex},
     time::{Monotonic, Now, Wall},
@@ -40,7 +41,7 @@ pub trait Coordinator:
     /// The name of its internal topic.
     const TOPIC: &'static str;
 
-    type Command: batch::Command;
+    type Command: Codec;
     type Reply: Send + 'static;
     type Refusal: Into<ErrorCode>;
     type Leader: Leader<Self>;

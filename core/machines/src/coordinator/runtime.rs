@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
+    codec::Codec,
     ids::{GroupId, NodeId, RequestId, Term, Waiter},
     limits::GROUP_BATCH_BYTES,
     time::Monotonic,
@@ -15,11 +16,7 @@ use kauri_base::{
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::WaiterToken;
 
-use super::{
-    AnyOutput, AnyReply, AnyState, Coordinator, LeaderContext,
-    any_coordinator::AnyLeader,
-    batch::{Batch, Command},
-};
+use super::{AnyOutput, AnyReply, AnyState, Coordinator, LeaderContext, any_coordinator::AnyLeader, batch::Batch};
 
 #[derive(Debug, Default)]
 pub struct Runtime {
@@ -62,7 +59,7 @@ pub struct Batches {
 }
 
 impl Batches {
-    pub(super) fn push(&mut self, token: WaiterToken, command: &impl Command) {
+    pub(super) fn push(&mut self, token: WaiterToken, command: &impl Codec) {
         if self.entries.is_empty() || self.is_last_full() {
             self.entries.push((Ticket { partition: self.partition, tokens: None }, Batch::default()));
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use kauri_base::codec::{CodecError, Decoder, Encode};
+use kauri_base::codec::{Codec, CodecError, Decoder, Encode};
 
 use super::{
     refusal::Refusal,
@@ -56,8 +56,13 @@ impl ConfigChange {
         }
         Ok(Some(list.join(",")))
     }
+}
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+/// Every operation has a value. That of a deletion is empty.
+impl Codec for ConfigChange {
+    const BYTES_MIN: usize = 5;
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.put_text(&self.name);
         let (tag, value) = match &self.operation {
             ConfigOperation::Set(value) => (0, value.as_str()),
@@ -69,7 +74,7 @@ impl ConfigChange {
         out.put_text(value);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let name = from.text()?.to_owned();
         let tag = from.u8()?;
         let value = from.text()?.to_owned();

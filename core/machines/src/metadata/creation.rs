@@ -5,35 +5,37 @@
 //! a node whose disk was replaced does not take the place of the replica it lost.
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder},
     ids::{DirectoryId, GroupId, MachineKind, NodeId, PartitionIndex, ReplicaId, Term, TopicId},
 };
 
 use super::topic_config::TopicConfigs;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupCreation {
-    pub group: GroupId,
-    /// `None` for the metadata group.
-    pub topic: Option<(TopicId, PartitionIndex)>,
-    pub machine: MachineKind,
-    /// The term that its first members start in. Higher than the leader epochs of topics that were deleted before:
-    /// clients that know a topic of the same name do not go back to lower ones.
-    pub first_term: Term,
-    /// Ordered by preference: the first voter is the preferred leader.
-    pub members: Vec<GroupMember>,
-    /// What was configured when the topic was created. Only for matters of this replica alone, such as the size of
-    /// its files, until it has an image; what influences apply comes as a command.
-    pub configs: TopicConfigs,
-}
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct GroupCreation {
+        pub machine: MachineKind,
+        pub group: GroupId,
+        /// `None` for the metadata group.
+        pub topic: Option<(TopicId, PartitionIndex)>,
+        /// The term that its first members start in. Higher than the leader epochs of topics that were deleted before:
+        /// clients that know a topic of the same name do not go back to lower ones.
+        pub first_term: Term,
+        /// Ordered by preference: the first voter is the preferred leader.
+        pub members: Vec<GroupMember>,
+        /// What was configured when the topic was created. Only for matters of this replica alone, such as the size of
+        /// its files, until it has an image; what influences apply comes as a command.
+        pub configs: TopicConfigs,
+    }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GroupMember {
-    pub replica: ReplicaId,
-    pub node: NodeId,
-    pub directory: DirectoryId,
-    /// Otherwise a learner.
-    pub voter: bool,
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct GroupMember {
+        pub replica: ReplicaId,
+        pub node: NodeId,
+        pub directory: DirectoryId,
+        /// Otherwise a learner.
+        pub voter: bool,
+    }
 }
 
 const VERSION: u8 = 1;
@@ -65,55 +67,24 @@ impl GroupCreation {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        out.put(&[VERSION, self.machine.0]);
-        out.put_u64(self.group.0);
-        out.put_bool(self.topic.is_some());
-        if let Some((topic, partition)) = self.topic {
-            out.put_uuid(topic.0);
-            out.put_i32(partition.0);
-        }
-        out.put_u64(self.first_term.0);
-        out.put_count(self.members.len());
-        for member in &self.members {
-            member.encode(&mut out);
-        }
-        self.configs.encode(&mut out);
-        out
+        self.to_versioned(VERSION)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a creation record", VERSION)?;
-        let machine = MachineKind(from.u8()?);
-        let group = GroupId(from.u64()?);
-        let topic = if from.bool()? { Some((TopicId(from.uuid()?), PartitionIndex(from.i32()?))) } else { None };
-        let first_term = Term(from.u64()?);
-        let members = from.list(GroupMember::BYTES, GroupMember::decode)?;
-        let configs = TopicConfigs::decode(&mut from)?;
-        from.finish()?;
-        Ok(Self { group, topic, machine, first_term, members, configs })
+        Self::from_versioned(bytes, "a creation record", VERSION)
     }
 }
 
 impl GroupMember {
     /// Of one member, encoded.
-    pub const BYTES: usize = 29;
+    pub const BYTES: usize = Self::BYTES_MIN;
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.replica.0);
-        out.put_i32(self.node.0);
-        out.put_uuid(self.directory.0);
-        out.put_bool(self.voter);
+        Codec::encode(self, out);
     }
 
     pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            replica: ReplicaId(from.u64()?),
-            node: NodeId(from.i32()?),
-            directory: DirectoryId(from.uuid()?),
-            voter: from.bool()?,
-        })
+        from.read()
     }
 }
 

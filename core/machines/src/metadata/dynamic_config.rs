@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     config::{BROKER_KEYS, BrokerKey, ConfigKind, NodeConfig},
     ids::NodeId,
 };
@@ -159,7 +159,7 @@ impl DynamicConfigs {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_count(self.0.len());
         for ((node, name), value) in &self.0 {
-            encode_node(*node, out);
+            node.encode(out);
             out.put_text(name);
             out.put_text(value);
         }
@@ -168,23 +168,12 @@ impl DynamicConfigs {
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let mut configs = Self::default();
         for _ in 0..from.count(5)? {
-            let (node, name, value) = (decode_node(from)?, from.text()?, from.text()?);
+            let (node, name, value) = (from.read()?, from.text()?, from.text()?);
             let set = find(name).and_then(|key| configs.set(node, key, value).ok());
             set.ok_or(CodecError::Value("a broker configuration"))?;
         }
         Ok(configs)
     }
-}
-
-pub(super) fn encode_node(node: Option<NodeId>, out: &mut Vec<u8>) {
-    out.put_bool(node.is_some());
-    if let Some(node) = node {
-        out.put_i32(node.0);
-    }
-}
-
-pub(super) fn decode_node(from: &mut Decoder<'_>) -> Result<Option<NodeId>, CodecError> {
-    Ok(if from.bool()? { Some(NodeId(from.i32()?)) } else { None })
 }
 
 #[cfg(test)]

@@ -21,8 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_base::{
-    codec,
-    codec::{CodecError, Decoder, Encode},
+    codec::{self, Codec, CodecError, Decoder, Encode},
     config::NodeConfig,
     ids::{ClusterId, DirectoryId, GroupId, MachineKind, NodeId, ReplicaId, Term, Uuid},
     rng::Stream,
@@ -46,15 +45,17 @@ pub struct FormationRecord {
     pub members: Vec<GroupMember>,
 }
 
-/// What nodes say to each other about it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Message {
-    /// Are you empty, and configured like this? `directory` is the asking node's.
-    Ask { configuration: u64, directory: DirectoryId },
-    /// Yes; `directory` is the answering node's, `to` the asking node's.
-    Empty { configuration: u64, directory: DirectoryId, to: DirectoryId },
-    /// The node with data directory `by` belongs to this cluster.
-    Formed { by: DirectoryId, record: FormationRecord },
+record! {
+    /// What nodes say to each other about it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    enum Message {
+        /// Are you empty, and configured like this? `directory` is the asking node's.
+        Ask { configuration: u64, directory: DirectoryId } = 1,
+        /// Yes; `directory` is the answering node's, `to` the asking node's.
+        Empty { configuration: u64, directory: DirectoryId, to: DirectoryId } = 2,
+        /// The node with data directory `by` belongs to this cluster.
+        Formed { by: DirectoryId, record: FormationRecord } = 3,
+    }
 }
 
 /// What shall be done, in this order.
@@ -114,41 +115,17 @@ const VERSION: u8 = 1;
 /// may change.
 pub fn configuration_hash(config: &NodeConfig) -> u64 {
     let nodes: BTreeMap<NodeId, bool> = config.peers.iter().map(|peer| (peer.node, peer.voter)).collect();
-    let mut bytes = Vec::new();
-    for (node, voter) in nodes {
-        bytes.put_i32(node.0);
-        bytes.put_bool(voter);
-    }
+    let bytes: Vec<u8> = nodes.into_iter().flat_map(|node| node.to_bytes()).collect();
     codec::hash(&bytes)
 }
 
 impl FormationRecord {
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        self.put(&mut out);
-        Bytes::from(out)
+        self.to_versioned(VERSION).into()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("the record of a formation", VERSION)?;
-        let record = Self::take(&mut from)?;
-        from.finish()?;
-        Ok(record)
-    }
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_uuid(self.cluster.0);
-        out.put_counted(&self.creation().encode());
-    }
-
-    fn take(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let cluster = ClusterId(from.uuid()?);
-        let creation = GroupCreation::decode(from.counted()?)?;
-        if creation.group != GroupId::METADATA || creation.topic.is_some() {
-            return Err(CodecError::Value("the record of a formation"));
-        }
-        Ok(Self { cluster, members: creation.members })
+        Self::from_versioned(bytes, "the record of a formation", VERSION)
     }
 
     /// The creation record of the metadata group.
@@ -173,45 +150,27 @@ impl FormationRecord {
     }
 }
 
-impl Message {
-    fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        match self {
-            Self::Ask { configuration, directory } => {
-                out.put_u8(1);
-                out.put_u64(*configuration);
-                out.put_uuid(directory.0);
-            }
-            Self::Empty { configuration, directory, to } => {
-                out.put_u8(2);
-                out.put_u64(*configuration);
-                out.put_uuid(directory.0);
-                out.put_uuid(to.0);
-            }
-            Self::Formed { by, record } => {
-                out.put_u8(3);
-                out.put_uuid(by.0);
-                record.put(&mut out);
-            }
-        }
-        Bytes::from(out)
+impl Codec for FormationRecord {
+    const BYTES_MIN: usize = ClusterId::BYTES_MIN + Bytes::BYTES_MIN;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_uuid(self.cluster.0);
+        out.put_counted(&self.creation().encode());
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a message about formation", VERSION)?;
-        let message = match from.u8()? {
-            1 => Self::Ask { configuration: from.u64()?, directory: DirectoryId(from.uuid()?) },
-            2 => Self::Empty {
-                configuration: from.u64()?,
-                directory: DirectoryId(from.uuid()?),
-                to: DirectoryId(from.uuid()?),
-            },
-            3 => Self::Formed { by: DirectoryId(from.uuid()?), record: FormationRecord::take(&mut from)? },
-            _ => return Err(CodecError::Value("a message about formation")),
-        };
-        from.finish()?;
-        Ok(message)
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let cluster = ClusterId(from.uuid()?);
+        let creation = GroupCreation::decode(from.counted()?)?;
+        if creation.group != GroupId::METADATA || creation.topic.is_some() {
+            return Err(CodecError::Value("the record of a formation"));
+        }
+        Ok(Self { cluster, members: creation.members })
+    }
+}
+
+impl Message {
+    fn encode(&self) -> Bytes {
+        self.to_versioned(VERSION).into()
     }
 }
 
@@ -293,7 +252,7 @@ impl Formation {
 
     /// A peer sent bytes about formation. Returns true once, on the node that minted the record, when all nodes hold it.
     pub fn message(&mut self, from: NodeId, bytes: &[u8]) -> Result<bool, CodecError> {
-        let message = Message::decode(bytes)?;
+        let message = Message::from_versioned(bytes, "a message about formation", VERSION)?;
         let minter = self.minter;
         let own = self.directory;
         match (message, &mut self.state) {

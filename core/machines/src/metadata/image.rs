@@ -13,6 +13,7 @@ use kauri_base::ids::{
     TopicId, UserId,
 };
 use kauri_base::{
+    codec::Codec,
     limits::{CONFIG_TEXT_BYTES_MAX, TOPICS_BYTES_MAX},
     shares::Shares,
     time::Wall,
@@ -84,9 +85,7 @@ impl Footprint {
     const PARTITION_BYTES: usize = 128;
 
     pub(super) fn new(name: &TopicName, configs: &TopicConfigs, partitions: usize) -> Self {
-        let mut encoded = Vec::new();
-        configs.encode(&mut encoded);
-        let bytes = name.as_str().len() + encoded.len() + partitions * Self::PARTITION_BYTES;
+        let bytes = name.as_str().len() + configs.to_bytes().len() + partitions * Self::PARTITION_BYTES;
         Self { bytes, text_bytes: configs.text_bytes(), partitions }
     }
 
@@ -104,10 +103,12 @@ pub(super) struct Run {
     pub(super) index: PartitionIndex,
 }
 
-/// Ids of the groups of deleted topics, as ranges: first to last, both included, never touching each other. Groups that
-/// come together have consecutive ids, so that the set stays small however many topics come and go.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DeletedGroups(pub(super) BTreeMap<GroupId, GroupId>);
+record! {
+    /// Ids of the groups of deleted topics, as ranges: first to last, both included, never touching each other. Groups that
+    /// come together have consecutive ids, so that the set stays small however many topics come and go.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct DeletedGroups(pub(super) BTreeMap<GroupId, GroupId>);
+}
 
 impl MetadataImage {
     /// What a node knows before it heard of any cluster.
@@ -289,9 +290,7 @@ impl MetadataImage {
         }
         delta
     }
-}
 
-impl MetadataImage {
     /// Who owns a topic after `user` has changed its size, if there is room for that. Whoever makes it larger takes it over, so
     /// that nobody can use up the share of its creator.
     pub(super) fn check_change(

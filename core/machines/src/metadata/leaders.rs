@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     ids::{GroupId, LeaderEpoch, NodeId, ReplicaId, Term},
     limits::{CLUSTER_NODES_MAX, CLUSTER_PARTITIONS_MAX, LEADER_RECORDS_MAX},
 };
@@ -166,12 +166,8 @@ impl Leaders {
                 out.put_u64(leader.term.0);
                 out.put_u32(leader.sequence);
                 out.put_bool(leader.leads);
-                out.put_count(leader.in_sync.len());
-                for node in &leader.in_sync {
-                    out.put_i32(node.0);
-                }
-                out.put_count(leader.voters.len());
-                leader.voters.iter().for_each(|voter| out.put_u64(voter.0));
+                leader.in_sync.encode(&mut out);
+                leader.voters.encode(&mut out);
             }
             Bytes::from(out)
         };
@@ -208,8 +204,8 @@ fn decode(sender: NodeId, message: &[u8]) -> Result<Vec<(GroupId, Leader)>, Code
         let term = Term(from.u64()?);
         let sequence = from.u32()?;
         let leads = from.bool()?;
-        let in_sync = from.list(4, |from| Ok(NodeId(from.i32()?)))?;
-        let voters = from.list(8, |from| Ok(ReplicaId(from.u64()?)))?;
+        let in_sync: Vec<NodeId> = from.read()?;
+        let voters = from.read()?;
         // What is no leader epoch was never a term of ours.
         if i32::try_from(term.0).is_err() || in_sync.len() > CLUSTER_NODES_MAX {
             return Err(CodecError::Value("a record about a leader"));

@@ -6,7 +6,7 @@ use std::{
 };
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     config::{Endpoint, NodeConfig},
     ids::{BootNumber, DirectoryId, FeatureLevel, NodeId, ReplicaId},
     limits::NODE_TEXT_BYTES_MAX,
@@ -14,37 +14,39 @@ use kauri_base::{
 
 use super::creation::GroupMember;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
-    pub id: NodeId,
-    /// Votes in the metadata group; all others are its learners.
-    pub voter: bool,
-    /// The data directory this node has: the one it joined with, or the last one that took its place.
-    pub directory: DirectoryId,
-    /// Directories it had before, in the order in which they were replaced. None of them ever comes back.
-    pub replaced: Vec<DirectoryId>,
-    /// Its replica of the metadata group.
-    pub metadata_replica: ReplicaId,
-    /// What the node said of itself at its last start; `None` until it registered for the first time.
-    pub registration: Option<Registration>,
-    /// Whether the metadata group believes that the node runs.
-    pub up: bool,
-    pub intent: NodeIntent,
-    /// It is cordoned or leaving, and in maintenance as well.
-    pub is_also_in_maintenance: bool,
-    /// The node that gets its replicas when it leaves; perhaps no member yet.
-    pub successor: Option<NodeId>,
-}
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Node {
+        pub id: NodeId,
+        /// Votes in the metadata group; all others are its learners.
+        pub voter: bool,
+        /// The data directory this node has: the one it joined with, or the last one that took its place.
+        pub directory: DirectoryId,
+        /// Directories it had before, in the order in which they were replaced. None of them ever comes back.
+        pub replaced: Vec<DirectoryId>,
+        /// Its replica of the metadata group.
+        pub metadata_replica: ReplicaId,
+        /// Whether the metadata group believes that the node runs.
+        pub up: bool,
+        pub intent: NodeIntent,
+        /// What the node said of itself at its last start; `None` until it registered for the first time.
+        pub registration: Option<Registration>,
+        /// The node that gets its replicas when it leaves; perhaps no member yet.
+        pub successor: Option<NodeId>,
+        /// It is cordoned or leaving, and in maintenance as well.
+        pub is_also_in_maintenance: bool,
+    }
 
-/// What the operator wants of a node. Only an active node gets new replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeIntent {
-    Active = 0,
-    Cordoned = 1,
-    /// It hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
-    Maintenance = 2,
-    /// Its replicas and its vote move to other nodes. Then the controller removes it.
-    Leaving = 3,
+    /// What the operator wants of a node. Only an active node gets new replicas.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum NodeIntent {
+        Active = 0,
+        Cordoned = 1,
+        /// It hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
+        Maintenance = 2,
+        /// Its replicas and its vote move to other nodes. Then the controller removes it.
+        Leaving = 3,
+    }
 }
 
 /// What a node reports of itself at each start.
@@ -97,8 +99,12 @@ impl Registration {
             && self.rack.as_deref().is_none_or(legal)
             && self.peer_address.len() <= NODE_TEXT_BYTES_MAX + ":65535".len()
     }
+}
 
-    pub fn encode(&self, out: &mut Vec<u8>) {
+impl Codec for Registration {
+    const BYTES_MIN: usize = 31;
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.boot.0);
         out.put_count(self.listeners.len());
         for (name, endpoint) in &self.listeners {
@@ -114,7 +120,7 @@ impl Registration {
         out.put(&[self.levels.start().0, self.levels.end().0, self.transaction_version]);
     }
 
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             boot: BootNumber(from.u64()?),
             listeners: from.list(6, |from| {
@@ -140,10 +146,6 @@ impl NodeIntent {
             Self::Maintenance => "maintenance",
             Self::Leaving => "leaving",
         }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Self::ALL.get(usize::from(from.u8()?)).copied().ok_or(CodecError::Value("the intent of a node"))
     }
 }
 
@@ -204,49 +206,5 @@ impl Node {
 
     pub fn rack(&self) -> Option<&str> {
         self.registration.as_ref()?.rack.as_deref()
-    }
-
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i32(self.id.0);
-        out.put_bool(self.voter);
-        out.put_uuid(self.directory.0);
-        out.put_count(self.replaced.len());
-        for directory in &self.replaced {
-            out.put_uuid(directory.0);
-        }
-        out.put_u64(self.metadata_replica.0);
-        out.put_bool(self.up);
-        out.put_u8(self.intent as u8);
-        out.put_bool(self.registration.is_some());
-        if let Some(registration) = &self.registration {
-            registration.encode(out);
-        }
-        out.put_option(self.successor, |successor, out| out.put_i32(successor.0));
-        out.put_bool(self.is_also_in_maintenance);
-    }
-
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let id = NodeId(from.i32()?);
-        let voter = from.bool()?;
-        let directory = DirectoryId(from.uuid()?);
-        let replaced = from.list(16, |from| Ok(DirectoryId(from.uuid()?)))?;
-        let metadata_replica = ReplicaId(from.u64()?);
-        let up = from.bool()?;
-        let intent = NodeIntent::decode(from)?;
-        let registration = if from.bool()? { Some(Registration::decode(from)?) } else { None };
-        let successor = from.option(|from| from.i32().map(NodeId))?;
-        let is_also_in_maintenance = from.bool()?;
-        Ok(Self {
-            id,
-            voter,
-            directory,
-            replaced,
-            metadata_replica,
-            registration,
-            up,
-            intent,
-            is_also_in_maintenance,
-            successor,
-        })
     }
 }

@@ -5,7 +5,7 @@
 //! membership.
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     ids::{AssignmentNumber, DirectoryId, GroupId, NodeId, ReplicaId, Term},
     time::Wall,
 };
@@ -34,65 +34,53 @@ pub struct Partition {
     pub factor_before_removal: Option<u8>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Replica {
-    pub id: ReplicaId,
-    pub node: NodeId,
-    pub directory: DirectoryId,
-}
+record! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Replica {
+        pub id: ReplicaId,
+        pub node: NodeId,
+        pub directory: DirectoryId,
+    }
 
-/// A change of nodes that the group has not finished.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Move {
-    pub cause: MoveCause,
-    /// The settled nodes. A cancellation makes them the target again.
-    pub from: Vec<NodeId>,
-    /// Whether the partition was pinned to them.
-    pub was_pinned: bool,
-    /// Replicas of earlier targets that the group may still have.
-    pub leaving: Vec<Replica>,
-    pub since: Wall,
-}
+    /// A change of nodes that the group has not finished.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Move {
+        pub cause: MoveCause,
+        /// The settled nodes. A cancellation makes them the target again.
+        pub from: Vec<NodeId>,
+        /// Whether the partition was pinned to them.
+        pub was_pinned: bool,
+        /// Replicas of earlier targets that the group may still have.
+        pub leaving: Vec<Replica>,
+        pub since: Wall,
+    }
 
-/// Why a partition moves. Repairs and removals are urgent, and come first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MoveCause {
-    /// A node has been down for too long.
-    Repair = 0,
-    /// A node leaves the cluster.
-    Removal = 1,
-    Operator = 2,
-    /// It returns to its settled nodes.
-    Cancellation = 3,
-    /// The topic follows the default replication factor.
-    Factor = 4,
-    Racks = 5,
-    Disk = 6,
-    /// Nodes have different numbers of replicas.
-    Replicas = 7,
-    /// Nodes have different numbers of preferred leaders. No data moves.
-    Leaders = 8,
-    /// A node has much more traffic than others.
-    Traffic = 9,
-    /// It regains replicas that a removal took.
-    Restore = 10,
+    /// Why a partition moves. Repairs and removals are urgent, and come first.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum MoveCause {
+        /// A node has been down for too long.
+        Repair = 0,
+        /// A node leaves the cluster.
+        Removal = 1,
+        Operator = 2,
+        /// It returns to its settled nodes.
+        Cancellation = 3,
+        /// The topic follows the default replication factor.
+        Factor = 4,
+        Racks = 5,
+        Disk = 6,
+        /// Nodes have different numbers of replicas.
+        Replicas = 7,
+        /// Nodes have different numbers of preferred leaders. No data moves.
+        Leaders = 8,
+        /// A node has much more traffic than others.
+        Traffic = 9,
+        /// It regains replicas that a removal took.
+        Restore = 10,
+    }
 }
 
 impl MoveCause {
-    pub const ALL: [Self; 11] = [
-        Self::Repair,
-        Self::Removal,
-        Self::Operator,
-        Self::Cancellation,
-        Self::Factor,
-        Self::Racks,
-        Self::Disk,
-        Self::Replicas,
-        Self::Leaders,
-        Self::Traffic,
-        Self::Restore,
-    ];
-
     /// Whether the move does not wait for moves with other causes.
     pub fn is_urgent(self) -> bool {
         self <= Self::Removal
@@ -113,15 +101,9 @@ impl MoveCause {
             Self::Restore => "restore",
         }
     }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Self::ALL.get(usize::from(from.u8()?)).copied().ok_or(CodecError::Value("the cause of a move"))
-    }
 }
 
 impl Partition {
-    pub(super) const BYTES_MIN: usize = 25;
-
     pub(super) fn new(group: GroupId, first_term: Term, replicas: Vec<Replica>, is_pinned: bool) -> Self {
         let (assignment, settled, created, moving, moved_for_disk, moved_for_traffic) = Default::default();
         Self {
@@ -214,12 +196,16 @@ impl Partition {
     pub(super) fn replace(&mut self, new: Replica) {
         self.assign(self.replicas.iter().map(|old| if old.node == new.node { new } else { *old }).collect());
     }
+}
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.group.0);
-        out.put_u64(self.first_term.0);
-        encode_replicas(&self.replicas, out);
-        encode_replicas(&self.created, out);
+impl Codec for Partition {
+    const BYTES_MIN: usize = 25;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.group.encode(out);
+        self.first_term.encode(out);
+        self.replicas.encode(out);
+        self.created.encode(out);
         // A snapshot holds all partitions, and most of them never move.
         let is_plain =
             self.assignment == AssignmentNumber(0) && !self.is_pinned && self.factor_before_removal.is_none();
@@ -235,27 +221,15 @@ impl Partition {
                 | u8::from(self.moved_for_traffic.is_some()) << 1
                 | u8::from(self.factor_before_removal.is_some()) << 2,
         );
-        if let Some(at) = self.moved_for_disk {
-            out.put_i64(at.0);
-        }
-        if let Some((at, node)) = self.moved_for_traffic {
-            out.put_i64(at.0);
-            out.put_i32(node.0);
-        }
+        self.moved_for_disk.iter().for_each(|at| at.encode(out));
+        self.moved_for_traffic.iter().for_each(|moved| moved.encode(out));
         out.extend(self.factor_before_removal);
-        out.put_bool(self.moving.is_some());
-        if let Some(moving) = &self.moving {
-            out.put_u8(moving.cause as u8);
-            encode_node_ids(&moving.from, out);
-            out.put_bool(moving.was_pinned);
-            encode_replicas(&moving.leaving, out);
-            out.put_i64(moving.since.0);
-        }
+        self.moving.encode(out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let plain = Self::new(GroupId(from.u64()?), Term(from.u64()?), decode_replicas(from)?, false);
-        let plain = Self { created: decode_replicas(from)?, ..plain };
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        let plain = Self::new(GroupId(from.u64()?), Term(from.u64()?), from.read()?, false);
+        let plain = Self { created: from.read()?, ..plain };
         if !from.bool()? {
             return Ok(plain);
         }
@@ -271,42 +245,8 @@ impl Partition {
             moved_for_disk: if moved_for & 1 != 0 { Some(Wall(from.i64()?)) } else { None },
             moved_for_traffic: if moved_for & 2 != 0 { Some((Wall(from.i64()?), NodeId(from.i32()?))) } else { None },
             factor_before_removal: if moved_for & 4 != 0 { Some(from.u8()?) } else { None },
-            moving: if from.bool()? {
-                Some(Box::new(Move {
-                    cause: MoveCause::decode(from)?,
-                    from: decode_node_ids(from)?,
-                    was_pinned: from.bool()?,
-                    leaving: decode_replicas(from)?,
-                    since: Wall(from.i64()?),
-                }))
-            } else {
-                None
-            },
+            moving: from.read()?,
             ..plain
         })
     }
-}
-
-fn encode_replicas(replicas: &[Replica], out: &mut Vec<u8>) {
-    out.put_count(replicas.len());
-    for replica in replicas {
-        out.put_u64(replica.id.0);
-        out.put_i32(replica.node.0);
-        out.put_uuid(replica.directory.0);
-    }
-}
-
-fn decode_replicas(from: &mut Decoder<'_>) -> Result<Vec<Replica>, CodecError> {
-    from.list(28, |from| {
-        Ok(Replica { id: ReplicaId(from.u64()?), node: NodeId(from.i32()?), directory: DirectoryId(from.uuid()?) })
-    })
-}
-
-pub(super) fn encode_node_ids(nodes: &[NodeId], out: &mut Vec<u8>) {
-    out.put_count(nodes.len());
-    nodes.iter().for_each(|node| out.put_i32(node.0));
-}
-
-pub(super) fn decode_node_ids(from: &mut Decoder<'_>) -> Result<Vec<NodeId>, CodecError> {
-    from.list(4, |from| Ok(NodeId(from.i32()?)))
 }

@@ -12,11 +12,8 @@ use std::{
 };
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{
-        AssignmentNumber, BootNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, ReplicaId,
-        Term, TopicId,
-    },
+    codec::{self, Codec, CodecError, Decoder},
+    ids::{AssignmentNumber, BootNumber, FeatureLevel, GroupId, ImageVersion, NodeId, ReplicaId, Term, TopicId},
     limits::REPLICAS_MAX,
     time::Wall,
 };
@@ -25,7 +22,7 @@ use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 use super::{
     commands::{MetadataCommand, MetadataOutcome, MetadataResponse},
     dynamic_config::DynamicConfigs,
-    image::{MetadataImage, Topics},
+    image::MetadataImage,
     node::{Node, NodeIntent, Registration},
     partition::{Partition, Replica},
     refusal::Refusal,
@@ -332,56 +329,44 @@ impl StateMachine for MetadataState {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.image.version.0);
-        out.put_bool(self.image.cluster.is_some());
-        if let Some(cluster) = self.image.cluster {
-            out.put_uuid(cluster.0);
-        }
-        out.put_count(self.image.nodes.len());
-        for node in self.image.nodes.values() {
-            node.encode(out);
-        }
-        out.put_u64(self.image.assignment.0);
-        out.put_count(self.image.removed.len());
-        for (directory, node) in self.image.removed.iter() {
-            out.put_uuid(directory.0);
-            out.put_i32(node.0);
-        }
-        out.put_bool(self.image.has_resized);
-        out.put_option(self.image.upgraded_at, |at, out| out.put_i64(at.0));
-        self.image.dynamic_configs.encode(out);
-        out.put_u8(self.image.transaction_version);
-        self.image.security.encode(out);
-        out.put_count(self.image.topics.by_id.len());
-        for topic in self.image.topics.by_id.values() {
-            topic.encode(out);
-        }
-        out.put_count(self.image.deleted.0.len());
-        for (first, last) in &self.image.deleted.0 {
-            out.put_u64(first.0);
-            out.put_u64(last.0);
-        }
-        out.put_u64(self.next_group);
-        out.put_u64(self.next_replica);
-        out.put_i64(self.next_producer_id);
-        out.put_u64(self.first_term.0);
-        out.put_i64(self.ids_skipped_until.0);
+        let image = &self.image;
+        image.version.encode(out);
+        image.cluster.encode(out);
+        codec::encode_list(image.nodes.values(), out);
+        image.assignment.encode(out);
+        image.removed.encode(out);
+        image.has_resized.encode(out);
+        image.upgraded_at.encode(out);
+        image.dynamic_configs.encode(out);
+        image.transaction_version.encode(out);
+        image.security.encode(out);
+        codec::encode_list(image.topics.by_id.values(), out);
+        image.deleted.encode(out);
+        self.next_group.encode(out);
+        self.next_replica.encode(out);
+        self.next_producer_id.encode(out);
+        self.first_term.encode(out);
+        self.ids_skipped_until.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let version = ImageVersion(from.u64()?);
-        let cluster = if from.bool()? { Some(ClusterId(from.uuid()?)) } else { None };
-        let nodes = from.list(35, |from| Node::decode(from).map(|node| (node.id, Arc::new(node))))?;
-        let assignment = AssignmentNumber(from.u64()?);
-        let removed = from.list(20, |from| Ok((DirectoryId(from.uuid()?), NodeId(from.i32()?))))?;
-        let has_resized = from.bool()?;
-        let upgraded_at = from.option(|from| from.i64().map(Wall))?;
-        let dynamic_configs = DynamicConfigs::decode(from)?;
-        let transaction_version = from.u8()?;
-        let security = SecurityState::decode(from)?;
-        let defaults = dynamic_configs.topic_defaults();
-        let mut topics = Topics::default();
-        for _ in 0..from.count(34)? {
+        let mut image = MetadataImage {
+            level,
+            version: from.read()?,
+            cluster: from.read()?,
+            nodes: Arc::new(from.read::<Vec<Arc<Node>>>()?.into_iter().map(|node| (node.id, node)).collect()),
+            assignment: from.read()?,
+            removed: from.read()?,
+            has_resized: from.read()?,
+            upgraded_at: from.read()?,
+            dynamic_configs: Arc::new(DynamicConfigs::decode(from)?),
+            transaction_version: from.read()?,
+            security: SecurityState::decode(from)?,
+            ..MetadataImage::empty()
+        };
+        let defaults = image.dynamic_configs.topic_defaults();
+        let topics = Arc::make_mut(&mut image.topics);
+        for _ in 0..from.count(Topic::BYTES_MIN)? {
             let mut topic = Topic::decode(from)?;
             topic.configs.inherit(&defaults);
             let ascends = topic.partitions.is_sorted_by(|one, next| one.group < next.group);
@@ -393,23 +378,9 @@ impl StateMachine for MetadataState {
             }
             topics.insert(Arc::new(topic));
         }
-        let deleted = from.list(16, |from| Ok((GroupId(from.u64()?), GroupId(from.u64()?))))?;
+        image.deleted = from.read()?;
         let state = Self {
-            image: MetadataImage {
-                level,
-                upgraded_at,
-                version,
-                cluster,
-                nodes: Arc::new(nodes.into_iter().collect()),
-                assignment,
-                removed: Arc::new(removed.into_iter().collect()),
-                has_resized,
-                topics: Arc::new(topics),
-                dynamic_configs: Arc::new(dynamic_configs),
-                transaction_version,
-                security,
-                deleted: Arc::new(super::image::DeletedGroups(deleted.into_iter().collect())),
-            },
+            image,
             next_group: from.u64()?,
             next_replica: from.u64()?,
             next_producer_id: from.i64()?,

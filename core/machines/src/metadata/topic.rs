@@ -6,7 +6,7 @@
 use std::{borrow::Borrow, fmt, sync::Arc};
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder},
     ids::{ImageVersion, MachineKind, PartitionIndex, TopicId, UserId},
     limits::TOPIC_NAME_BYTES_MAX,
 };
@@ -17,21 +17,23 @@ use super::{partition::Partition, refusal::Refusal, topic_config::TopicConfigs};
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicName(Arc<str>);
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Topic {
-    pub id: TopicId,
-    pub name: TopicName,
-    /// Of all its partitions.
-    pub machine: MachineKind,
-    /// The image in which `configs` last changed: the version that the partitions' groups compare with their own.
-    pub configs_version: ImageVersion,
-    pub configs: TopicConfigs,
-    /// Its creator named no replication factor, so the factor grows with the cluster.
-    pub has_default_factor: bool,
-    /// In the order of their index.
-    pub partitions: Vec<Partition>,
-    /// Who created it, or made it larger last. It counts for that user's share of the metadata.
-    pub owner: Option<UserId>,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Topic {
+        pub id: TopicId,
+        pub name: TopicName,
+        /// Of all its partitions.
+        pub machine: MachineKind,
+        /// The image in which `configs` last changed: the version that the partitions' groups compare with their own.
+        pub configs_version: ImageVersion,
+        pub configs: TopicConfigs,
+        /// Its creator named no replication factor, so the factor grows with the cluster.
+        pub has_default_factor: bool,
+        /// In the order of their index.
+        pub partitions: Vec<Partition>,
+        /// Who created it, or made it larger last. It counts for that user's share of the metadata.
+        pub owner: Option<UserId>,
+    }
 }
 
 impl TopicName {
@@ -51,6 +53,18 @@ impl TopicName {
     /// Two names with the same key cannot both exist: Kafka's metric names do not tell '.' from '_'.
     pub fn collision_key(&self) -> Arc<str> {
         if self.0.contains('.') { self.0.replace('.', "_").into() } else { Arc::clone(&self.0) }
+    }
+}
+
+impl Codec for TopicName {
+    const BYTES_MIN: usize = 2;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.0.encode(out);
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Self::new(from.text()?).map_err(|_| CodecError::Value("a topic name"))
     }
 }
 
@@ -80,32 +94,6 @@ impl Topic {
 
     pub fn partition(&self, index: PartitionIndex) -> Option<&Partition> {
         self.partitions.get(usize::try_from(index.0).ok()?)
-    }
-
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_uuid(self.id.0);
-        out.put_text(self.name.as_str());
-        out.put_u8(self.machine.0);
-        out.put_u64(self.configs_version.0);
-        self.configs.encode(out);
-        out.put_bool(self.has_default_factor);
-        out.put_count(self.partitions.len());
-        for partition in &self.partitions {
-            partition.encode(out);
-        }
-        UserId::encode_owner(self.owner, out);
-    }
-
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let id = TopicId(from.uuid()?);
-        let name = TopicName::new(from.text()?).map_err(|_| CodecError::Value("a topic name"))?;
-        let machine = MachineKind(from.u8()?);
-        let configs_version = ImageVersion(from.u64()?);
-        let configs = TopicConfigs::decode(from)?;
-        let has_default_factor = from.bool()?;
-        let partitions = from.list(Partition::BYTES_MIN, Partition::decode)?;
-        let owner = UserId::decode_owner(from)?;
-        Ok(Self { id, name, machine, configs_version, configs, has_default_factor, partitions, owner })
     }
 }
 

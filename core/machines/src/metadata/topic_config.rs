@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kauri_base::codec::{CodecError, Decoder, Encode};
+use kauri_base::codec::{Codec, CodecError, Decoder, Encode};
 pub use kauri_base::config::{ConfigKind, DescribedType};
 use kauri_protocol::records::TimestampType;
 
@@ -310,8 +310,12 @@ impl TopicConfigs {
     fn number(&self, name: &str) -> i64 {
         self.named(name).parse().expect("only numbers in the range of the table were let in")
     }
+}
 
-    pub fn encode(&self, out: &mut Vec<u8>) {
+impl Codec for TopicConfigs {
+    const BYTES_MIN: usize = 4;
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.put_count(self.explicit.len());
         for (name, value) in &self.explicit {
             out.put_text(name);
@@ -319,7 +323,7 @@ impl TopicConfigs {
         }
     }
 
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let pairs = from.list(4, |from| Ok((from.text()?, from.text()?)))?;
         Self::new(pairs).map_err(|_| CodecError::Value("a topic configuration"))
     }

@@ -10,7 +10,7 @@ use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{self, Codec, Decoder, Encode},
     ids::{Offset, ProducerId},
     limits::ABORTED_PAGES_MAX,
     time::Wall,
@@ -22,29 +22,31 @@ use crate::participant::Marker;
 /// Kafka's value of a marker: a version and the coordinator's epoch.
 const MARKER_VALUE_BYTES: usize = 6;
 
-/// One aborted transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Aborted {
-    pub producer: ProducerId,
-    /// Of its first record.
-    pub first: Offset,
-    pub marker: Offset,
-}
+record! {
+    /// One aborted transaction.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Aborted {
+        pub producer: ProducerId,
+        /// Of its first record.
+        pub first: Offset,
+        pub marker: Offset,
+    }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Page {
-    /// The smallest first offset in it.
-    first: Offset,
-    /// The marker that holds it, which is also the last one in it.
-    marker: Offset,
-}
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    struct Page {
+        /// The smallest first offset in it.
+        first: Offset,
+        /// The marker that holds it, which is also the last one in it.
+        marker: Offset,
+    }
 
-/// See the module head.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AbortedIndex {
-    known_from: Offset,
-    pages: VecDeque<Page>,
-    newest: Vec<Aborted>,
+    /// See the module head.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct AbortedIndex {
+        known_from: Offset,
+        pages: VecDeque<Page>,
+        newest: Vec<Aborted>,
+    }
 }
 
 impl Aborted {
@@ -60,7 +62,7 @@ impl Aborted {
             return None;
         }
         let value = batch.records(usize::MAX).ok()?.next()?.ok()?.value?;
-        decode_rows(&mut Decoder::new(value.get(MARKER_VALUE_BYTES..)?)).ok()
+        Codec::decode(&mut Decoder::new(value.get(MARKER_VALUE_BYTES..)?)).ok()
     }
 }
 
@@ -100,22 +102,6 @@ impl AbortedIndex {
         self.pages.drain(..self.pages.partition_point(|page| page.marker < offset));
         self.newest.retain(|row| row.marker >= offset);
     }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i64(self.known_from.0);
-        out.put_count(self.pages.len());
-        for page in &self.pages {
-            out.put_i64(page.first.0);
-            out.put_i64(page.marker.0);
-        }
-        encode_rows(&self.newest, out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let known_from = Offset(from.i64()?);
-        let pages = from.list(16, |from| Ok(Page { first: Offset(from.i64()?), marker: Offset(from.i64()?) }))?;
-        Ok(Self { known_from, pages: pages.into(), newest: decode_rows(from)? })
-    }
 }
 
 /// The control batch of a marker, before it has an offset.
@@ -124,27 +110,12 @@ pub(super) fn marker_batch(marker: Marker, stamp: Wall, page: &[Aborted]) -> Bat
     let mut value = vec![0, 0];
     value.put_i32(marker.coordinator_epoch);
     if !page.is_empty() {
-        encode_rows(page, &mut value);
+        codec::encode_list(page.iter(), &mut value);
     }
     let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::TransactionMarker);
     let producer = Producer { id: marker.producer.id.0, epoch: marker.producer.epoch.0, base_sequence: -1 };
     let batch = builder.append(stamp.0, Some(&key), Some(&value), &[]).and_then(|_| builder.build(producer));
     batch.and_then(BatchView::new).expect("a marker is one small record")
-}
-
-fn encode_rows(rows: &[Aborted], out: &mut Vec<u8>) {
-    out.put_count(rows.len());
-    for row in rows {
-        out.put_i64(row.producer.0);
-        out.put_i64(row.first.0);
-        out.put_i64(row.marker.0);
-    }
-}
-
-fn decode_rows(from: &mut Decoder<'_>) -> Result<Vec<Aborted>, CodecError> {
-    from.list(24, |from| {
-        Ok(Aborted { producer: ProducerId(from.i64()?), first: Offset(from.i64()?), marker: Offset(from.i64()?) })
-    })
 }
 
 #[cfg(test)]
@@ -173,10 +144,8 @@ mod tests {
                 log.insert(row.marker, Bytes::from([&batch.patch_header(offset, 1, None)[..], &batch.body()].concat()));
             }
             index.forget_before(Offset(start));
-            let mut image = Vec::new();
-            index.encode(&mut image);
             let offsets = Offset(from)..Offset(from + length);
-            let found = AbortedIndex::decode(&mut Decoder::new(&image)).unwrap().find(&offsets);
+            let found = AbortedIndex::from_bytes(&index.to_bytes()).unwrap().find(&offsets);
             prop_assert_eq!(found.is_some(), from >= start);
             if let Some((newest, pages)) = found {
                 let paged = pages.iter().flat_map(|page| Aborted::read_page(log[page].clone(), *page).unwrap());

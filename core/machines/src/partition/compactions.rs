@@ -7,19 +7,16 @@
 
 use std::collections::VecDeque;
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::Offset,
-    limits::COMPACTIONS_MAX,
-    time::Wall,
-};
+use kauri_base::{ids::Offset, limits::COMPACTIONS_MAX, time::Wall};
 use kauri_log::segment::Compaction;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Compactions {
-    newest: Compaction,
-    /// How far it was compacted, and when that was done; the newest is not there yet.
-    decided: VecDeque<(Offset, Wall)>,
+record! {
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Compactions where Self::check {
+        newest: Compaction,
+        /// How far it was compacted, and when that was done; the newest is not there yet.
+        decided: VecDeque<(Offset, Wall)>,
+    }
 }
 
 impl Compactions {
@@ -58,34 +55,20 @@ impl Compactions {
         self.decided.push_back((done, stamp));
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i64(self.newest.until.0);
-        out.put_i64(self.newest.tombstones.0);
-        out.put_count(self.decided.len());
-        for (until, stamp) in &self.decided {
-            out.put_i64(until.0);
-            out.put_i64(stamp.0);
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let newest = Compaction { until: Offset(from.i64()?), tombstones: Offset(from.i64()?) };
-        let decided = from.list(16, |from| Ok((Offset(from.i64()?), Wall(from.i64()?))))?;
-        let is_possible = Offset(0) <= newest.tombstones
-            && newest.tombstones <= newest.until
-            && decided.len() <= COMPACTIONS_MAX
-            && decided.is_sorted_by(|one, next| one.0 < next.0)
-            && decided.last().is_none_or(|(until, _)| *until < newest.until);
-        if is_possible {
-            Ok(Self { newest, decided: decided.into() })
-        } else {
-            Err(CodecError::Value("the compactions of a partition"))
-        }
+    fn check(&self) -> Result<(), &'static str> {
+        let is_valid = Offset(0) <= self.newest.tombstones
+            && self.newest.tombstones <= self.newest.until
+            && self.decided.len() <= COMPACTIONS_MAX
+            && self.decided.iter().is_sorted_by(|one, next| one.0 < next.0)
+            && self.decided.back().is_none_or(|(until, _)| *until < self.newest.until);
+        if is_valid { Ok(()) } else { Err("the compactions of a partition") }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kauri_base::codec::Codec;
+
     use super::*;
 
     #[test]
@@ -115,8 +98,6 @@ mod tests {
             forgotten = compactions.newest().tombstones;
         }
         assert!(forgotten > Offset(10_000 - 2_100), "{forgotten:?}");
-        let mut image = Vec::new();
-        compactions.encode(&mut image);
-        assert_eq!(Compactions::decode(&mut Decoder::new(&image)).unwrap(), compactions);
+        assert_eq!(Compactions::from_bytes(&compactions.to_bytes()), Ok(compactions));
     }
 }

@@ -7,13 +7,14 @@
 //! records written a thousand elections ago.
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
     ids::{LeaderEpoch, Offset},
     limits::LEADER_EPOCHS_MAX,
 };
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeaderEpochs(Vec<(LeaderEpoch, Offset)>);
+record! {
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct LeaderEpochs(Vec<(LeaderEpoch, Offset)>) where Self::check;
+}
 
 impl LeaderEpochs {
     /// A batch is written at `offset` in `epoch`.
@@ -56,27 +57,17 @@ impl LeaderEpochs {
         Some(self.0[..behind].last()?.0)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.0.len());
-        for (epoch, start) in &self.0 {
-            out.put_i32(epoch.0);
-            out.put_i64(start.0);
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let epochs = from.list(12, |from| Ok((LeaderEpoch(from.i32()?), Offset(from.i64()?))))?;
-        if epochs.len() > LEADER_EPOCHS_MAX
-            || !epochs.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1)
-        {
-            return Err(CodecError::Value("the leader epochs of a partition"));
-        }
-        Ok(Self(epochs))
+    fn check(&self) -> Result<(), &'static str> {
+        let is_valid =
+            self.0.len() <= LEADER_EPOCHS_MAX && self.0.is_sorted_by(|one, next| one.0 < next.0 && one.1 <= next.1);
+        if is_valid { Ok(()) } else { Err("the leader epochs of a partition") }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kauri_base::codec::Codec;
+
     use super::*;
 
     #[test]
@@ -90,9 +81,7 @@ mod tests {
         assert_eq!(epochs.epoch_at(Offset(10)), Some(LeaderEpoch(1)));
         assert_eq!(epochs.epoch_at(Offset(3000)), Some(LeaderEpoch(1)), "joined to the oldest");
         assert_eq!(epochs.epoch_at(Offset(i64::from(count) * 10)), Some(LeaderEpoch(count)));
-        let mut bytes = Vec::new();
-        epochs.encode(&mut bytes);
-        assert_eq!(LeaderEpochs::decode(&mut Decoder::new(&bytes)).unwrap(), epochs);
+        assert_eq!(LeaderEpochs::from_bytes(&epochs.to_bytes()), Ok(epochs));
     }
 
     #[test]

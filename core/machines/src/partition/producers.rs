@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     ids::{Offset, ProducerEpoch, ProducerId},
     limits::{PRODUCER_BATCHES, PRODUCERS_MAX, SEQUENCE_GAP_REFUSALS},
     time::Wall,
@@ -33,17 +33,19 @@ pub struct Producers {
     gaps: BTreeMap<ProducerId, Gap>,
 }
 
-/// Batches that were refused because an earlier one is missing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Gap {
-    epoch: ProducerEpoch,
-    /// Of the first record behind the gap.
-    sequence: i32,
-    /// How often the batch that begins there was refused.
-    refusals: u8,
-    /// Batches behind it that came since it came last.
-    behind: u8,
-    last: Wall,
+record! {
+    /// Batches that were refused because an earlier one is missing.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    struct Gap {
+        epoch: ProducerEpoch,
+        /// Of the first record behind the gap.
+        sequence: i32,
+        /// How often the batch that begins there was refused.
+        refusals: u8,
+        /// Batches behind it that came since it came last.
+        behind: u8,
+        last: Wall,
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -266,22 +268,14 @@ impl Producers {
             out.put_i64(state.last.0);
             out.put_u8(u8::try_from(state.batches.len()).expect("their number is bounded"));
             for batch in &state.batches {
-                out.put_u32(batch.first_sequence.cast_unsigned());
-                out.put_u32(batch.last_sequence.cast_unsigned());
+                out.put_i32(batch.first_sequence);
+                out.put_i32(batch.last_sequence);
                 out.put_i64(batch.base_offset.0);
                 out.put_bool(batch.log_append_time.is_some());
                 out.put_i64(batch.log_append_time.unwrap_or_default().0);
             }
         }
-        out.put_count(self.gaps.len());
-        for (id, gap) in &self.gaps {
-            out.put_i64(id.0);
-            out.put_i16(gap.epoch.0);
-            out.put_u32(gap.sequence.cast_unsigned());
-            out.put_u8(gap.refusals);
-            out.put_u8(gap.behind);
-            out.put_i64(gap.last.0);
-        }
+        self.gaps.encode(out);
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -296,8 +290,8 @@ impl Producers {
             }
             let mut batches = VecDeque::with_capacity(count);
             for _ in 0..count {
-                let first_sequence = from.u32()?.cast_signed();
-                let last_sequence = from.u32()?.cast_signed();
+                let first_sequence = from.i32()?;
+                let last_sequence = from.i32()?;
                 let base_offset = Offset(from.i64()?);
                 let has_time = from.bool()?;
                 let time = Wall(from.i64()?);
@@ -310,13 +304,7 @@ impl Producers {
                 return Err(CodecError::Value("a producer that is there twice"));
             }
         }
-        for _ in 0..from.count(24)? {
-            let id = ProducerId(from.i64()?);
-            let epoch = ProducerEpoch(from.i16()?);
-            let sequence = from.u32()?.cast_signed();
-            let (refusals, behind, last) = (from.u8()?, from.u8()?, Wall(from.i64()?));
-            producers.gaps.insert(id, Gap { epoch, sequence, refusals, behind, last });
-        }
+        producers.gaps = from.read()?;
         Ok(producers)
     }
 }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Tagged},
     ids::{FeatureLevel, ImageVersion, LeaderEpoch, Offset, ProducerId},
     limits::MARKER_MEMORY,
     time::Wall,
@@ -22,29 +22,31 @@ use crate::{
     participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
 };
 
-/// What can be done to a partition. Kinds and bytes are on every replica's disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PartitionCommand {
-    /// One record batch, as the producer sent it. If its header names a wrong largest timestamp, the entry carries the
-    /// right one as its correction.
-    Append(Bytes),
-    /// The topic's configuration changed: everything of it that influences apply.
-    Configure { version: ImageVersion, config: ApplyConfig },
-    /// Forget producers whose last batch was stamped before.
-    ExpireProducers { before: Wall },
-    /// Records before this offset are gone for readers. Refused if it lies behind the end of the log.
-    AdvanceLogStart { to: Offset },
-    /// Of records of one key the newest is enough, up to an offset.
-    Compact(Compaction),
-    /// Writes a marker if the transaction is open here. The [`AbortedIndex`] fills a page at `page_rows`.
-    EndTransaction { marker: Marker, page_rows: u16 },
-}
+record! {
+    /// What can be done to a partition. Kinds and bytes are on every replica's disk.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum PartitionCommand {
+        /// One record batch, as the producer sent it. If its header names a wrong largest timestamp, the entry carries the
+        /// right one as its correction.
+        Append(Bytes) = APPEND,
+        /// The topic's configuration changed: everything of it that influences apply.
+        Configure { version: ImageVersion, config: ApplyConfig } = 2,
+        /// Forget producers whose last batch was stamped before.
+        ExpireProducers { before: Wall } = 3,
+        /// Records before this offset are gone for readers. Refused if it lies behind the end of the log.
+        AdvanceLogStart { to: Offset } = 4,
+        /// Of records of one key the newest is enough, up to an offset.
+        Compact(Compaction) = 5,
+        /// Writes a marker if the transaction is open here. The [`AbortedIndex`] fills a page at `page_rows`.
+        EndTransaction { marker: Marker, page_rows: u16 } = 6,
+    }
 
-/// The values that influence apply: equal on all replicas, because they come by a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ApplyConfig {
-    pub message_bytes_max: u32,
-    pub log_append_time: bool,
+    /// The values that influence apply: equal on all replicas, because they come by a command.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct ApplyConfig {
+        pub message_bytes_max: u32,
+        pub log_append_time: bool,
+    }
 }
 
 /// What became of a command that a client waits for: where its batch is in the log, or where the log starts now.
@@ -57,7 +59,7 @@ pub struct AppendOutcome {
 }
 
 /// See the module head.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionState {
     level: FeatureLevel,
     configured: Option<(ImageVersion, ApplyConfig)>,
@@ -74,83 +76,42 @@ pub struct PartitionState {
     write_times: WriteTimes,
 }
 
-mod kind {
-    pub(super) const APPEND: u8 = 1;
-    pub(super) const CONFIGURE: u8 = 2;
-    pub(super) const EXPIRE_PRODUCERS: u8 = 3;
-    pub(super) const ADVANCE_LOG_START: u8 = 4;
-    pub(super) const COMPACT: u8 = 5;
-    pub(super) const END_TRANSACTION: u8 = 6;
-}
+/// The payload of this command is the producer's batch itself, without a length before it.
+const APPEND: u8 = 1;
 
 impl PartitionCommand {
     /// Goes into the header of the entry.
     pub fn kind(&self) -> u8 {
-        match self {
-            Self::Append(_) => kind::APPEND,
-            Self::Configure { .. } => kind::CONFIGURE,
-            Self::ExpireProducers { .. } => kind::EXPIRE_PRODUCERS,
-            Self::AdvanceLogStart { .. } => kind::ADVANCE_LOG_START,
-            Self::Compact(_) => kind::COMPACT,
-            Self::EndTransaction { .. } => kind::END_TRANSACTION,
-        }
+        self.tag()
     }
 
     /// The payload of the entry. A batch stays the slice it is.
     pub fn into_data(self) -> Bytes {
-        let mut out = Vec::new();
-        match self {
-            Self::Append(batch) => return batch,
-            Self::Configure { version, config } => {
-                out.put_u64(version.0);
-                config.encode(&mut out);
-            }
-            Self::ExpireProducers { before } => out.put_i64(before.0),
-            Self::AdvanceLogStart { to } => out.put_i64(to.0),
-            Self::Compact(Compaction { until, tombstones }) => {
-                out.put_i64(until.0);
-                out.put_i64(tombstones.0);
-            }
-            Self::EndTransaction { marker, page_rows } => {
-                marker.encode(&mut out);
-                out.put_u16(page_rows);
-            }
+        if let Self::Append(batch) = self {
+            return batch;
         }
+        let mut out = Vec::new();
+        self.encode_fields(&mut out);
         Bytes::from(out)
     }
 
     /// Whether commands of this kind carry batches of producers: what a full disk has no room for.
     pub fn is_batch(kind: u8) -> bool {
-        kind == kind::APPEND
+        kind == APPEND
     }
 
     /// How many records a command adds if it is accepted, by its kind and payload.
     pub fn record_count(kind: u8, data: &[u8]) -> u32 {
-        let header = (kind == kind::APPEND).then(|| BatchHeader::parse(data).ok()).flatten();
+        let header = (kind == APPEND).then(|| BatchHeader::parse(data).ok()).flatten();
         header.map_or(0, |header| u32::try_from(header.record_count).unwrap_or(0))
     }
 
     pub fn decode(kind: u8, data: &Bytes) -> Result<Self, CodecError> {
-        if kind == kind::APPEND {
+        if kind == APPEND {
             return Ok(Self::Append(data.clone()));
         }
         let mut from = Decoder::new(data);
-        let command = match kind {
-            kind::CONFIGURE => {
-                let version = ImageVersion(from.u64()?);
-                Self::Configure { version, config: ApplyConfig::decode(&mut from)? }
-            }
-            kind::EXPIRE_PRODUCERS => Self::ExpireProducers { before: Wall(from.i64()?) },
-            kind::ADVANCE_LOG_START => Self::AdvanceLogStart { to: Offset(from.i64()?) },
-            kind::COMPACT => {
-                let (until, tombstones) = (Offset(from.i64()?), Offset(from.i64()?));
-                Self::Compact(Compaction { until, tombstones })
-            }
-            kind::END_TRANSACTION => {
-                Self::EndTransaction { marker: Marker::decode(&mut from)?, page_rows: from.u16()? }
-            }
-            _ => return Err(CodecError::Value("the kind of a partition command")),
-        };
+        let command = Self::decode_fields(kind, &mut from)?;
         from.finish()?;
         Ok(command)
     }
@@ -163,39 +124,12 @@ impl ApplyConfig {
             log_append_time: configs.timestamp_type() == TimestampType::LogAppendTime,
         }
     }
-
-    fn encode(self, out: &mut Vec<u8>) {
-        out.put_u32(self.message_bytes_max);
-        out.put_bool(self.log_append_time);
-    }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { message_bytes_max: from.u32()?, log_append_time: from.bool()? })
-    }
-}
-
-impl Default for PartitionState {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 impl PartitionState {
     /// An empty partition, before its first Configure.
     pub fn new() -> Self {
-        Self {
-            level: FeatureLevel::FIRST,
-            configured: None,
-            log_start: Offset(0),
-            next_offset: Offset(0),
-            epochs: LeaderEpochs::default(),
-            producers: Producers::default(),
-            compactions: Compactions::default(),
-            transactions: Transactions::default(),
-            first_unstable: None,
-            aborted: AbortedIndex::default(),
-            write_times: WriteTimes::default(),
-        }
+        Self::default()
     }
 
     pub fn log_start(&self) -> Offset {
@@ -482,40 +416,30 @@ impl StateMachine for PartitionState {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.put_bool(self.configured.is_some());
-        if let Some((version, config)) = self.configured {
-            out.put_u64(version.0);
-            config.encode(out);
-        }
-        out.put_i64(self.log_start.0);
-        out.put_i64(self.next_offset.0);
+        self.configured.encode(out);
+        self.log_start.encode(out);
+        self.next_offset.encode(out);
         self.epochs.encode(out);
         self.producers.encode(out);
         self.compactions.encode(out);
-        self.transactions.encode(out, |first, out| out.put_i64(first.0));
+        self.transactions.encode(out);
         self.aborted.encode(out);
         self.write_times.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let configured = if from.bool()? {
-            let version = ImageVersion(from.u64()?);
-            Some((version, ApplyConfig::decode(from)?))
-        } else {
-            None
-        };
         let mut state = Self {
             level,
-            configured,
-            log_start: Offset(from.i64()?),
-            next_offset: Offset(from.i64()?),
-            epochs: LeaderEpochs::decode(from)?,
+            configured: from.read()?,
+            log_start: from.read()?,
+            next_offset: from.read()?,
+            epochs: from.read()?,
             producers: Producers::decode(from)?,
-            compactions: Compactions::decode(from)?,
-            transactions: Transactions::decode(from, |from| from.i64().map(Offset))?,
+            compactions: from.read()?,
+            transactions: from.read()?,
             first_unstable: None,
-            aborted: AbortedIndex::decode(from)?,
-            write_times: WriteTimes::decode(from)?,
+            aborted: from.read()?,
+            write_times: from.read()?,
         };
         state.find_first_unstable();
         let ends = [state.log_start, state.compactions.newest().until, state.last_stable_offset()];

@@ -6,18 +6,16 @@
 //! Invariant: all records below a mark's offset were written at or before its time. Dropping a mark only makes records look
 //! younger.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::Offset,
-    time::Wall,
-};
+use kauri_base::{ids::Offset, time::Wall};
 
 /// A record looks younger than it is by at most about a fifteenth of the time that the log spans.
 const MARKS_MAX: usize = 32;
 
-/// Marks with ascending offsets and times.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WriteTimes(Vec<(Offset, Wall)>);
+record! {
+    /// Marks with ascending offsets and times.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct WriteTimes(Vec<(Offset, Wall)>) where Self::check;
+}
 
 impl WriteTimes {
     /// The offset below which all records are known to have been written before `time`.
@@ -44,23 +42,16 @@ impl WriteTimes {
         self.0.retain(|(end, _)| *end > log_start);
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.0.len());
-        for (end, at) in &self.0 {
-            out.put_i64(end.0);
-            out.put_i64(at.0);
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let marks = from.list(16, |from| Ok((Offset(from.i64()?), Wall(from.i64()?))))?;
-        let is_possible = marks.len() <= MARKS_MAX && marks.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1);
-        is_possible.then_some(Self(marks)).ok_or(CodecError::Value("the write times of a partition"))
+    fn check(&self) -> Result<(), &'static str> {
+        let is_valid = self.0.len() <= MARKS_MAX && self.0.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1);
+        if is_valid { Ok(()) } else { Err("the write times of a partition") }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kauri_base::codec::Codec;
+
     use super::*;
 
     #[test]
@@ -75,8 +66,6 @@ mod tests {
         }
         times.mark(Offset(20_000), Wall(0));
         assert!(times.written_before(Wall(9999)) < Offset(10_000), "a clock that steps back ages no record");
-        let mut image = Vec::new();
-        times.encode(&mut image);
-        assert_eq!(WriteTimes::decode(&mut Decoder::new(&image)).unwrap(), times);
+        assert_eq!(WriteTimes::from_bytes(&times.to_bytes()), Ok(times));
     }
 }

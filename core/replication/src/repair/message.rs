@@ -5,13 +5,12 @@
 
 use bytes::Bytes;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{LogIndex, Term},
+    codec::{Codec, CodecError, Decoder, Encode},
     limits::RAFT_ENTRY_BYTES_MAX,
 };
 
 use crate::{
-    group::{FaultyEntry, Payload},
+    group::{FaultyEntry, Payload, SnapshotPosition},
     rpc,
 };
 
@@ -25,48 +24,34 @@ pub enum Reply {
     Refused(Refusal),
 }
 
-/// Why there is no payload in the answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The state of that replica holds what the entry did.
-    #[error("the entry is applied and no longer in the log")]
-    Compacted,
-    #[error("the payload is lost here, too")]
-    Lost,
-    #[error("the log holds no such entry")]
-    Absent,
-    #[error("too much is under way already")]
-    Busy,
-}
-
-impl Refusal {
-    fn number(self) -> u8 {
-        match self {
-            Self::Compacted => 1,
-            Self::Lost => 2,
-            Self::Absent => 3,
-            Self::Busy => 4,
-        }
-    }
-
-    fn from_number(number: u8) -> Option<Self> {
-        [Self::Compacted, Self::Lost, Self::Absent, Self::Busy].into_iter().find(|refusal| refusal.number() == number)
+record! {
+    /// Why there is no payload in the answer.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+    pub enum Refusal {
+        /// The state of that replica holds what the entry did.
+        #[error("the entry is applied and no longer in the log")]
+        Compacted = 1,
+        #[error("the payload is lost here, too")]
+        Lost = 2,
+        #[error("the log holds no such entry")]
+        Absent = 3,
+        #[error("too much is under way already")]
+        Busy = 4,
     }
 }
 
-impl rpc::RequestBody for FaultyEntry {
-    fn encode(self, out: &mut Vec<u8>) {
-        out.put_u64(self.index.0);
-        out.put_u64(self.term.0);
-        out.put_u32(self.crc);
+impl Codec for FaultyEntry {
+    const BYTES_MIN: usize = 20;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.index.encode(out);
+        self.term.encode(out);
+        self.crc.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let entry = Self { index: LogIndex(from.u64()?), term: Term(from.u64()?), crc: from.u32()? };
-        if !(1..1 << 60).contains(&entry.index.0) || !(1..=i32::MAX as u64).contains(&entry.term.0) {
-            return Err(CodecError::Value("a place in a log"));
-        }
-        Ok(entry)
+        let SnapshotPosition { index, term } = from.read()?;
+        Ok(Self { index, term, crc: from.read()? })
     }
 }
 
@@ -80,7 +65,7 @@ impl rpc::ResponseBody for Reply {
             }
             Self::Refused(refusal) => {
                 out.put_u8(2);
-                out.put_u8(refusal.number());
+                refusal.encode(out);
                 Vec::new()
             }
         }
@@ -97,7 +82,7 @@ impl rpc::ResponseBody for Reply {
                 let data = bytes.slice_ref(from.take(from.remaining())?);
                 Self::Payload(Payload { context, data })
             }
-            2 => Self::Refused(Refusal::from_number(from.u8()?).ok_or(CodecError::Value("a refusal"))?),
+            2 => Self::Refused(from.read()?),
             _ => return Err(CodecError::Value("the kind of a response")),
         };
         Ok(reply)
@@ -106,7 +91,7 @@ impl rpc::ResponseBody for Reply {
 
 #[cfg(test)]
 mod tests {
-    use kauri_base::ids::{GroupId, ReplicaId};
+    use kauri_base::ids::{GroupId, LogIndex, ReplicaId, Term};
     use proptest::prelude::*;
 
     use super::*;

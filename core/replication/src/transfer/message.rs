@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     ids::{LogIndex, Offset, ReplicaId, Term},
     limits::TRANSFER_IMAGE_BYTES_MAX,
 };
@@ -21,41 +21,45 @@ use crate::{
 
 const VERSION: u8 = 1;
 
-/// Where the log of a partition ends, or another place between two of its batches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogEnd {
-    pub next_offset: Offset,
-    /// Of all batches: equal on all replicas at equal next offset.
-    pub bytes: u64,
-}
+record! {
+    /// Where the log of a partition ends, or another place between two of its batches.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct LogEnd where Self::check {
+        pub next_offset: Offset,
+        /// Of all batches: equal on all replicas at equal next offset.
+        pub bytes: u64,
+    }
 
-/// What a leader attaches to the Raft message that starts a transfer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Announcement {
-    pub log_start: Offset,
-    /// The end of the leader's applied batches; zeros for a group without segments.
-    pub end: LogEnd,
-}
+    /// What a leader attaches to the Raft message that starts a transfer.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Announcement where Self::check {
+        pub log_start: Offset,
+        /// The end of the leader's applied batches; zeros for a group without segments.
+        pub end: LogEnd,
+    }
 
-/// Names a snapshot that a replica keeps for another one, for as long as its process lives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SnapshotNumber(pub u64);
+    /// Names a snapshot that a replica keeps for another one, for as long as its process lives.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct SnapshotNumber(pub u64);
+}
 
 pub type PeerRequest = rpc::Request<Ask>;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// Whole applied batches from the one at `from` on, none that ends behind `upper`: about so many bytes, at least one
-    /// batch if there is one.
-    Batches { from: Offset, upper: Offset, bytes_max: u32 },
-    /// A snapshot of the state as it is now. Replaces one that was made before for the same replica.
-    Snapshot,
-    /// A part of the image of a snapshot.
-    Image { snapshot: SnapshotNumber, offset: u64, bytes_max: u32 },
-    /// The replica switched to the state at `position`, durably.
-    Installed { position: SnapshotPosition },
-    /// The replica does not go on with the transfer.
-    GaveUp,
+record! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Ask where Self::check {
+        /// Whole applied batches from the one at `from` on, none that ends behind `upper`: about so many bytes, at least one
+        /// batch if there is one.
+        Batches { from: Offset, upper: Offset, bytes_max: u32 } = 1,
+        /// A snapshot of the state as it is now. Replaces one that was made before for the same replica.
+        Snapshot = 2,
+        /// A part of the image of a snapshot.
+        Image { snapshot: SnapshotNumber, offset: u64, bytes_max: u32 } = 3,
+        /// The replica switched to the state at `position`, durably.
+        Installed { position: SnapshotPosition } = 4,
+        /// The replica does not go on with the transfer.
+        GaveUp = 5,
+    }
 }
 
 pub type PeerResponse = rpc::Response<Reply>;
@@ -102,99 +106,69 @@ pub struct SnapshotHead {
     pub history: History,
 }
 
-/// Why a question is not answered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    #[error("the replica does not lead, or does not serve yet")]
-    NotLeader,
-    #[error("too much is under way already")]
-    Busy,
-    #[error("the snapshot is not kept any more")]
-    Gone,
-    #[error("the replica that asks is not a member")]
-    NotMember,
-    /// Offsets below the start of the log, beyond its end, or of a group without segments.
-    #[error("there are no batches at this offset")]
-    NoBatches,
-    #[error("the batches cannot be read from the disk")]
-    Unreadable,
-    #[error("the state is larger than what can be transferred")]
-    TooLarge,
+record! {
+    /// Why a question is not answered.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+    pub enum Refusal {
+        #[error("the replica does not lead, or does not serve yet")]
+        NotLeader = 1,
+        #[error("too much is under way already")]
+        Busy = 2,
+        #[error("the snapshot is not kept any more")]
+        Gone = 3,
+        #[error("the replica that asks is not a member")]
+        NotMember = 4,
+        /// Offsets below the start of the log, beyond its end, or of a group without segments.
+        #[error("there are no batches at this offset")]
+        NoBatches = 5,
+        #[error("the batches cannot be read from the disk")]
+        Unreadable = 6,
+        #[error("the state is larger than what can be transferred")]
+        TooLarge = 7,
+    }
 }
 
 impl Announcement {
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        out.put_i64(self.log_start.0);
-        self.end.encode(&mut out);
-        Bytes::from(out)
+        self.to_versioned(VERSION).into()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("the announcement of a state transfer", VERSION)?;
-        let announcement = Self { log_start: offset(&mut from)?, end: LogEnd::decode(&mut from)? };
-        from.finish()?;
-        Ok(announcement)
+        Self::from_versioned(bytes, "the announcement of a state transfer", VERSION)
+    }
+
+    fn check(&self) -> Result<(), &'static str> {
+        rpc::check_offset(self.log_start)
     }
 }
 
 impl LogEnd {
-    fn encode(self, out: &mut Vec<u8>) {
-        out.put_i64(self.next_offset.0);
-        out.put_u64(self.bytes);
+    fn check(&self) -> Result<(), &'static str> {
+        rpc::check_offset(self.next_offset)
+    }
+}
+
+impl Codec for SnapshotPosition {
+    const BYTES_MIN: usize = 16;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.index.encode(out);
+        self.term.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { next_offset: offset(from)?, bytes: from.u64()? })
+        let position = Self { index: LogIndex(from.u64()?), term: Term(from.u64()?) };
+        let is_place = (1..1 << 60).contains(&position.index.0) && (1..=i32::MAX as u64).contains(&position.term.0);
+        if is_place { Ok(position) } else { Err(CodecError::Value("a place in a log")) }
     }
 }
 
-fn put_position(out: &mut Vec<u8>, position: SnapshotPosition) {
-    out.put_u64(position.index.0);
-    out.put_u64(position.term.0);
-}
-
-fn position(from: &mut Decoder<'_>) -> Result<SnapshotPosition, CodecError> {
-    let position = SnapshotPosition { index: LogIndex(from.u64()?), term: Term(from.u64()?) };
-    let is_place = (1..1 << 60).contains(&position.index.0) && (1..=i32::MAX as u64).contains(&position.term.0);
-    if is_place { Ok(position) } else { Err(CodecError::Value("a place in a log")) }
-}
-
-impl rpc::RequestBody for Ask {
-    fn encode(self, out: &mut Vec<u8>) {
-        match self {
-            Self::Batches { from, upper, bytes_max } => {
-                out.put_u8(1);
-                out.put_i64(from.0);
-                out.put_i64(upper.0);
-                out.put_u32(bytes_max);
-            }
-            Self::Snapshot => out.put_u8(2),
-            Self::Image { snapshot, offset, bytes_max } => {
-                out.put_u8(3);
-                out.put_u64(snapshot.0);
-                out.put_u64(offset);
-                out.put_u32(bytes_max);
-            }
-            Self::Installed { position } => {
-                out.put_u8(4);
-                put_position(out, position);
-            }
-            Self::GaveUp => out.put_u8(5),
+impl Ask {
+    fn check(&self) -> Result<(), &'static str> {
+        match *self {
+            Self::Batches { from, upper, .. } => rpc::check_offset(from.min(upper)),
+            Self::Snapshot | Self::Image { .. } | Self::Installed { .. } | Self::GaveUp => Ok(()),
         }
-    }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let ask = match from.u8()? {
-            1 => Self::Batches { from: offset(from)?, upper: offset(from)?, bytes_max: from.u32()? },
-            2 => Self::Snapshot,
-            3 => Self::Image { snapshot: SnapshotNumber(from.u64()?), offset: from.u64()?, bytes_max: from.u32()? },
-            4 => Self::Installed { position: position(from)? },
-            5 => Self::GaveUp,
-            _ => return Err(CodecError::Value("the kind of a request")),
-        };
-        Ok(ask)
     }
 }
 
@@ -225,7 +199,7 @@ impl rpc::ResponseBody for Reply {
             }
             Self::Refused(refusal) => {
                 out.put_u8(5);
-                out.put_u8(refusal.number());
+                refusal.encode(out);
                 Vec::new()
             }
             Self::Begins(at, origin) => {
@@ -256,7 +230,7 @@ impl rpc::ResponseBody for Reply {
                 Self::Image { snapshot, offset, bytes: rest(bytes, from)? }
             }
             4 => Self::Noted,
-            5 => Self::Refused(Refusal::from_number(from.u8()?).ok_or(CodecError::Value("a refusal"))?),
+            5 => Self::Refused(from.read()?),
             6 => Self::Begins(LogEnd::decode(from)?, BatchOrigin::from_words(|| from.u64())?),
             _ => return Err(CodecError::Value("the kind of a response")),
         };
@@ -272,12 +246,9 @@ fn rest(bytes: &Bytes, from: &mut Decoder<'_>) -> Result<Bytes, CodecError> {
 impl SnapshotHead {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.snapshot.0);
-        put_position(out, self.position);
+        self.position.encode(out);
         out.put_counted(&self.membership.encode());
-        out.put_count(self.removed.len());
-        for replica in &self.removed {
-            out.put_u64(replica.0);
-        }
+        self.removed.encode(out);
         out.put_i64(self.log_start.0);
         self.end.encode(out);
         out.put_u64(self.image_bytes);
@@ -286,10 +257,10 @@ impl SnapshotHead {
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let (snapshot, position) = (SnapshotNumber(from.u64()?), position(from)?);
+        let (snapshot, position) = (SnapshotNumber(from.u64()?), SnapshotPosition::decode(from)?);
         let membership =
             Membership::decode(from.counted()?).map_err(|_| CodecError::Value("the membership of a snapshot"))?;
-        let removed: BTreeSet<_> = from.list(8, |from| Ok(ReplicaId(from.u64()?)))?.into_iter().collect();
+        let removed: BTreeSet<ReplicaId> = from.read()?;
         if removed.iter().any(|replica| membership.contains(*replica)) {
             return Err(CodecError::Value("a member that was removed"));
         }
@@ -300,27 +271,6 @@ impl SnapshotHead {
         }
         let history = History::decode(from.counted()?, position.index)?;
         Ok(Self { snapshot, position, membership, removed, log_start, end, image_bytes, image_crc, history })
-    }
-}
-
-impl Refusal {
-    const ALL: [Self; 7] =
-        [Self::NotLeader, Self::Busy, Self::Gone, Self::NotMember, Self::NoBatches, Self::Unreadable, Self::TooLarge];
-
-    fn number(self) -> u8 {
-        match self {
-            Self::NotLeader => 1,
-            Self::Busy => 2,
-            Self::Gone => 3,
-            Self::NotMember => 4,
-            Self::NoBatches => 5,
-            Self::Unreadable => 6,
-            Self::TooLarge => 7,
-        }
-    }
-
-    fn from_number(number: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|refusal| refusal.number() == number)
     }
 }
 

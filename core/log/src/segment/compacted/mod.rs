@@ -52,13 +52,15 @@ use self::{
 pub(super) use self::{opening::Opening, part::Stretch};
 use super::{LogSettings, PartitionLog, operations::Operations};
 
-/// How far a log is compacted: what is left follows from this and the log alone.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Compaction {
-    /// Of records before this offset only the newest of each key stays.
-    pub until: Offset,
-    /// Of those that delete their key and lie before this offset none does.
-    pub tombstones: Offset,
+record! {
+    /// How far a log is compacted: what is left follows from this and the log alone.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct Compaction {
+        /// Of records before this offset only the newest of each key stays.
+        pub until: Offset,
+        /// Of those that delete their key and lie before this offset none does.
+        pub tombstones: Offset,
+    }
 }
 
 /// See the module head.

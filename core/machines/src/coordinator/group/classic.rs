@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::Codec,
     ids::{PartitionIndex, UserId},
     time::Wall,
 };
@@ -20,49 +20,36 @@ use super::{
     subscription,
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClassicGroup {
-    pub(super) phase: Phase,
-    /// Counted from 1; 0 before the first.
-    pub(super) generation: i32,
-    pub(super) protocol_type: Box<str>,
-    /// Of the last generation that had members; `None` before the first, and when there are no more.
-    pub(super) protocol: Option<Box<str>>,
-    pub(super) leader: Option<MemberId>,
-    pub(super) members: BTreeMap<MemberId, Member>,
-    pub(super) offsets: Offsets,
-    /// Since when it has had no members; the beginning of time if it never had any.
-    pub(super) empty_since: Wall,
-    /// The first user who joined it or committed for it. It counts for that user's share of the coordinator.
-    pub(super) owner: Option<UserId>,
-}
-
-impl Default for ClassicGroup {
-    fn default() -> Self {
-        Self {
-            phase: Phase::Empty,
-            generation: 0,
-            protocol_type: "".into(),
-            protocol: None,
-            leader: None,
-            members: BTreeMap::new(),
-            offsets: Offsets::default(),
-            empty_since: Wall(0),
-            owner: None,
-        }
+record! {
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct ClassicGroup where Self::check {
+        pub(super) phase: Phase,
+        /// Counted from 1; 0 before the first.
+        pub(super) generation: i32,
+        pub(super) protocol_type: Box<str>,
+        /// Of the last generation that had members; `None` before the first, and when there are no more.
+        pub(super) protocol: Option<Box<str>>,
+        pub(super) leader: Option<MemberId>,
+        pub(super) members: BTreeMap<MemberId, Member>,
+        pub(super) offsets: Offsets,
+        /// Since when it has had no members; the beginning of time if it never had any.
+        pub(super) empty_since: Wall,
+        /// The first user who joined it or committed for it. It counts for that user's share of the coordinator.
+        pub(super) owner: Option<UserId>,
     }
-}
 
-/// Kafka's names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    /// Without members. It may have offsets.
-    Empty,
-    /// Members join the next generation.
-    PreparingRebalance,
-    /// They are told of it, and wait for what the leader assigns.
-    CompletingRebalance,
-    Stable,
+    /// Kafka's names.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum Phase {
+        /// Without members. It may have offsets.
+        #[default]
+        Empty = 0,
+        /// Members join the next generation.
+        PreparingRebalance = 1,
+        /// They are told of it, and wait for what the leader assigns.
+        CompletingRebalance = 2,
+        Stable = 3,
+    }
 }
 
 impl Phase {
@@ -74,25 +61,6 @@ impl Phase {
             Self::CompletingRebalance => "CompletingRebalance",
             Self::Stable => "Stable",
         }
-    }
-
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
-        out.put_u8(match self {
-            Self::Empty => 0,
-            Self::PreparingRebalance => 1,
-            Self::CompletingRebalance => 2,
-            Self::Stable => 3,
-        });
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(match from.u8()? {
-            0 => Self::Empty,
-            1 => Self::PreparingRebalance,
-            2 => Self::CompletingRebalance,
-            3 => Self::Stable,
-            _ => return Err(CodecError::Value("the phase of a group")),
-        })
     }
 }
 
@@ -397,54 +365,16 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// The least that one takes in an image.
-    pub(super) const BYTES_MIN: usize = 17;
-
     /// What it takes in an image beside its offsets.
     pub(super) fn bytes_beside_offsets(&self) -> usize {
-        let mut out = Vec::new();
-        self.encode_members(&mut out);
-        out.len() + 4 + 8 + self.owner.map_or(0, |_| 9)
-    }
-
-    /// Everything before the offsets.
-    fn encode_members(&self, out: &mut Vec<u8>) {
+        let out = &mut Vec::new();
         self.phase.encode(out);
-        out.put_i32(self.generation);
-        out.put_text(&self.protocol_type);
-        out.put_option(self.protocol.as_ref(), |protocol, out| out.put_text(protocol));
-        out.put_option(self.leader.as_ref(), MemberId::encode);
-        out.put_count(self.members.len());
-        for (id, member) in &self.members {
-            id.encode(out);
-            member.encode(out);
-        }
-    }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.encode_members(out);
-        self.offsets.encode(out);
-        out.put_i64(self.empty_since.0);
-        UserId::encode_owner(self.owner, out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let group = Self {
-            phase: Phase::decode(from)?,
-            generation: from.i32()?,
-            protocol_type: from.text()?.into(),
-            protocol: from.option(|from| Ok(from.text()?.into()))?,
-            leader: from.option(MemberId::decode)?,
-            members: from
-                .list(2 + Member::BYTES_MIN, |from| Ok((MemberId::decode(from)?, Member::decode(from)?)))?
-                .into_iter()
-                .collect(),
-            offsets: Offsets::decode(from)?,
-            empty_since: Wall(from.i64()?),
-            owner: UserId::decode_owner(from)?,
-        };
-        group.check().map_err(CodecError::Value)?;
-        Ok(group)
+        self.generation.encode(out);
+        self.protocol_type.encode(out);
+        self.protocol.encode(out);
+        self.leader.encode(out);
+        self.members.encode(out);
+        out.len() + 4 + 8 + self.owner.map_or(0, |_| 9)
     }
 }
 

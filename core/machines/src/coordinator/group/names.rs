@@ -2,13 +2,13 @@
 
 use std::{fmt, sync::Arc};
 
-use kauri_base::codec::{CodecError, Decoder, Encode};
-
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident) => {
-        $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(Arc<str>);
+        record! {
+            $(#[$doc])*
+            #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+            pub struct $name(Arc<str>);
+        }
 
         impl $name {
             pub fn new(text: &str) -> Self {
@@ -17,14 +17,6 @@ macro_rules! name {
 
             pub fn as_str(&self) -> &str {
                 &self.0
-            }
-
-            pub(super) fn encode(&self, out: &mut Vec<u8>) {
-                out.put_text(&self.0);
-            }
-
-            pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-                Ok(Self(from.text()?.into()))
             }
         }
 

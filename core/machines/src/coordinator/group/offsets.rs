@@ -5,12 +5,15 @@
 use std::collections::BTreeMap;
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder},
     ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex},
     time::Wall,
 };
 
 use crate::metadata::MetadataImage;
+
+/// The encoded size of a committed offset with its partition, without metadata and retention.
+const OFFSET_BYTES_MIN: usize = PartitionIndex::BYTES_MIN + Committed::BYTES_MIN;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offsets {
@@ -19,30 +22,34 @@ pub struct Offsets {
     bytes: usize,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
-    pub position: Position,
-    /// The command that committed it: who forgets it must have seen that.
-    pub committed: LogIndex,
-    pub at: Wall,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Committed {
+        pub position: Position,
+        /// The command that committed it: who forgets it must have seen that.
+        pub committed: LogIndex,
+        pub at: Wall,
+    }
 }
 
 /// Positions by topic.
 pub type Positions = Vec<(Box<str>, Vec<(PartitionIndex, Position)>)>;
 
-/// What a client commits for a partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Position {
-    /// The Raft group of the partition, which tells it from one of a later topic of the same name.
-    pub log: GroupId,
-    /// Of the next record to read.
-    pub offset: Offset,
-    /// Of the last record that was read.
-    pub leader_epoch: LeaderEpoch,
-    /// Whatever the client likes to remember.
-    pub metadata: Box<str>,
-    /// Milliseconds from the commit until it may expire, in place of the broker's retention (OffsetCommit 2 to 4).
-    pub retention_ms: Option<i64>,
+record! {
+    /// What a client commits for a partition.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Position {
+        /// The Raft group of the partition, which tells it from one of a later topic of the same name.
+        pub log: GroupId,
+        /// Of the next record to read.
+        pub offset: Offset,
+        /// Of the last record that was read.
+        pub leader_epoch: LeaderEpoch,
+        /// Whatever the client likes to remember.
+        pub metadata: Box<str>,
+        /// Milliseconds from the commit until it may expire, in place of the broker's retention (OffsetCommit 2 to 4).
+        pub retention_ms: Option<i64>,
+    }
 }
 
 impl Committed {
@@ -80,25 +87,25 @@ impl Offsets {
     pub(super) fn bytes_of(topics: &Positions) -> usize {
         let positions = topics.iter().flat_map(|(_, partitions)| partitions);
         topics.iter().map(|(topic, _)| topic_bytes(topic)).sum::<usize>()
-            + positions.map(|(_, position)| Committed::BYTES_MIN + position.optional_bytes()).sum::<usize>()
+            + positions.map(|(_, position)| OFFSET_BYTES_MIN + position.optional_bytes()).sum::<usize>()
     }
 
     pub(super) fn commit(&mut self, topic: Box<str>, partition: PartitionIndex, committed: Committed) {
-        self.bytes += Committed::BYTES_MIN + committed.position.optional_bytes();
+        self.bytes += OFFSET_BYTES_MIN + committed.position.optional_bytes();
         let topic_bytes = topic_bytes(&topic);
         let partitions = self.by_topic.entry(topic).or_default();
         if partitions.is_empty() {
             self.bytes += topic_bytes;
         }
         if let Some(before) = partitions.insert(partition, committed) {
-            self.bytes -= Committed::BYTES_MIN + before.position.optional_bytes();
+            self.bytes -= OFFSET_BYTES_MIN + before.position.optional_bytes();
         }
     }
 
     pub(super) fn forget(&mut self, topic: &str, partition: PartitionIndex) {
         if let Some(partitions) = self.by_topic.get_mut(topic) {
             if let Some(before) = partitions.remove(&partition) {
-                self.bytes -= Committed::BYTES_MIN + before.position.optional_bytes();
+                self.bytes -= OFFSET_BYTES_MIN + before.position.optional_bytes();
             }
             if partitions.is_empty() {
                 self.bytes -= topic_bytes(topic);
@@ -106,30 +113,21 @@ impl Offsets {
             }
         }
     }
+}
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.by_topic.len());
-        for (topic, partitions) in &self.by_topic {
-            out.put_text(topic);
-            out.put_count(partitions.len());
-            for (partition, committed) in partitions {
-                out.put_i32(partition.0);
-                committed.position.encode(out);
-                out.put_u64(committed.committed.0);
-                out.put_i64(committed.at.0);
-            }
-        }
+impl Codec for Offsets {
+    const BYTES_MIN: usize = 4;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.by_topic.encode(out);
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let mut offsets = Self::default();
         for _ in 0..from.count(6)? {
             let topic = from.text()?;
-            for _ in 0..from.count(Committed::BYTES_MIN)? {
-                let partition = PartitionIndex(from.i32()?);
-                let position = Position::decode(from)?;
-                let committed = Committed { position, committed: LogIndex(from.u64()?), at: Wall(from.i64()?) };
-                offsets.commit(topic.into(), partition, committed);
+            for _ in 0..from.count(OFFSET_BYTES_MIN)? {
+                offsets.commit(topic.into(), from.read()?, from.read()?);
             }
         }
         Ok(offsets)
@@ -141,34 +139,9 @@ fn topic_bytes(topic: &str) -> usize {
     2 + topic.len() + 4
 }
 
-impl Committed {
-    /// With its partition, and without metadata.
-    const BYTES_MIN: usize = 4 + Position::BYTES_MIN + 16;
-}
-
 impl Position {
-    pub(super) const BYTES_MIN: usize = 23;
-
     /// What it takes in an image beyond [`Position::BYTES_MIN`].
     pub(super) fn optional_bytes(&self) -> usize {
         self.metadata.len() + self.retention_ms.map_or(0, |_| size_of::<i64>())
-    }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.log.0);
-        out.put_i64(self.offset.0);
-        out.put_i32(self.leader_epoch.0);
-        out.put_text(&self.metadata);
-        out.put_option(self.retention_ms, |retention, out| out.put_i64(retention));
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            log: GroupId(from.u64()?),
-            offset: Offset(from.i64()?),
-            leader_epoch: LeaderEpoch(from.i32()?),
-            metadata: from.text()?.into(),
-            retention_ms: from.option(|from| from.i64())?,
-        })
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder},
     ids::UserId,
     limits::{GROUPS_BYTES_MAX, OPEN_TRANSACTIONS_MAX, PRODUCER_ID_EXPIRATION},
     shares::Shares,
@@ -30,12 +30,14 @@ pub struct PendingOffsets {
     weights: Shares,
 }
 
-/// The offsets of one transaction.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sent {
-    /// Who sent the first of them.
-    pub(super) owner: Option<UserId>,
-    pub(super) groups: BTreeMap<GroupName, Offsets>,
+record! {
+    /// The offsets of one transaction.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub(super) struct Sent {
+        pub(super) groups: BTreeMap<GroupName, Offsets>,
+        /// Who sent the first of them.
+        pub(super) owner: Option<UserId>,
+    }
 }
 
 impl Sent {
@@ -114,21 +116,11 @@ impl PendingOffsets {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.transactions.encode(out, |sent, out| {
-            out.put_count(sent.groups.len());
-            for (name, offsets) in &sent.groups {
-                name.encode(out);
-                offsets.encode(out);
-            }
-            UserId::encode_owner(sent.owner, out);
-        });
+        self.transactions.encode(out);
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let transactions = Transactions::decode(from, |from| {
-            let groups = from.list(6, |from| Ok((GroupName::decode(from)?, Offsets::decode(from)?)))?;
-            Ok(Sent { groups: groups.into_iter().collect(), owner: UserId::decode_owner(from)? })
-        })?;
+        let transactions = Transactions::<Sent>::decode(from)?;
         Ok(Self {
             bytes: transactions.iter().map(|open| open.written.bytes()).sum(),
             weights: transactions.iter().map(|open| (open.written.owner, open.written.weight())).collect(),

@@ -1,10 +1,7 @@
 //! What members are answered, and who waits for it.
 
 use bytes::Bytes;
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{ReplicaId, Term},
-};
+use kauri_base::ids::{ReplicaId, Term};
 use kauri_protocol::error::ErrorCode;
 use kauri_replication::command::{ApplyOutput, Response, WaiterToken};
 
@@ -109,13 +106,15 @@ impl From<Refusal> for ErrorCode {
     }
 }
 
-/// A request that is answered by a later command. Only the replica that proposed it, in the term in which it did, has
-/// anybody to tell: after a failover the client asks again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Waiter {
-    pub origin: ReplicaId,
-    pub term: Term,
-    pub token: WaiterToken,
+record! {
+    /// A request that is answered by a later command. Only the replica that proposed it, in the term in which it did, has
+    /// anybody to tell: after a failover the client asks again.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Waiter {
+        pub origin: ReplicaId,
+        pub term: Term,
+        pub token: WaiterToken,
+    }
 }
 
 /// Where answers go.
@@ -126,15 +125,5 @@ impl Waiter {
         if self.token != WaiterToken::NONE {
             out.responses.push(Response { origin: self.origin, term: self.term, token: self.token, response });
         }
-    }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64(self.origin.0);
-        out.put_u64(self.term.0);
-        out.put_u64(self.token.0);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { origin: ReplicaId(from.u64()?), term: Term(from.u64()?), token: WaiterToken(from.u64()?) })
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder},
     ids::{FeatureLevel, GroupId, PartitionIndex, UserId},
     limits::{GROUPS_BYTES_HARD_MAX, GROUPS_BYTES_MAX},
     shares::Shares,
@@ -177,26 +177,14 @@ impl StateMachine for GroupsState {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.groups.len());
-        for (name, group) in &self.groups {
-            name.encode(out);
-            group.encode(out);
-        }
-        out.put_i64(self.time.0);
+        self.groups.encode(out);
+        self.time.encode(out);
         self.pending.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let groups =
-            from.list(2 + ClassicGroup::BYTES_MIN, |from| Ok((GroupName::decode(from)?, ClassicGroup::decode(from)?)))?;
-        let time = Wall(from.i64()?);
-        let mut state = Self {
-            level,
-            groups: groups.into_iter().collect(),
-            time,
-            bytes: Shares::default(),
-            pending: PendingOffsets::decode(from)?,
-        };
+        let (groups, time, pending) = (from.read()?, from.read()?, PendingOffsets::decode(from)?);
+        let mut state = Self { level, groups, time, bytes: Shares::default(), pending };
         state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).collect();
         Ok(state)
     }

@@ -26,23 +26,15 @@ struct Lock {
     is_held: bool,
 }
 
-/// Takes or releases the lock.
-struct Hold(bool);
+record! {
+    /// Takes or releases the lock.
+    struct Hold(bool);
+}
 
 struct RunLease;
 
 #[derive(Debug)]
 struct Lease(Option<Monotonic>);
-
-impl Command for Hold {
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.put_bool(self.0);
-    }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        from.bool().map(Self)
-    }
-}
 
 impl StateMachine for Lock {
     type Response = Result<(), ErrorCode>;

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder},
     ids::{FeatureLevel, LeaderEpoch, ProducerId, UserId},
     limits::TRANSACTIONS_BYTES_MAX,
     shares::Shares,
@@ -173,18 +173,12 @@ impl StateMachine for TransactionsState {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.ids.len());
-        for (id, known) in &self.ids {
-            out.put_text(id);
-            known.encode(out);
-        }
-        out.put_i64(self.time.0);
+        self.ids.encode(out);
+        self.time.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let ids = from.list(62, |from| Ok((from.text()?.into(), Transaction::decode(from)?)))?;
-        let mut state =
-            Self { level, ids: ids.into_iter().collect(), time: Wall(from.i64()?), bytes: Shares::default() };
+        let mut state = Self { level, ids: from.read()?, time: from.read()?, bytes: Shares::default() };
         state.bytes = state.ids.keys().map(|id| state.size_of(id)).collect();
         Ok(state)
     }

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
     ids::{GroupId, LogIndex, ProducerEpoch, ProducerId, UserId},
     time::Wall,
 };
@@ -23,44 +22,44 @@ const NUMBERS_PER_MS: u64 = 64;
 const SKIPPED_MS_MAX: u64 = 1 << 42;
 const EARLIER_TERMS_MAX: usize = 3;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    /// No transaction since the producer started.
-    Empty,
-    Open,
-    /// Decided. Some participants may lack the marker.
-    Ending(Marker),
-    Complete {
-        is_commit: bool,
-    },
-}
+record! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Phase {
+        /// No transaction since the producer started.
+        Empty = 0,
+        Open = 1,
+        /// Decided. Some participants may lack the marker.
+        Ending(Marker) = 2,
+        Complete { is_commit: bool } = 3,
+    }
 
-/// A transactional id with its current or last transaction.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transaction {
-    pub producer: ProducerIdentity,
-    /// The identity that may repeat the request which replaced it, or continue after a timeout (KIP-360).
-    previous: Option<ProducerIdentity>,
-    pub timeout_ms: u32,
-    /// From 1 on; 0 before the first transaction.
-    pub number: u64,
-    /// Bit `i`: transaction `number - i` committed.
-    commits: u64,
-    /// The coordinator's term when the last transaction began. Numbers are consecutive only within a term.
-    term: i32,
-    /// `number` and `commits` of the last earlier terms that had commits, newest first.
-    earlier_commits: Vec<(u64, u64)>,
-    /// A transaction has ended within the current epoch, so the epoch does not fence its late requests.
-    pub shares_epoch: bool,
-    pub phase: Phase,
-    pub participants: BTreeSet<GroupId>,
-    pub started: Wall,
-    /// The open transaction is at least this old, by the monotonic clocks of its coordinators.
-    pub(super) age_ms: u32,
-    /// The last command that changed the id.
-    pub(super) changed: (LogIndex, Wall),
-    /// The id counts for this user's share of the coordinator.
-    pub(super) owner: Option<UserId>,
+    /// A transactional id with its current or last transaction.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Transaction {
+        pub producer: ProducerIdentity,
+        /// The identity that may repeat the request which replaced it, or continue after a timeout (KIP-360).
+        previous: Option<ProducerIdentity>,
+        pub timeout_ms: u32,
+        /// From 1 on; 0 before the first transaction.
+        pub number: u64,
+        /// Bit `i`: transaction `number - i` committed.
+        commits: u64,
+        /// The coordinator's term when the last transaction began. Numbers are consecutive only within a term.
+        term: i32,
+        /// `number` and `commits` of the last earlier terms that had commits, newest first.
+        earlier_commits: Vec<(u64, u64)>,
+        /// A transaction has ended within the current epoch, so the epoch does not fence its late requests.
+        pub shares_epoch: bool,
+        pub phase: Phase,
+        pub participants: BTreeSet<GroupId>,
+        pub started: Wall,
+        /// The open transaction is at least this old, by the monotonic clocks of its coordinators.
+        pub(super) age_ms: u32,
+        /// The last command that changed the id.
+        pub(super) changed: (LogIndex, Wall),
+        /// The id counts for this user's share of the coordinator.
+        pub(super) owner: Option<UserId>,
+    }
 }
 
 impl Phase {
@@ -299,61 +298,5 @@ impl Transaction {
             }
         }
         Reply::Producer(self.producer)
-    }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.producer.encode(out);
-        out.put_option(self.previous.as_ref(), ProducerIdentity::encode);
-        out.put_u32(self.timeout_ms);
-        out.put_u64(self.number);
-        out.put_u64(self.commits);
-        out.put_i32(self.term);
-        out.put_count(self.earlier_commits.len());
-        for (number, commits) in &self.earlier_commits {
-            out.put_u64(*number);
-            out.put_u64(*commits);
-        }
-        out.put_bool(self.shares_epoch);
-        match self.phase {
-            Phase::Empty => out.put_u8(0),
-            Phase::Open => out.put_u8(1),
-            Phase::Ending(marker) => {
-                out.put_u8(2);
-                marker.encode(out);
-            }
-            Phase::Complete { is_commit } => out.put(&[3, is_commit.into()]),
-        }
-        out.put_count(self.participants.len());
-        self.participants.iter().for_each(|group| out.put_u64(group.0));
-        out.put_i64(self.started.0);
-        out.put_u32(self.age_ms);
-        out.put_u64(self.changed.0.0);
-        out.put_i64(self.changed.1.0);
-        UserId::encode_owner(self.owner, out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            producer: ProducerIdentity::decode(from)?,
-            previous: from.option(ProducerIdentity::decode)?,
-            timeout_ms: from.u32()?,
-            number: from.u64()?,
-            commits: from.u64()?,
-            term: from.i32()?,
-            earlier_commits: from.list(16, |from| Ok((from.u64()?, from.u64()?)))?,
-            shares_epoch: from.bool()?,
-            phase: match from.u8()? {
-                0 => Phase::Empty,
-                1 => Phase::Open,
-                2 => Phase::Ending(Marker::decode(from)?),
-                3 => Phase::Complete { is_commit: from.bool()? },
-                _ => return Err(CodecError::Value("the phase of a transaction")),
-            },
-            participants: from.list(8, |from| from.u64().map(GroupId))?.into_iter().collect(),
-            started: Wall(from.i64()?),
-            age_ms: from.u32()?,
-            changed: (LogIndex(from.u64()?), Wall(from.i64()?)),
-            owner: UserId::decode_owner(from)?,
-        })
     }
 }

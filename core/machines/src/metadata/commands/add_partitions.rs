@@ -3,50 +3,30 @@
 use std::sync::Arc;
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
     ids::{ImageVersion, NodeId, TopicId, UserId},
     limits::{CLUSTER_PARTITIONS_MAX, TOPIC_PARTITIONS_MAX},
 };
 
-use super::{
-    MetadataOutcome,
-    create_topic::{decode_nodes, encode_nodes},
-};
+use super::MetadataOutcome;
 use crate::metadata::{image::Footprint, refusal::Refusal, state::MetadataState};
 
-/// By id, as in [`super::DeleteTopic`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AddPartitions {
-    pub topic: TopicId,
-    /// How many there are. If there are others by then, somebody else was faster, and nothing is added.
-    pub to: u32,
-    /// The nodes of each new partition's replicas, the preferred leader first.
-    pub partitions: Vec<Vec<NodeId>>,
-    /// The client chose the nodes.
-    pub are_pinned: bool,
-    /// The user whose share of the metadata this takes.
-    pub user: Option<UserId>,
+record! {
+    /// By id, as in [`super::DeleteTopic`].
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AddPartitions {
+        pub topic: TopicId,
+        /// How many there are. If there are others by then, somebody else was faster, and nothing is added.
+        pub to: u32,
+        /// The nodes of each new partition's replicas, the preferred leader first.
+        pub partitions: Vec<Vec<NodeId>>,
+        /// The client chose the nodes.
+        pub are_pinned: bool,
+        /// The user whose share of the metadata this takes.
+        pub user: Option<UserId>,
+    }
 }
 
 impl AddPartitions {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_uuid(self.topic.0);
-        out.put_u32(self.to);
-        encode_nodes(&self.partitions, out);
-        out.put_bool(self.are_pinned);
-        UserId::encode_owner(self.user, out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            topic: TopicId(from.uuid()?),
-            to: from.u32()?,
-            partitions: decode_nodes(from)?,
-            are_pinned: from.bool()?,
-            user: UserId::decode_owner(from)?,
-        })
-    }
-
     /// Also what answers a request with `validate_only`. Returns who will own the topic.
     pub fn check(&self, state: &MetadataState) -> Result<Option<UserId>, Refusal> {
         let image = &state.image;

@@ -2,41 +2,26 @@
 
 use std::sync::Arc;
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, NodeId},
-};
+use kauri_base::ids::{ImageVersion, NodeId};
 
 use super::MetadataOutcome;
 use crate::metadata::{
-    config_change::ConfigChange,
-    dynamic_config::{DynamicConfigs, decode_node, encode_node},
-    image::MetadataImage,
-    refusal::Refusal,
+    config_change::ConfigChange, dynamic_config::DynamicConfigs, image::MetadataImage, refusal::Refusal,
     state::MetadataState,
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AlterBrokerConfigs {
-    /// `None`: the cluster.
-    pub node: Option<NodeId>,
-    /// Deletes every value that is not among the changes.
-    pub replaces: bool,
-    pub changes: Vec<ConfigChange>,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AlterBrokerConfigs {
+        /// `None`: the cluster.
+        pub node: Option<NodeId>,
+        /// Deletes every value that is not among the changes.
+        pub replaces: bool,
+        pub changes: Vec<ConfigChange>,
+    }
 }
 
 impl AlterBrokerConfigs {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        encode_node(self.node, out);
-        out.put_bool(self.replaces);
-        out.put_count(self.changes.len());
-        self.changes.iter().for_each(|change| change.encode(out));
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { node: decode_node(from)?, replaces: from.bool()?, changes: from.list(5, ConfigChange::decode)? })
-    }
-
     /// The values after this command. Also validates a request before it is proposed.
     pub fn outcome(&self, image: &MetadataImage) -> Result<DynamicConfigs, Refusal> {
         if let Some(node) = self.node {

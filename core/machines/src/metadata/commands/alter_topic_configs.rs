@@ -2,45 +2,27 @@
 
 use std::sync::Arc;
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, TopicId, UserId},
-};
+use kauri_base::ids::{ImageVersion, TopicId, UserId};
 
 use super::MetadataOutcome;
 use crate::metadata::{
     config_change::ConfigChange, image::Footprint, refusal::Refusal, state::MetadataState, topic_config::TopicConfigs,
 };
 
-/// By id, as in [`super::DeleteTopic`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AlterTopicConfigs {
-    pub topic: TopicId,
-    /// Whatever is not among the changes gets its default.
-    pub replaces: bool,
-    pub changes: Vec<ConfigChange>,
-    /// The user whose share of the metadata this takes.
-    pub user: Option<UserId>,
+record! {
+    /// By id, as in [`super::DeleteTopic`].
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AlterTopicConfigs {
+        pub topic: TopicId,
+        /// Whatever is not among the changes gets its default.
+        pub replaces: bool,
+        pub changes: Vec<ConfigChange>,
+        /// The user whose share of the metadata this takes.
+        pub user: Option<UserId>,
+    }
 }
 
 impl AlterTopicConfigs {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_uuid(self.topic.0);
-        out.put_bool(self.replaces);
-        out.put_count(self.changes.len());
-        self.changes.iter().for_each(|change| change.encode(out));
-        UserId::encode_owner(self.user, out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            topic: TopicId(from.uuid()?),
-            replaces: from.bool()?,
-            changes: from.list(5, ConfigChange::decode)?,
-            user: UserId::decode_owner(from)?,
-        })
-    }
-
     /// What will be set if `configs` are now. Also what answers a request that only asks whether this is possible.
     pub fn outcome(&self, configs: &TopicConfigs) -> Result<TopicConfigs, Refusal> {
         if self.replaces { configs.cleared().changed(&self.changes) } else { configs.changed(&self.changes) }

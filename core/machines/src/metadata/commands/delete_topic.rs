@@ -1,31 +1,21 @@
 //! A topic and all its records go.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, Term, TopicId},
-};
+use kauri_base::ids::{ImageVersion, Term, TopicId};
 
 use super::MetadataOutcome;
 use crate::metadata::{refusal::Refusal, state::MetadataState};
 
-/// By id, never by name: a name may belong to another topic by the time the command is applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeleteTopic {
-    pub topic: TopicId,
-    /// The highest term of its partitions that the proposer knows: topics that come later begin with higher leader epochs.
-    pub last_term: Term,
+record! {
+    /// By id, never by name: a name may belong to another topic by the time the command is applied.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct DeleteTopic {
+        pub topic: TopicId,
+        /// The highest term of its partitions that the proposer knows: topics that come later begin with higher leader epochs.
+        pub last_term: Term,
+    }
 }
 
 impl DeleteTopic {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_uuid(self.topic.0);
-        out.put_u64(self.last_term.0);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { topic: TopicId(from.uuid()?), last_term: Term(from.u64()?) })
-    }
-
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         if !state.remove_topic(self.topic, self.last_term) {
             return Err(Refusal::UnknownTopic(self.topic));

@@ -1,26 +1,17 @@
 //! An operator raises the cluster's feature level after an upgrade.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{FeatureLevel, ImageVersion},
-};
+use kauri_base::ids::{FeatureLevel, ImageVersion};
 
 use super::MetadataOutcome;
 use crate::metadata::{MetadataImage, Node, refusal::Refusal, state::MetadataState};
 
-/// Its entry has the old level, and apply checks the nodes: one may register with an older build while it is under way.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FinalizeLevel(pub FeatureLevel);
+record! {
+    /// Its entry has the old level, and apply checks the nodes: one may register with an older build while it is under way.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct FinalizeLevel(pub FeatureLevel);
+}
 
 impl FinalizeLevel {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u8(self.0.0);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self(FeatureLevel(from.u8()?)))
-    }
-
     /// Also for a dry run. A node that is down counts with the build of its last registration.
     pub fn check(&self, image: &MetadataImage) -> Result<(), Refusal> {
         let Self(level) = *self;

@@ -6,7 +6,6 @@ use std::{
 };
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
     ids::{ClusterId, ImageVersion},
     limits::{CLUSTER_NODES_MAX, METADATA_VOTERS_MAX},
 };
@@ -14,28 +13,18 @@ use kauri_base::{
 use super::MetadataOutcome;
 use crate::metadata::{creation::GroupMember, node::Node, refusal::Refusal, state::MetadataState};
 
-/// Proposed by the first leader of group 0, from the record its formation left. Proposed again by a leader that does
-/// not know whether it was; only the first one counts, and the same one again is a success.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FormCluster {
-    pub cluster: ClusterId,
-    /// The replicas of group 0: every configured node.
-    pub members: Vec<GroupMember>,
+record! {
+    /// Proposed by the first leader of group 0, from the record its formation left. Proposed again by a leader that does
+    /// not know whether it was; only the first one counts, and the same one again is a success.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct FormCluster {
+        pub cluster: ClusterId,
+        /// The replicas of group 0: every configured node.
+        pub members: Vec<GroupMember>,
+    }
 }
 
 impl FormCluster {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_uuid(self.cluster.0);
-        out.put_count(self.members.len());
-        for member in &self.members {
-            member.encode(out);
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { cluster: ClusterId(from.uuid()?), members: from.list(GroupMember::BYTES, GroupMember::decode)? })
-    }
-
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         if let Some(cluster) = state.image.cluster {
             return if cluster == self.cluster {

@@ -7,11 +7,13 @@ use kauri_base::{ids::ImageVersion, limits::CLUSTER_NODES_MAX};
 use super::{MetadataOutcome, RegisterNode, ReplaceNode};
 use crate::metadata::{GroupMember, Node, NodeIntent, refusal::Refusal, state::MetadataState};
 
-/// Sent instead of [`RegisterNode`] by a node that was started with addresses to join. It becomes a learner of the metadata
-/// group. With the id of a member it is that member's new disk only if it has the same peer address: a mistyped id must not
-/// replace a node that is down.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JoinNode(pub RegisterNode);
+record! {
+    /// Sent instead of [`RegisterNode`] by a node that was started with addresses to join. It becomes a learner of the metadata
+    /// group. With the id of a member it is that member's new disk only if it has the same peer address: a mistyped id must not
+    /// replace a node that is down.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct JoinNode(pub RegisterNode);
+}
 
 impl JoinNode {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {

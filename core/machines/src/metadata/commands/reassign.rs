@@ -3,84 +3,43 @@
 use std::collections::BTreeSet;
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
     ids::{AssignmentNumber, GroupId, ImageVersion, NodeId},
     limits::REPLICAS_MAX,
     time::Wall,
 };
 
 use super::MetadataOutcome;
-use crate::metadata::{
-    MetadataImage, Move, MoveCause, NodeIntent, Partition,
-    partition::{decode_node_ids, encode_node_ids},
-    refusal::Refusal,
-    state::MetadataState,
-};
+use crate::metadata::{MetadataImage, Move, MoveCause, NodeIntent, Partition, refusal::Refusal, state::MetadataState};
 
-/// Each partition succeeds or is refused on its own. At most [`REASSIGNMENTS_MAX`](kauri_base::limits::REASSIGNMENTS_MAX).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reassign {
-    pub at: Wall,
-    pub partitions: Vec<Reassignment>,
-}
+record! {
+    /// Each partition succeeds or is refused on its own. At most [`REASSIGNMENTS_MAX`](kauri_base::limits::REASSIGNMENTS_MAX).
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Reassign {
+        pub at: Wall,
+        pub partitions: Vec<Reassignment>,
+    }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reassignment {
-    pub group: GroupId,
-    pub change: Change,
-    /// The target that the change was planned from. If the partition has another one, the change is refused.
-    pub planned_from: Option<AssignmentNumber>,
-}
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Reassignment {
+        pub group: GroupId,
+        /// The target that the change was planned from. If the partition has another one, the change is refused.
+        pub planned_from: Option<AssignmentNumber>,
+        pub change: Change,
+    }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// The new target, the preferred leader first. It replaces that of a move under way. [`MoveCause::Operator`] pins the
-    /// partition.
-    To(Vec<NodeId>, MoveCause),
-    /// The partition returns to its settled nodes.
-    Cancel,
-    /// The balancer may move the partition again.
-    Unpin,
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Change {
+        /// The new target, the preferred leader first. It replaces that of a move under way. [`MoveCause::Operator`] pins the
+        /// partition.
+        To(Vec<NodeId>, MoveCause) = 0,
+        /// The partition returns to its settled nodes.
+        Cancel = 1,
+        /// The balancer may move the partition again.
+        Unpin = 2,
+    }
 }
 
 impl Reassign {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i64(self.at.0);
-        out.put_count(self.partitions.len());
-        for partition in &self.partitions {
-            out.put_u64(partition.group.0);
-            out.put_bool(partition.planned_from.is_some());
-            if let Some(number) = partition.planned_from {
-                out.put_u64(number.0);
-            }
-            match &partition.change {
-                Change::To(nodes, cause) => {
-                    out.put_u8(0);
-                    encode_node_ids(nodes, out);
-                    out.put_u8(*cause as u8);
-                }
-                Change::Cancel => out.put_u8(1),
-                Change::Unpin => out.put_u8(2),
-            }
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let at = Wall(from.i64()?);
-        let partitions = from.list(10, |from| {
-            let group = GroupId(from.u64()?);
-            let planned_from = if from.bool()? { Some(AssignmentNumber(from.u64()?)) } else { None };
-            let change = match from.u8()? {
-                0 => Change::To(decode_node_ids(from)?, MoveCause::decode(from)?),
-                1 => Change::Cancel,
-                2 => Change::Unpin,
-                _ => return Err(CodecError::Value("the change of a reassignment")),
-            };
-            Ok(Reassignment { group, change, planned_from })
-        })?;
-        Ok(Self { at, partitions })
-    }
-
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> MetadataOutcome {
         let results = self.partitions.iter().map(|partition| partition.apply(state, self.at, version));
         MetadataOutcome::Reassigned(

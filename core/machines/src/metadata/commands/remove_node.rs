@@ -2,28 +2,19 @@
 
 use std::sync::Arc;
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, NodeId},
-};
+use kauri_base::ids::{ImageVersion, NodeId};
 
 use super::MetadataOutcome;
 use crate::metadata::{NodeIntent, refusal::Refusal, state::MetadataState};
 
-/// The proposer has checked that the node is no voter in the metadata group's membership. Its data directories are refused
-/// from then on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RemoveNode(pub NodeId);
+record! {
+    /// The proposer has checked that the node is no voter in the metadata group's membership. Its data directories are refused
+    /// from then on.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct RemoveNode(pub NodeId);
+}
 
 impl RemoveNode {
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
-        out.put_i32(self.0.0);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self(NodeId(from.i32()?)))
-    }
-
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         let node = Arc::clone(state.member(self.0)?);
         if node.intent != NodeIntent::Leaving || node.voter || state.image.replicas_on(node.id) > 0 {

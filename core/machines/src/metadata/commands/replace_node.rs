@@ -1,7 +1,6 @@
 //! A node came back with another data directory: its disk was wiped or replaced.
 
 use kauri_base::{
-    codec::{CodecError, Decoder},
     ids::{AssignmentNumber, ImageVersion, NodeId},
     limits::NODE_REPLACEMENTS_MAX,
 };
@@ -9,25 +8,19 @@ use kauri_base::{
 use super::{JoinNode, MetadataOutcome, RegisterNode};
 use crate::metadata::{Partition, Replica, refusal::Refusal, state::MetadataState};
 
-/// Sent instead of [`RegisterNode`] by a node whose directory is not one of those that the cluster was formed with. The
-/// directory takes the place of the registered one, if that is not in use: every replica of the node gets a new id, the
-/// one of the metadata group too, because the old ones are gone and their ids voted and acknowledged. A directory that
-/// was replaced is remembered and never comes back. The same command again registers the node as usual. A node
-/// that is no member joins.
-///
-/// Fields and bytes are those of [`RegisterNode`]; that one keeps its meaning, which logs rely on: it replaces nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplaceNode(pub RegisterNode);
+record! {
+    /// Sent instead of [`RegisterNode`] by a node whose directory is not one of those that the cluster was formed with. The
+    /// directory takes the place of the registered one, if that is not in use: every replica of the node gets a new id, the
+    /// one of the metadata group too, because the old ones are gone and their ids voted and acknowledged. A directory that
+    /// was replaced is remembered and never comes back. The same command again registers the node as usual. A node
+    /// that is no member joins.
+    ///
+    /// Fields and bytes are those of [`RegisterNode`]; that one keeps its meaning, which logs rely on: it replaces nothing.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ReplaceNode(pub RegisterNode);
+}
 
 impl ReplaceNode {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.0.encode(out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        RegisterNode::decode(from).map(Self)
-    }
-
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         let Self(command) = self;
         let (node, directory) = (command.node, command.directory);

@@ -1,52 +1,26 @@
 //! Leaders of partitions report how far their moves are.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{AssignmentNumber, GroupId, ImageVersion, ReplicaId},
-};
+use kauri_base::ids::{AssignmentNumber, GroupId, ImageVersion, ReplicaId};
 
 use super::MetadataOutcome;
 use crate::metadata::state::MetadataState;
 
-/// Each report states what is committed in the group's log, so it stays true if its sender has lost the leadership. A report
-/// that no longer matters changes nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReportMoves(pub Vec<(GroupId, MoveReport)>);
+record! {
+    /// Each report states what is committed in the group's log, so it stays true if its sender has lost the leadership. A report
+    /// that no longer matters changes nothing.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ReportMoves(pub Vec<(GroupId, MoveReport)>);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MoveReport {
-    /// The membership is this target and carries its number, so no leader follows an older target again.
-    Reached(AssignmentNumber),
-    /// The target names a replica that the group has removed, or that its node has given up. Its node needs a new one.
-    Spent(ReplicaId),
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum MoveReport {
+        /// The membership is this target and carries its number, so no leader follows an older target again.
+        Reached(AssignmentNumber) = 1,
+        /// The target names a replica that the group has removed, or that its node has given up. Its node needs a new one.
+        Spent(ReplicaId) = 0,
+    }
 }
 
 impl ReportMoves {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.0.len());
-        for (group, report) in &self.0 {
-            out.put_u64(group.0);
-            out.put_bool(matches!(report, MoveReport::Reached(_)));
-            let (MoveReport::Reached(AssignmentNumber(number)) | MoveReport::Spent(ReplicaId(number))) = report;
-            out.put_u64(*number);
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let report = |from: &mut Decoder<'_>| {
-            let (group, is_reached, number) = (GroupId(from.u64()?), from.bool()?, from.u64()?);
-            Ok((
-                group,
-                if is_reached {
-                    MoveReport::Reached(AssignmentNumber(number))
-                } else {
-                    MoveReport::Spent(ReplicaId(number))
-                },
-            ))
-        };
-        from.list(17, report).map(Self)
-    }
-
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> MetadataOutcome {
         for (group, report) in self.0 {
             if let (GroupId::METADATA, MoveReport::Spent(id)) = (group, report) {

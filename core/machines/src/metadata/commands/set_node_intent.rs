@@ -1,38 +1,22 @@
 //! An operator cordons a node, begins its maintenance or its removal, or makes it active again.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, NodeId},
-};
+use kauri_base::ids::{ImageVersion, NodeId};
 
 use super::MetadataOutcome;
-use crate::metadata::{
-    MetadataImage, NodeIntent,
-    partition::{decode_node_ids, encode_node_ids},
-    refusal::Refusal,
-    state::MetadataState,
-};
+use crate::metadata::{MetadataImage, NodeIntent, refusal::Refusal, state::MetadataState};
 
-/// All nodes or none get the intent, so that no replica moves from one leaving node to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetNodeIntent {
-    pub nodes: Vec<NodeId>,
-    pub intent: NodeIntent,
-    /// Nodes may leave although partitions have more replicas than nodes stay. Those partitions lose replicas.
-    pub lowers_replicas: bool,
+record! {
+    /// All nodes or none get the intent, so that no replica moves from one leaving node to another.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct SetNodeIntent {
+        pub nodes: Vec<NodeId>,
+        pub intent: NodeIntent,
+        /// Nodes may leave although partitions have more replicas than nodes stay. Those partitions lose replicas.
+        pub lowers_replicas: bool,
+    }
 }
 
 impl SetNodeIntent {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        encode_node_ids(&self.nodes, out);
-        out.put_u8(self.intent as u8);
-        out.put_bool(self.lowers_replicas);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { nodes: decode_node_ids(from)?, intent: NodeIntent::decode(from)?, lowers_replicas: from.bool()? })
-    }
-
     /// Also for a dry run.
     pub fn check(&self, image: &MetadataImage) -> Result<(), Refusal> {
         if let Some(unknown) = self.nodes.iter().find(|node| image.node(**node).is_none()) {

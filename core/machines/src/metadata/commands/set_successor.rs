@@ -1,31 +1,21 @@
 //! An operator replaces a node with another one.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{ImageVersion, NodeId},
-};
+use kauri_base::ids::{ImageVersion, NodeId};
 
 use super::{MetadataOutcome, SetNodeIntent};
 use crate::metadata::{MetadataImage, Node, NodeIntent, refusal::Refusal, state::MetadataState};
 
-/// The node leaves, and its replicas go to the successor. If that is no member yet, the node leaves when it joins. The
-/// balancer then has no moment in which it fills the new node with other replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SetSuccessor {
-    pub node: NodeId,
-    pub successor: NodeId,
+record! {
+    /// The node leaves, and its replicas go to the successor. If that is no member yet, the node leaves when it joins. The
+    /// balancer then has no moment in which it fills the new node with other replicas.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct SetSuccessor {
+        pub node: NodeId,
+        pub successor: NodeId,
+    }
 }
 
 impl SetSuccessor {
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
-        out.put_i32(self.node.0);
-        out.put_i32(self.successor.0);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { node: NodeId(from.i32()?), successor: NodeId(from.i32()?) })
-    }
-
     pub fn check(self, image: &MetadataImage) -> Result<(), Refusal> {
         let Self { node, successor } = self;
         image.node(node).ok_or(Refusal::UnknownNode(node))?;

@@ -1,31 +1,20 @@
 //! The controller chooses the voters of the metadata group.
 
 use kauri_base::{
-    codec::{CodecError, Decoder},
     ids::{ImageVersion, NodeId},
     limits::METADATA_VOTERS_MAX,
 };
 
 use super::MetadataOutcome;
-use crate::metadata::{
-    partition::{decode_node_ids, encode_node_ids},
-    refusal::Refusal,
-    state::MetadataState,
-};
+use crate::metadata::{refusal::Refusal, state::MetadataState};
 
-/// Sets the target; the group's leader then changes the membership. All other nodes are learners.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetVoters(pub Vec<NodeId>);
+record! {
+    /// Sets the target; the group's leader then changes the membership. All other nodes are learners.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct SetVoters(pub Vec<NodeId>);
+}
 
 impl SetVoters {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        encode_node_ids(&self.0, out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        decode_node_ids(from).map(Self)
-    }
-
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         if !(1..=METADATA_VOTERS_MAX).contains(&self.0.len()) {
             return Err(Refusal::InvalidMembers);

@@ -11,7 +11,7 @@ mod tests;
 use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     ids::ImageVersion,
     limits::{SECURITY_BYTES_MAX, SECURITY_ENTRIES_MAX},
 };
@@ -137,8 +137,7 @@ impl SecurityState {
             own.iter().map(|(key, it)| Change::Quota { entity: entity.clone(), key: *key, quota: Some(*it) })
         });
         let changes: Vec<Change> = self.acls.iter().map(Change::AddAcl).chain(credentials).chain(quotas).collect();
-        out.put_count(changes.len());
-        changes.iter().for_each(|change| change.encode(out));
+        changes.encode(out);
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -154,22 +153,20 @@ impl SecurityState {
 }
 
 impl Change {
-    pub(super) const BYTES_MIN: usize = 5;
-
     /// What it adds to an image.
     fn bytes(&self) -> usize {
-        if matches!(
-            self,
-            Self::RemoveAcl(_) | Self::Credential { credential: None, .. } | Self::Quota { quota: None, .. }
-        ) {
-            return 0;
+        match self {
+            Self::RemoveAcl(_) | Self::Credential { credential: None, .. } | Self::Quota { quota: None, .. } => 0,
+            Self::AddAcl(_) | Self::Credential { .. } | Self::Quota { .. } => self.to_bytes().len(),
         }
-        let mut out = Vec::new();
-        self.encode(&mut out);
-        out.len()
     }
+}
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+/// The length of a credential's keys depends on its hash, which `record!` cannot express.
+impl Codec for Change {
+    const BYTES_MIN: usize = 5;
+
+    fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::AddAcl(acl) | Self::RemoveAcl(acl) => {
                 out.put_u8(if matches!(self, Self::AddAcl(_)) { 1 } else { 2 });
@@ -187,14 +184,15 @@ impl Change {
                 });
             }
             Self::Quota { entity, key, quota } => {
-                out.put(&[4, *key as u8]);
+                out.put_u8(4);
+                key.encode(out);
                 entity.encode(out);
-                out.put_option(*quota, |quota, out| out.put_u64(quota.per_second().to_bits()));
+                quota.encode(out);
             }
         }
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         Ok(match from.u8()? {
             1 => Self::AddAcl(Acl::decode(from)?),
             2 => Self::RemoveAcl(Acl::decode(from)?),
@@ -209,12 +207,7 @@ impl Change {
                 })?;
                 Self::Credential { user, hash, credential }
             }
-            4 => Self::Quota {
-                key: code(from, |code| QuotaKey::ALL.into_iter().find(|key| *key as i8 == code))?,
-                entity: Entity::decode(from)?,
-                quota: from
-                    .option(|from| Quota::new(f64::from_bits(from.u64()?)).ok_or(CodecError::Value("a quota")))?,
-            },
+            4 => Self::Quota { key: from.read()?, entity: from.read()?, quota: from.read()? },
             _ => return Err(CodecError::Value("the kind of a security change")),
         })
     }

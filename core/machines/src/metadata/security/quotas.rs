@@ -5,41 +5,41 @@
 use core::net::IpAddr;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use kauri_base::codec::{CodecError, Decoder, Encode};
+record! {
+    /// What a quota limits, per second and node.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum QuotaKey {
+        ProducerBytes = 1,
+        ConsumerBytes = 2,
+        /// Partitions that are created or deleted (KIP-599).
+        Mutations = 3,
+        /// Percent of the node's thread (KIP-124).
+        RequestTime = 4,
+        /// New connections of an address (KIP-612).
+        Connections = 5,
+    }
 
-/// What a quota limits, per second and node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum QuotaKey {
-    ProducerBytes = 1,
-    ConsumerBytes = 2,
-    /// Partitions that are created or deleted (KIP-599).
-    Mutations = 3,
-    /// Percent of the node's thread (KIP-124).
-    RequestTime = 4,
-    /// New connections of an address (KIP-612).
-    Connections = 5,
-}
+    /// A finite rate above zero.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Quota(u64) where Self::check;
 
-/// A finite rate above zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Quota(u64);
+    /// Whom a quota is set for. At least one part is not [`Name::Any`].
+    #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct Entity {
+        pub user: Name,
+        pub client: Name,
+        /// An IP address. Only [`QuotaKey::Connections`] uses it, and never together with a user or a client id.
+        pub address: Name,
+    }
 
-/// Whom a quota is set for. At least one part is not [`Name::Any`].
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entity {
-    pub user: Name,
-    pub client: Name,
-    /// An IP address. Only [`QuotaKey::Connections`] uses it, and never together with a user or a client id.
-    pub address: Name,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Name {
-    Exact(Arc<str>),
-    /// Each name that has no quota of its own, one by one.
-    Default,
-    /// The entity does not have this part: all names share the quota.
-    Any,
+    #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Name {
+        Exact(Arc<str>) = 2,
+        /// Each name that has no quota of its own, one by one.
+        Default = 1,
+        /// The entity does not have this part: all names share the quota.
+        Any = 0,
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,33 +66,12 @@ impl Quota {
         (per_second.is_normal() && per_second > 0.0).then(|| Self(per_second.to_bits()))
     }
 
+    fn check(&self) -> Result<(), &'static str> {
+        Self::new(self.per_second()).map(drop).ok_or("a quota")
+    }
+
     pub fn per_second(self) -> f64 {
         f64::from_bits(self.0)
-    }
-}
-
-impl Entity {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        for part in [&self.user, &self.client, &self.address] {
-            match part {
-                Name::Any => out.put_u8(0),
-                Name::Default => out.put_u8(1),
-                Name::Exact(name) => {
-                    out.put_u8(2);
-                    out.put_text(name);
-                }
-            }
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let mut part = || match from.u8()? {
-            0 => Ok(Name::Any),
-            1 => Ok(Name::Default),
-            2 => Ok(Name::Exact(from.text()?.into())),
-            _ => Err(CodecError::Value("the entity of a quota")),
-        };
-        Ok(Self { user: part()?, client: part()?, address: part()? })
     }
 }
 

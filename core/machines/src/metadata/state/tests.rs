@@ -2,7 +2,7 @@
 
 use kauri_base::{
     config::Endpoint,
-    ids::{DirectoryId, LogIndex, MachineKind, PartitionIndex, ProducerId, ReplicaId, Term, Uuid},
+    ids::{ClusterId, DirectoryId, LogIndex, MachineKind, PartitionIndex, ProducerId, ReplicaId, Term, Uuid},
     time::Wall,
 };
 use kauri_replication::command::{CommandHeader, Response, WaiterToken};

@@ -3,7 +3,7 @@
 use kauri_base::ids::GroupId;
 use proptest::prelude::*;
 
-use super::*;
+use super::{Refusal::*, *};
 
 const PLACE: SnapshotPosition = SnapshotPosition { index: LogIndex(0x0102), term: Term(3) };
 const ORIGIN: BatchOrigin =
@@ -50,7 +50,11 @@ fn answers() -> Vec<PeerResponse> {
         Reply::Image { snapshot: SnapshotNumber(7), offset: 0x0506, bytes: Bytes::from_static(b"image") },
         Reply::Noted,
     ];
-    replies.into_iter().chain(Refusal::ALL.map(Reply::Refused)).map(answer).collect()
+    replies
+        .into_iter()
+        .chain([NotLeader, Busy, Gone, NotMember, NoBatches, Unreadable, TooLarge].map(Reply::Refused))
+        .map(answer)
+        .collect()
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -1,56 +1,25 @@
 //! A member says up to where it has read; or a client does that is no member of a group that has none.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::PartitionIndex,
-};
-
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
     names::{InstanceId, MemberId},
-    offsets::{Committed, Offsets, Position, Positions},
+    offsets::{Committed, Offsets, Positions},
     reply::{GroupReply, Refusal},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommitOffsets {
-    /// Below zero without one.
-    pub generation: i32,
-    pub member: Option<MemberId>,
-    pub instance: Option<InstanceId>,
-    pub topics: Positions,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct CommitOffsets {
+        /// Below zero without one.
+        pub generation: i32,
+        pub member: Option<MemberId>,
+        pub instance: Option<InstanceId>,
+        pub topics: Positions,
+    }
 }
 
 impl CommitOffsets {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i32(self.generation);
-        out.put_option(self.member.as_ref(), MemberId::encode);
-        out.put_option(self.instance.as_ref(), InstanceId::encode);
-        out.put_count(self.topics.len());
-        for (topic, partitions) in &self.topics {
-            out.put_text(topic);
-            out.put_count(partitions.len());
-            for (partition, position) in partitions {
-                out.put_i32(partition.0);
-                position.encode(out);
-            }
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let partition = |from: &mut Decoder<'_>| Ok((PartitionIndex(from.i32()?), Position::decode(from)?));
-        Ok(Self {
-            generation: from.i32()?,
-            member: from.option(MemberId::decode)?,
-            instance: from.option(InstanceId::decode)?,
-            topics: from.list(6, |from| {
-                let topic = from.text()?.into();
-                Ok((topic, from.list(4 + Position::BYTES_MIN, partition)?))
-            })?,
-        })
-    }
-
     pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext) -> Verdict {
         self.check(group)?;
         if let Some(member) = self.member.as_ref().and_then(|member| group.members.get_mut(member)) {

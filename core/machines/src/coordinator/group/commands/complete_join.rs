@@ -1,28 +1,20 @@
 //! The next generation is complete: everybody has joined, or had time enough.
 
-use kauri_base::codec::{CodecError, Decoder, Encode};
-
 use super::Verdict;
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
     reply::{GroupReply, Replies},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CompleteJoin {
-    /// The last one that was formed. If that is no longer so, another command has done this.
-    pub generation: i32,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct CompleteJoin {
+        /// The last one that was formed. If that is no longer so, another command has done this.
+        pub generation: i32,
+    }
 }
 
 impl CompleteJoin {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i32(self.generation);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { generation: from.i32()? })
-    }
-
     pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         if group.phase == Phase::PreparingRebalance && group.generation == self.generation {
             group.complete_join(out);

@@ -7,8 +7,10 @@ use crate::coordinator::group::{
     state::GroupsState,
 };
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeleteGroup;
+record! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct DeleteGroup;
+}
 
 pub(super) fn apply(state: &mut GroupsState, name: &GroupName) -> Verdict {
     let group = state.group_mut(name).ok_or(Refusal::GroupNotFound)?;

@@ -1,9 +1,6 @@
 //! A member was silent for longer than its session lasts.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::LogIndex,
-};
+use kauri_base::ids::LogIndex;
 
 use super::Verdict;
 use crate::coordinator::group::{
@@ -12,23 +9,16 @@ use crate::coordinator::group::{
     reply::{GroupReply, Replies},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExpireMember {
-    pub member: MemberId,
-    /// The last command of the member that the coordinator had seen. A later one is a sign of life.
-    pub active: LogIndex,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ExpireMember {
+        pub member: MemberId,
+        /// The last command of the member that the coordinator had seen. A later one is a sign of life.
+        pub active: LogIndex,
+    }
 }
 
 impl ExpireMember {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.member.encode(out);
-        out.put_u64(self.active.0);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { member: MemberId::decode(from)?, active: LogIndex(from.u64()?) })
-    }
-
     pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         if group.members.get(&self.member).is_some_and(|member| member.active <= self.active) {
             sometimes!(MemberExpired);

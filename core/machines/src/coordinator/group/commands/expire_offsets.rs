@@ -1,9 +1,6 @@
 //! Offsets that nobody needs any more: of a group without members, of a topic that no member reads, of a deleted one.
 
-use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
-    ids::{LogIndex, PartitionIndex},
-};
+use kauri_base::ids::{LogIndex, PartitionIndex};
 
 use super::Verdict;
 use crate::coordinator::group::{
@@ -13,53 +10,31 @@ use crate::coordinator::group::{
     state::GroupsState,
 };
 
-/// Names what the coordinator saw, so that what was committed since stays.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExpireOffsets {
-    pub seen: Vec<Seen>,
-    /// For what is only old, and would be missed by whoever joins.
-    pub unless_changed: Option<Unchanged>,
-}
+record! {
+    /// Names what the coordinator saw, so that what was committed since stays.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ExpireOffsets {
+        pub seen: Vec<Seen>,
+        /// For what is only old, and would be missed by whoever joins.
+        pub unless_changed: Option<Unchanged>,
+    }
 
-/// How the coordinator saw the group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unchanged {
-    pub phase: Phase,
-    pub generation: i32,
-}
+    /// How the coordinator saw the group.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Unchanged {
+        pub phase: Phase,
+        pub generation: i32,
+    }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
-    pub topic: Box<str>,
-    pub partition: PartitionIndex,
-    pub committed: LogIndex,
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Seen {
+        pub topic: Box<str>,
+        pub partition: PartitionIndex,
+        pub committed: LogIndex,
+    }
 }
 
 impl ExpireOffsets {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_count(self.seen.len());
-        for seen in &self.seen {
-            out.put_text(&seen.topic);
-            out.put_i32(seen.partition.0);
-            out.put_u64(seen.committed.0);
-        }
-        out.put_bool(self.unless_changed.is_some());
-        if let Some(Unchanged { phase, generation }) = self.unless_changed {
-            phase.encode(out);
-            out.put_i32(generation);
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let seen = from.list(14, |from| {
-            let topic = from.text()?.into();
-            Ok(Seen { topic, partition: PartitionIndex(from.i32()?), committed: LogIndex(from.u64()?) })
-        })?;
-        let unless_changed =
-            if from.bool()? { Some(Unchanged { phase: Phase::decode(from)?, generation: from.i32()? }) } else { None };
-        Ok(Self { seen, unless_changed })
-    }
-
     pub(super) fn apply(mut self, state: &mut GroupsState, group: &GroupName) -> Verdict {
         // If the transaction aborts, the consumer goes back to the committed offset.
         let pending = if planted!(OffsetExpiresWhilePending) { Vec::new() } else { state.pending.of(group) };

@@ -1,7 +1,5 @@
 //! Members who were told of their generation have not asked what they are assigned, and had time enough.
 
-use kauri_base::codec::{CodecError, Decoder, Encode};
-
 use super::Verdict;
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
@@ -10,20 +8,14 @@ use crate::coordinator::group::{
     reply::{GroupReply, Replies},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExpireSync {
-    pub generation: i32,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ExpireSync {
+        pub generation: i32,
+    }
 }
 
 impl ExpireSync {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i32(self.generation);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self { generation: from.i32()? })
-    }
-
     pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         let is_formed = matches!(group.phase, Phase::CompletingRebalance | Phase::Stable);
         if is_formed && group.generation == self.generation {

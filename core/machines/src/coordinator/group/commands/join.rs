@@ -1,6 +1,6 @@
 //! A member enters the group, or joins its next generation.
 
-use kauri_base::codec::{CodecError, Decoder, Encode};
+use kauri_base::codec::Codec;
 
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
@@ -10,44 +10,24 @@ use crate::coordinator::group::{
     reply::{GroupReply, Refusal, Replies},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Join {
-    /// The one that the client gave, or a new one.
-    pub member: MemberId,
-    /// Whether the coordinator minted the id, and nobody has joined with it yet.
-    pub is_new: bool,
-    /// Kafka's `group.max.size`.
-    pub members_max: u32,
-    pub protocol_type: Box<str>,
-    pub profile: Profile,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Join {
+        /// The one that the client gave, or a new one.
+        pub member: MemberId,
+        /// Whether the coordinator minted the id, and nobody has joined with it yet.
+        pub is_new: bool,
+        /// Kafka's `group.max.size`.
+        pub members_max: u32,
+        pub protocol_type: Box<str>,
+        pub profile: Profile,
+    }
 }
 
 impl Join {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.member.encode(out);
-        out.put_bool(self.is_new);
-        out.put_u32(self.members_max);
-        out.put_text(&self.protocol_type);
-        self.profile.encode(out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            member: MemberId::decode(from)?,
-            is_new: from.bool()?,
-            members_max: from.u32()?,
-            protocol_type: from.text()?.into(),
-            profile: Profile::decode(from)?,
-        })
-    }
-
     /// By how many bytes the member's profile is larger than the one that it replaces.
     pub(super) fn growth(&self, group: Option<&ClassicGroup>) -> usize {
-        let bytes = |profile: &Profile| {
-            let mut out = Vec::new();
-            profile.encode(&mut out);
-            out.len()
-        };
+        let bytes = |profile: &Profile| profile.to_bytes().len();
         let known = group.and_then(|group| {
             let before = self.profile.instance.as_ref().and_then(|instance| group.static_member(instance));
             group.members.get(before.unwrap_or(&self.member))

@@ -25,7 +25,7 @@ pub use expire_offsets::{ExpireOffsets, Seen, Unchanged};
 pub use expire_sync::ExpireSync;
 pub use join::Join;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Tagged},
     ids::{LogIndex, UserId},
     limits::{GROUP_MEMBERS_BYTES_MAX, SMALL_FRAME_BYTES_MAX},
     time::Wall,
@@ -41,7 +41,7 @@ use super::{
     reply::{GroupReply, Refusal, Replies, Waiter},
     state::{GroupsState, WatchGroup},
 };
-use crate::{coordinator::batch::Command, participant::Marker};
+use crate::participant::Marker;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCommand {
@@ -51,22 +51,24 @@ pub struct GroupCommand {
     pub action: Action,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    Join(Join),
-    CompleteJoin(CompleteJoin),
-    Sync(Sync),
-    ExpireSync(ExpireSync),
-    Leave(Leave),
-    ExpireMember(ExpireMember),
-    RecordSilence(RecordSilence),
-    CommitOffsets(CommitOffsets),
-    DeleteOffsets(DeleteOffsets),
-    ExpireOffsets(ExpireOffsets),
-    DeleteGroup(DeleteGroup),
-    CommitInTransaction(CommitInTransaction),
-    /// Concerns all groups of the partition, and ignores the command's own.
-    EndTransaction(Marker),
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Action {
+        Join(Join) = 1,
+        CompleteJoin(CompleteJoin) = 2,
+        Sync(Sync) = 3,
+        ExpireSync(ExpireSync) = 4,
+        Leave(Leave) = 5,
+        ExpireMember(ExpireMember) = 6,
+        RecordSilence(RecordSilence) = 14,
+        CommitOffsets(CommitOffsets) = 7,
+        DeleteOffsets(DeleteOffsets) = 8,
+        ExpireOffsets(ExpireOffsets) = 9,
+        DeleteGroup(DeleteGroup) = 10,
+        CommitInTransaction(CommitInTransaction) = 11,
+        /// Concerns all groups of the partition, and ignores the command's own.
+        EndTransaction(Marker) = 12,
+    }
 }
 
 /// What a command knows beside its own fields.
@@ -82,107 +84,26 @@ pub(super) struct ApplyContext {
 /// What is said at once; `None` if a later command answers.
 type Verdict = Result<Option<GroupReply>, Refusal>;
 
-mod kind {
-    pub(super) const JOIN: u8 = 1;
-    pub(super) const COMPLETE_JOIN: u8 = 2;
-    pub(super) const SYNC: u8 = 3;
-    pub(super) const EXPIRE_SYNC: u8 = 4;
-    pub(super) const LEAVE: u8 = 5;
-    pub(super) const EXPIRE_MEMBER: u8 = 6;
-    pub(super) const COMMIT_OFFSETS: u8 = 7;
-    pub(super) const DELETE_OFFSETS: u8 = 8;
-    pub(super) const EXPIRE_OFFSETS: u8 = 9;
-    pub(super) const DELETE_GROUP: u8 = 10;
-    pub(super) const COMMIT_IN_TRANSACTION: u8 = 11;
-    pub(super) const END_TRANSACTION: u8 = 12;
-    /// The user follows, and then the kind of the command.
-    pub(super) const OF_USER: u8 = 13;
-    pub(super) const RECORD_SILENCE: u8 = 14;
-}
+/// Announces a user id before the action. No [`Action`] may have this tag.
+const USER_TAG: u8 = 13;
 
-impl Command for GroupCommand {
+impl Codec for GroupCommand {
+    const BYTES_MIN: usize = GroupName::BYTES_MIN + Action::BYTES_MIN;
+
     fn encode(&self, out: &mut Vec<u8>) {
         self.group.encode(out);
         if let Some(user) = self.user {
-            out.put_u8(kind::OF_USER);
-            out.put_u64(user.0);
+            (USER_TAG, user).encode(out);
         }
-        match &self.action {
-            Action::Join(action) => {
-                out.put_u8(kind::JOIN);
-                action.encode(out);
-            }
-            Action::CompleteJoin(action) => {
-                out.put_u8(kind::COMPLETE_JOIN);
-                action.encode(out);
-            }
-            Action::Sync(action) => {
-                out.put_u8(kind::SYNC);
-                action.encode(out);
-            }
-            Action::ExpireSync(action) => {
-                out.put_u8(kind::EXPIRE_SYNC);
-                action.encode(out);
-            }
-            Action::Leave(action) => {
-                out.put_u8(kind::LEAVE);
-                action.encode(out);
-            }
-            Action::ExpireMember(action) => {
-                out.put_u8(kind::EXPIRE_MEMBER);
-                action.encode(out);
-            }
-            Action::RecordSilence(action) => {
-                out.put_u8(kind::RECORD_SILENCE);
-                action.encode(out);
-            }
-            Action::CommitOffsets(action) => {
-                out.put_u8(kind::COMMIT_OFFSETS);
-                action.encode(out);
-            }
-            Action::DeleteOffsets(action) => {
-                out.put_u8(kind::DELETE_OFFSETS);
-                action.encode(out);
-            }
-            Action::ExpireOffsets(action) => {
-                out.put_u8(kind::EXPIRE_OFFSETS);
-                action.encode(out);
-            }
-            Action::DeleteGroup(DeleteGroup) => out.put_u8(kind::DELETE_GROUP),
-            Action::CommitInTransaction(action) => {
-                out.put_u8(kind::COMMIT_IN_TRANSACTION);
-                action.encode(out);
-            }
-            Action::EndTransaction(marker) => {
-                out.put_u8(kind::END_TRANSACTION);
-                marker.encode(out);
-            }
-        }
+        self.action.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let group = GroupName::decode(from)?;
-        let (user, kind) = match from.u8()? {
-            kind::OF_USER => (Some(UserId(from.u64()?)), from.u8()?),
-            kind => (None, kind),
-        };
-        let action = match kind {
-            kind::JOIN => Action::Join(Join::decode(from)?),
-            kind::COMPLETE_JOIN => Action::CompleteJoin(CompleteJoin::decode(from)?),
-            kind::SYNC => Action::Sync(Sync::decode(from)?),
-            kind::EXPIRE_SYNC => Action::ExpireSync(ExpireSync::decode(from)?),
-            kind::LEAVE => Action::Leave(Leave::decode(from)?),
-            kind::EXPIRE_MEMBER => Action::ExpireMember(ExpireMember::decode(from)?),
-            kind::RECORD_SILENCE => Action::RecordSilence(RecordSilence::decode(from)?),
-            kind::COMMIT_OFFSETS => Action::CommitOffsets(CommitOffsets::decode(from)?),
-            kind::DELETE_OFFSETS => Action::DeleteOffsets(DeleteOffsets::decode(from)?),
-            kind::EXPIRE_OFFSETS => Action::ExpireOffsets(ExpireOffsets::decode(from)?),
-            kind::DELETE_GROUP => Action::DeleteGroup(DeleteGroup),
-            kind::COMMIT_IN_TRANSACTION => Action::CommitInTransaction(CommitInTransaction::decode(from)?),
-            kind::END_TRANSACTION => Action::EndTransaction(Marker::decode(from)?),
-            _ => return Err(CodecError::Value("the kind of a command of a group")),
-        };
-        Ok(Self { group, user, action })
+        let group = from.read()?;
+        Ok(match from.u8()? {
+            USER_TAG => Self { group, user: Some(from.read()?), action: from.read()? },
+            tag => Self { group, user: None, action: Action::decode_fields(tag, from)? },
+        })
     }
 }
 

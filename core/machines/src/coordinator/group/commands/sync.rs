@@ -1,7 +1,6 @@
 //! A member asks what it is assigned; the leader says it for all.
 
 use bytes::Bytes;
-use kauri_base::codec::{CodecError, Decoder, Encode};
 
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
@@ -11,44 +10,21 @@ use crate::coordinator::group::{
     reply::{Refusal, Replies},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sync {
-    pub generation: i32,
-    pub member: MemberId,
-    pub instance: Option<InstanceId>,
-    /// What the member takes the group's to be, if it says so.
-    pub protocol_type: Option<Box<str>>,
-    pub protocol: Option<Box<str>>,
-    /// Of the leader only. Who is not named has nothing to do.
-    pub assignments: Vec<(MemberId, Bytes)>,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Sync {
+        pub generation: i32,
+        pub member: MemberId,
+        pub instance: Option<InstanceId>,
+        /// What the member takes the group's to be, if it says so.
+        pub protocol_type: Option<Box<str>>,
+        pub protocol: Option<Box<str>>,
+        /// Of the leader only. Who is not named has nothing to do.
+        pub assignments: Vec<(MemberId, Bytes)>,
+    }
 }
 
 impl Sync {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_i32(self.generation);
-        self.member.encode(out);
-        out.put_option(self.instance.as_ref(), InstanceId::encode);
-        for text in [&self.protocol_type, &self.protocol] {
-            out.put_option(text.as_ref(), |text, out| out.put_text(text));
-        }
-        out.put_count(self.assignments.len());
-        for (member, assignment) in &self.assignments {
-            member.encode(out);
-            out.put_counted(assignment);
-        }
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            generation: from.i32()?,
-            member: MemberId::decode(from)?,
-            instance: from.option(InstanceId::decode)?,
-            protocol_type: from.option(|from| Ok(from.text()?.into()))?,
-            protocol: from.option(|from| Ok(from.text()?.into()))?,
-            assignments: from.list(6, |from| Ok((MemberId::decode(from)?, Bytes::copy_from_slice(from.counted()?))))?,
-        })
-    }
-
     pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         group.check_generation(self.generation, &self.member, self.instance.as_ref())?;
         let differs = |said: &Option<Box<str>>, is: Option<&str>| said.as_deref().is_some_and(|said| Some(said) != is);

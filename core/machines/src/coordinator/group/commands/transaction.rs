@@ -1,9 +1,6 @@
 //! A transaction sends offsets, and its marker commits or drops them.
 
-use kauri_base::{
-    codec::{CodecError, Decoder},
-    time::Wall,
-};
+use kauri_base::time::Wall;
 use kauri_replication::command::TransactionTag;
 
 use super::{ApplyContext, CommitOffsets, Verdict};
@@ -18,25 +15,16 @@ use crate::{
     participant::{Marker, OpenTransaction, ProducerIdentity},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommitInTransaction {
-    pub producer: ProducerIdentity,
-    pub tag: TransactionTag,
-    pub commit: CommitOffsets,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct CommitInTransaction {
+        pub producer: ProducerIdentity,
+        pub tag: TransactionTag,
+        pub commit: CommitOffsets,
+    }
 }
 
 impl CommitInTransaction {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        self.producer.encode(out);
-        self.tag.encode(out);
-        self.commit.encode(out);
-    }
-
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let (producer, tag) = (ProducerIdentity::decode(from)?, TransactionTag::decode(from)?);
-        Ok(Self { producer, tag, commit: CommitOffsets::decode(from)? })
-    }
-
     pub(super) fn apply(self, state: &mut GroupsState, name: &GroupName, at: ApplyContext) -> Verdict {
         let Self { producer, tag, commit } = self;
         let transaction = OpenTransaction { producer, tag, since: at.now, written: () };

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
+    codec::Codec,
     ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term, UserId},
     time::Wall,
 };
@@ -21,7 +22,7 @@ use super::{
     reply::{Assigned, GroupReply, GroupResponse, Joined, Refusal},
     state::GroupsState,
 };
-use crate::coordinator::batch::{Batch, ENTRY_KIND, decode};
+use crate::coordinator::batch::{Batch, ENTRY_KIND};
 
 /// One group of one coordinator. After each command its invariant and its image are checked.
 #[derive(Default)]
@@ -471,7 +472,7 @@ fn the_encoding_of_version_1_is_this_for_ever() {
     .concat();
     assert_eq!(batch.encode(), golden);
     for end in 0..golden.len() {
-        assert!(decode::<GroupCommand>(&golden[..end]).is_err());
+        assert!(Vec::<(WaiterToken, GroupCommand)>::from_bytes(&golden[..end]).is_err());
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use kauri_base::codec::Decoder;
+use kauri_base::codec::{Codec, Decoder};
 
 use super::*;
 
