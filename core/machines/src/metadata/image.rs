@@ -274,7 +274,7 @@ impl MetadataImage {
     /// What changed between `earlier` and this image. Costs a walk over both topic lists, and nothing for topics that
     /// did not change.
     pub fn changes_since(&self, earlier: &Self) -> MetadataDelta {
-        let mut delta = MetadataDelta { from: earlier.version, to: self.version, ..MetadataDelta::default() };
+        let mut delta = MetadataDelta::default();
         if !Arc::ptr_eq(&self.topics, &earlier.topics) {
             differences(&earlier.topics.by_id, &self.topics.by_id, |before, after| match (before, after) {
                 (None, Some(after)) => delta.created.push(Arc::clone(after)),
@@ -397,8 +397,6 @@ impl Topic {
 /// What changed from one image to a later one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetadataDelta {
-    pub from: ImageVersion,
-    pub to: ImageVersion,
     pub created: Vec<Arc<Topic>>,
     /// As they are now.
     pub changed: Vec<Arc<Topic>>,
@@ -409,10 +407,6 @@ pub struct MetadataDelta {
 }
 
 impl MetadataDelta {
-    pub fn is_empty(&self) -> bool {
-        self.created.is_empty() && self.changed.is_empty() && self.deleted.is_empty() && self.nodes.is_empty()
-    }
-
     /// Groups of new and changed topics that a node with this data directory must host, and its replica of each: one
     /// that the creation names, or one that joins later and starts empty. The caller skips what it hosts already.
     pub fn creations(&self, node: NodeId, directory: DirectoryId) -> impl Iterator<Item = (GroupCreation, ReplicaId)> {

@@ -10,7 +10,7 @@ use kauri_base::{
     time::Wall,
 };
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partition {
     pub group: GroupId,
     /// See [`GroupCreation`](super::GroupCreation).
@@ -105,20 +105,7 @@ impl MoveCause {
 
 impl Partition {
     pub(super) fn new(group: GroupId, first_term: Term, replicas: Vec<Replica>, is_pinned: bool) -> Self {
-        let (assignment, settled, created, moving, moved_for_disk, moved_for_traffic) = Default::default();
-        Self {
-            group,
-            first_term,
-            replicas,
-            assignment,
-            settled,
-            created,
-            moving,
-            is_pinned,
-            moved_for_disk,
-            moved_for_traffic,
-            factor_before_removal: None,
-        }
+        Self { group, first_term, replicas, is_pinned, ..Self::default() }
     }
 
     /// Whether the target lacks replicas that a removal of nodes took.

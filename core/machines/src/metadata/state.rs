@@ -213,10 +213,6 @@ impl MetadataState {
         self.image.version = version;
     }
 
-    pub(super) fn insert_topic(&mut self, topic: Arc<Topic>) {
-        Arc::make_mut(&mut self.image.topics).insert(topic);
-    }
-
     /// `last_term`: the highest that is known of the topic's groups.
     pub(super) fn remove_topic(&mut self, topic: TopicId, last_term: Term) -> bool {
         if self.image.topic(topic).is_none() {

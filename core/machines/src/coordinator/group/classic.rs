@@ -93,6 +93,10 @@ impl ClassicGroup {
         &self.offsets
     }
 
+    pub(super) fn is_unused(&self) -> bool {
+        self.members.is_empty() && self.offsets.is_empty()
+    }
+
     /// Whether no generation before the one that is forming had members: then others may be about to join, and it is
     /// better to wait for them a little (`group.initial.rebalance.delay.ms`).
     pub fn is_first_generation(&self) -> bool {
@@ -101,8 +105,7 @@ impl ClassicGroup {
 
     /// Whether everybody has joined the generation that is forming.
     pub fn has_all_joined(&self) -> bool {
-        self.phase == Phase::PreparingRebalance
-            && self.members.values().all(|member| matches!(member.place, Place::Joined(_)))
+        self.phase == Phase::PreparingRebalance && self.members.values().all(Member::has_joined)
     }
 
     /// How long members may take to join, or to ask what they are assigned: as long as the slowest says, in milliseconds.
@@ -183,12 +186,11 @@ impl ClassicGroup {
     pub fn has_room_for(&self, member: &MemberId, members_max: u32) -> bool {
         let is_member = self.members.get(member);
         let members_max = members_max as usize;
-        let has_joined = |member: &Member| matches!(member.place, Place::Joined(_));
         match self.phase {
             Phase::Empty => true,
             Phase::PreparingRebalance => {
-                is_member.is_some_and(has_joined)
-                    || self.members.values().filter(|member| has_joined(member)).count() < members_max
+                is_member.is_some_and(Member::has_joined)
+                    || self.members.values().filter(|member| member.has_joined()).count() < members_max
             }
             Phase::CompletingRebalance | Phase::Stable => is_member.is_some() || self.members.len() < members_max,
         }
@@ -241,7 +243,7 @@ impl ClassicGroup {
     /// If there is no such member.
     pub(super) fn remove(&mut self, id: &MemberId, out: &mut Replies) {
         let member = self.members.remove(id).expect("the command looked the member up");
-        if let Place::Joined(waiter) | Place::Asked(waiter) = member.place {
+        if let Some(waiter) = member.waiter() {
             waiter.answer(Err(Refusal::UnknownMember), out);
         }
         if self.leader.as_ref() == Some(id) {
@@ -265,18 +267,17 @@ impl ClassicGroup {
     /// Ends the joining: those who have joined are the next generation, with the static members who are away. Others are
     /// out. If only static members are left, and all of them away, somebody has to come back first.
     pub(super) fn complete_join(&mut self, out: &mut Replies) {
-        let has_joined = |member: &Member| matches!(member.place, Place::Joined(_));
-        self.members.retain(|_, member| has_joined(member) || member.profile.instance.is_some());
+        self.members.retain(|_, member| member.has_joined() || member.profile.instance.is_some());
         self.leader = self.leader.take().filter(|leader| self.members.contains_key(leader));
         if self.members.is_empty() {
             return self.become_empty();
         }
-        if !self.members.values().any(has_joined) {
+        if !self.members.values().any(Member::has_joined) {
             return;
         }
-        let leads = self.leader.as_ref().and_then(|leader| self.members.get(leader)).is_some_and(has_joined);
+        let leads = self.leader.as_ref().and_then(|leader| self.members.get(leader)).is_some_and(Member::has_joined);
         if !leads {
-            self.leader = self.members.iter().find(|(_, member)| has_joined(member)).map(|(id, _)| id.clone());
+            self.leader = self.members.iter().find(|(_, member)| member.has_joined()).map(|(id, _)| id.clone());
         }
         self.protocol = self.choose_protocol();
         self.generation = next_generation(self.generation);

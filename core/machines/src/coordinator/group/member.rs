@@ -56,6 +56,18 @@ record! {
     }
 }
 
+impl Member {
+    /// Whether the member has joined the generation that is forming.
+    pub(super) fn has_joined(&self) -> bool {
+        matches!(self.place, Place::Joined(_))
+    }
+
+    /// The member's pending JoinGroup or SyncGroup request.
+    pub(super) fn waiter(&self) -> Option<Waiter> {
+        if let Place::Joined(waiter) | Place::Asked(waiter) = self.place { Some(waiter) } else { None }
+    }
+}
+
 impl Profile {
     pub fn metadata(&self, protocol: &str) -> Option<&Bytes> {
         self.protocols.iter().find(|known| &*known.name == protocol).map(|known| &known.metadata)

@@ -60,15 +60,15 @@ pub struct Assigned {
 pub enum Refusal {
     #[error("the group has no such member")]
     UnknownMember,
-    #[error("another life of this static member has taken its place")]
+    #[error("a newer member has the same group.instance.id")]
     FencedInstance,
     #[error("the group is in another generation")]
     IllegalGeneration,
     #[error("no protocol is known to all members")]
     InconsistentProtocol,
-    #[error("the group forms its next generation: join again")]
+    #[error("the group is rebalancing: join again")]
     RebalanceInProgress,
-    #[error("the group has as many members as it may")]
+    #[error("the group has reached its size limit")]
     GroupFull,
     #[error("the coordinator has no room for more offsets or metadata")]
     OffsetsFull,

@@ -120,7 +120,7 @@ impl GroupsState {
             };
             let deleted = group.offsets.iter().filter(|(_, _, committed)| is_deleted(committed.position.log));
             let deleted: Vec<Seen> = deleted.map(seen).collect();
-            if group.members.is_empty() && group.offsets.is_empty() {
+            if group.is_unused() {
                 expire(&[], None);
             }
             deleted.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, None));
@@ -148,7 +148,7 @@ impl GroupsState {
     }
 
     pub(super) fn drop_if_unused(&mut self, name: &GroupName) {
-        if self.groups.get(name).is_some_and(|group| group.members.is_empty() && group.offsets.is_empty()) {
+        if self.groups.get(name).is_some_and(ClassicGroup::is_unused) {
             self.groups.remove(name);
         }
     }

@@ -247,7 +247,7 @@ impl Timer {
             at(due, action);
         }
         for (id, member) in group.members() {
-            if !waits(member) {
+            if member.waiter().is_none() {
                 let session = Duration::from_millis(member.profile.session_timeout.into());
                 let expire = ExpireMember { member: id.clone(), active: member.active };
                 at(self.heard[id].expires(session), Action::ExpireMember(expire));
@@ -279,15 +279,14 @@ impl Timer {
             let silent_before = Duration::from_millis(member.silent_ms.into());
             // Who waits for us cannot speak, and has its whole session from the answer on.
             let heard = self.heard.entry(id.clone()).or_insert(Heard { at: now, silent_before });
-            if waits(member) || self.waited.contains(id) || has_moved && !is_first_look && member.place != Place::Away {
+            if member.waiter().is_some()
+                || self.waited.contains(id)
+                || has_moved && !is_first_look && member.place != Place::Away
+            {
                 *heard = Heard::at(now);
             }
         }
-        self.waited = members.iter().filter(|(_, member)| waits(member)).map(|(id, _)| id.clone()).collect();
+        self.waited =
+            members.iter().filter(|(_, member)| member.waiter().is_some()).map(|(id, _)| id.clone()).collect();
     }
-}
-
-/// Whether the member waits for an answer of ours.
-fn waits(member: &Member) -> bool {
-    matches!(member.place, Place::Joined(_) | Place::Asked(_))
 }

@@ -88,7 +88,7 @@ impl CreateTopic {
             partitions,
             owner: self.owner,
         };
-        state.insert_topic(Arc::new(topic));
+        Arc::make_mut(&mut state.image.topics).insert(Arc::new(topic));
         state.image.version = version;
         Ok(MetadataOutcome::TopicCreated(self.topic))
     }

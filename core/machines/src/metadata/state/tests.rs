@@ -376,7 +376,7 @@ fn a_node_learns_what_to_host_and_what_is_gone() {
     let delta = replica.image().changes_since(&both);
     assert_eq!(delta.deletions().map(|group| group.0).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(hosted(&delta, 3), Vec::<u64>::new());
-    assert!(replica.image().changes_since(&replica.image()).is_empty());
+    assert_eq!(replica.image().changes_since(&replica.image()), MetadataDelta::default());
     assert_eq!(both.topic_by_name("a").unwrap().partitions.len(), 3, "an image never changes");
 }
 

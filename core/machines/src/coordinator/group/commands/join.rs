@@ -76,7 +76,7 @@ impl Join {
     /// even notice.
     fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let old = group.members.remove(before).expect("the static member was just found");
-        if let Place::Joined(waiter) | Place::Asked(waiter) = old.place {
+        if let Some(waiter) = old.waiter() {
             waiter.answer(Err(Refusal::FencedInstance), out);
         }
         let id = self.member;

@@ -116,9 +116,7 @@ impl GroupCommand {
         }
         let is_expiry = matches!(self.action, Action::ExpireOffsets(_));
         // A commit, the most frequent command by far, leaves everything else of a group as large as it was.
-        let stays = |group: &ClassicGroup| {
-            !(group.members.is_empty() && group.offsets.is_empty()) && (group.owner.is_some() || at.user.is_none())
-        };
+        let stays = |group: &ClassicGroup| !group.is_unused() && (group.owner.is_some() || at.user.is_none());
         let only_offsets = matches!(self.action, Action::CommitOffsets(_)) && state.get(&group).is_some_and(stays);
         let bytes = state.size_of(&group, only_offsets);
         let had_members = state.get(&group).is_some_and(|group| !group.members.is_empty());
@@ -147,10 +145,9 @@ impl GroupCommand {
             },
             Action::ExpireMember(action) => on_group(state, &group, |group| action.apply(group, out)),
             Action::RecordSilence(action) => on_group(state, &group, |group| action.apply(group)),
-            Action::DeleteOffsets(action) => match state.group_mut(&group) {
-                Some(group) => action.apply(group),
-                None => Err(Refusal::GroupNotFound),
-            },
+            Action::DeleteOffsets(action) => {
+                state.group_mut(&group).map_or(Err(Refusal::GroupNotFound), |group| action.apply(group))
+            }
         };
         if had_members && let Some(group) = state.group_mut(&group).filter(|group| group.members.is_empty()) {
             group.empty_since = at.now;
