@@ -10,10 +10,22 @@ extern crate kauri_base;
 
 pub mod api;
 pub mod broker;
+mod cluster;
+mod controller;
+mod coordinators;
+mod leadership;
+mod network;
+mod process;
 pub mod recover;
+mod repair;
+mod replicas;
+mod requests;
 pub mod session;
 pub mod shard;
 mod startup;
+pub mod status;
+mod storage;
+mod waits;
 
 // The lower layers are crates of their own, so that they compile in parallel and an edit recompiles little.
 pub use kauri_base::{codec, config, ids, io, limits, metrics, resources, rng, security, shares, time};

@@ -10,9 +10,8 @@ use kauri_protocol::api::ApiKey;
 use slog::Logger;
 
 use crate::{
-    api,
-    api::{Pending, Progress, table::AfterDisconnect},
-    broker::{AwaitedMarker, Broker, Depth, Inspection, PlacementCounts, health::NotReady},
+    api::{self, Pending, Progress, table::AfterDisconnect},
+    broker::Broker,
     config::NodeConfig,
     ids::{ConnectionId, LinkId, OperationId, RequestId},
     io::{DiskError, DiskOutput, Effects, Exit, Input, Urgency},
@@ -25,6 +24,7 @@ use crate::{
     },
     session::{Reply, RequestContext, Sessions},
     startup::Startup,
+    status::{self, AwaitedMarker, Depth, Inspection, NotReady, PlacementCounts, Readiness},
     time::{Monotonic, Now, earliest},
 };
 
@@ -37,6 +37,9 @@ pub struct Shard {
     /// Links that peers opened before this node can listen to them; they try again.
     too_early: Vec<LinkId>,
     patience: Patience,
+    readiness: Readiness,
+    /// Calls of [`Shard::assert_invariants`] since the last one that checked.
+    unchecked_turns: usize,
 }
 
 /// A request that is not answered yet.
@@ -72,6 +75,8 @@ impl Shard {
             measured: Requests::default(),
             too_early: Vec::new(),
             patience: Patience::New,
+            readiness: Readiness::default(),
+            unchecked_turns: 0,
         }
     }
 
@@ -84,14 +89,14 @@ impl Shard {
             }
             Input::ClientFrame { connection, frame } => {
                 if let Phase::Running(broker) = &mut self.phase {
-                    broker.watch_frame(&frame);
+                    broker.storage.watch_frame(&frame);
                 }
                 self.sessions.frame(now, connection, frame);
             }
             Input::ClientCredit { connection, report } => self.sessions.credit(now, connection, report),
             Input::ClientWritten { connection, bytes } => {
                 let waits = self.sessions.may_wait_for_sockets()
-                    || matches!(&self.phase, Phase::Running(broker) if broker.has_starved_responses());
+                    || matches!(&self.phase, Phase::Running(broker) if broker.response_budget.has_starved());
                 self.sessions.written(now, connection, bytes);
                 return if waits { Urgency::Now } else { Urgency::CanWait };
             }
@@ -139,7 +144,7 @@ impl Shard {
             while let Some(mut request) = self.sessions.next_request_of(now, connection) {
                 let id = request.context.id;
                 let is_taken = api::table::row(request.context.api).after_disconnect == AfterDisconnect::Run
-                    && (request.context.api != ApiKey::Produce || broker.may_check_last_batches());
+                    && (request.context.api != ApiKey::Produce || broker.decompression.has_room_for_last());
                 // Closing must not get a client around its quota, nor a request ahead of one that waits for it.
                 if is_taken && api::throttled_until(broker, now, &request.context).is_some() {
                     break;
@@ -147,7 +152,7 @@ impl Shard {
                 if is_taken {
                     // Nobody is left to be told what becomes of it.
                     drop(api::start(broker, now, &mut request));
-                    self.sessions.add_work(now, &request.context.client, broker.take_work());
+                    self.sessions.add_work(now, &request.context.client, broker.clients.take_work());
                     broker.abandon(id);
                 }
                 self.sessions.reply(id, Reply::Silent);
@@ -173,7 +178,7 @@ impl Shard {
                 forget(&mut self.requests, broker, connection);
             }
             if let Some(crowd) = self.sessions.take_crowd(now) {
-                broker.clients_crowded(&crowd);
+                broker.clients.clients_crowded(&broker.config, &broker.logger, &crowd);
             }
         }
         if let Phase::Starting(startup) = &mut self.phase {
@@ -204,7 +209,7 @@ impl Shard {
     fn run(&mut self, now: Now, effects: &mut Effects) {
         let Phase::Running(broker) = &mut self.phase else { unreachable!("the caller looked") };
         for (connection, reason) in self.sessions.close_stalled(now, effects) {
-            broker.client_closed(connection, reason);
+            broker.clients.client_closed(&broker.logger, connection, reason);
             forget(&mut self.requests, broker, connection);
         }
         broker.advance(now, effects);
@@ -215,17 +220,17 @@ impl Shard {
             if broker.security.take_change() {
                 self.sessions.end_throttles();
                 for (connection, reason) in self.sessions.close_revoked(broker.image().security(), effects) {
-                    broker.client_closed(connection, reason);
+                    broker.clients.client_closed(&broker.logger, connection, reason);
                     forget(&mut self.requests, broker, connection);
                 }
             }
-            broker.wake_starved(self.sessions.unsent());
-            while let Some((request, event)) = broker.next_event() {
+            broker.response_budget.wake_starved(&mut broker.waits, &broker.storage, self.sessions.unsent());
+            while let Some((request, event)) = broker.waits.next_event() {
                 moved = true;
-                broker.wake_starved(self.sessions.unsent());
+                broker.response_budget.wake_starved(&mut broker.waits, &broker.storage, self.sessions.unsent());
                 // Answered meanwhile, or its connection is gone.
                 let Some(Started { context, pending }) = self.requests.remove(&request) else { continue };
-                broker.serve(&context.client, self.sessions.unsent());
+                broker.response_budget.serve_client(&context.client, self.sessions.unsent());
                 let progress = pending(broker, now, &context, event);
                 self.requests.extend(settle(&mut self.sessions, &mut self.measured, broker, now, context, progress));
             }
@@ -239,10 +244,10 @@ impl Shard {
                     self.sessions.throttle(request, until);
                     continue;
                 }
-                broker.wake_starved(self.sessions.unsent());
+                broker.response_budget.wake_starved(&mut broker.waits, &broker.storage, self.sessions.unsent());
                 // Its timeouts do not include the time that it was throttled.
                 request.context.started = now.monotonic;
-                broker.serve(&request.context.client, self.sessions.unsent());
+                broker.response_budget.serve_client(&request.context.client, self.sessions.unsent());
                 let progress = api::start(broker, now, &mut request);
                 self.requests.extend(settle(
                     &mut self.sessions,
@@ -254,14 +259,14 @@ impl Shard {
                 ));
             }
             for (connection, reason) in self.sessions.flush(now, effects) {
-                broker.client_closed(connection, reason);
+                broker.clients.client_closed(&broker.logger, connection, reason);
                 forget(&mut self.requests, broker, connection);
             }
             self.sessions.admit(now, effects, |client, key| api::over_byte_rate_until(broker, now, client, key));
             if let Some(closed) = self.sessions.reclaim_memory(now, effects) {
                 moved = true;
                 for (connection, reason) in closed {
-                    broker.client_closed(connection, reason);
+                    broker.clients.client_closed(&broker.logger, connection, reason);
                     forget(&mut self.requests, broker, connection);
                 }
             }
@@ -286,7 +291,7 @@ impl Shard {
         }
         for (connection, reason) in self.sessions.flush(now, effects) {
             if let Phase::Running(broker) = &mut self.phase {
-                broker.client_closed(connection, reason);
+                broker.clients.client_closed(&broker.logger, connection, reason);
                 forget(&mut self.requests, broker, connection);
             }
         }
@@ -308,10 +313,23 @@ impl Shard {
         }
     }
 
+    /// Panics if an owner's state is inconsistent. Simulations call it after every [`Shard::poll`]. A check visits all
+    /// replicas, so a node with n replicas is checked once in n turns.
+    pub fn assert_invariants(&mut self) {
+        self.unchecked_turns += 1;
+        if let Phase::Running(broker) = &self.phase
+            && self.unchecked_turns >= broker.replicas.len()
+            && !broker.process.is_ending()
+        {
+            self.unchecked_turns = 0;
+            broker.assert_invariants(self.requests.len());
+        }
+    }
+
     /// What this node is and has, for checks and tools; `None` unless it runs.
     pub fn inspect(&self, depth: Depth) -> Option<Inspection> {
         match &self.phase {
-            Phase::Running(broker) => Some(broker.inspect(depth, self.requests.len())),
+            Phase::Running(broker) => Some(status::inspect(broker, depth, self.requests.len())),
             Phase::Starting(_) | Phase::Over(_) => None,
         }
     }
@@ -320,7 +338,7 @@ impl Shard {
     /// Takes time in proportion to the partitions of the cluster.
     pub fn readiness(&self) -> Result<(), NotReady> {
         match &self.phase {
-            Phase::Running(broker) => broker.readiness(),
+            Phase::Running(broker) => self.readiness.check(broker),
             Phase::Starting(_) => Err(NotReady::Starting),
             Phase::Over(_) => Err(NotReady::Stopping),
         }
@@ -330,7 +348,7 @@ impl Shard {
     pub fn measure(&self, now: Now) -> Vec<Family> {
         let mut families = Vec::new();
         if let Phase::Running(broker) = &self.phase {
-            broker.measure(now, &mut families);
+            status::measure(broker, now, &mut families);
             self.measured.measure(&mut families);
             families.extend([
                 Family::single(Gauge, "kauri_connections", "Connections of clients.", self.sessions.len() as f64),
@@ -372,7 +390,7 @@ impl Shard {
     /// Replicas that switched to a transferred state since the start, for checks.
     pub fn states_received(&self) -> u64 {
         match &self.phase {
-            Phase::Running(broker) => broker.states_received(),
+            Phase::Running(broker) => broker.repair.states_received(),
             Phase::Starting(_) | Phase::Over(_) => 0,
         }
     }
@@ -380,7 +398,7 @@ impl Shard {
     /// Markers that only this node has to act on, for checks.
     pub fn awaited_markers(&self) -> Vec<AwaitedMarker> {
         match &self.phase {
-            Phase::Running(broker) => broker.awaited_markers(),
+            Phase::Running(broker) => status::awaited_markers(broker),
             Phase::Starting(_) | Phase::Over(_) => Vec::new(),
         }
     }
@@ -388,7 +406,7 @@ impl Shard {
     /// For a check that looks after every turn.
     pub fn placement_counts(&self) -> PlacementCounts {
         match &self.phase {
-            Phase::Running(broker) => broker.placement_counts(),
+            Phase::Running(broker) => status::placement_counts(broker),
             Phase::Starting(_) | Phase::Over(_) => PlacementCounts::default(),
         }
     }
@@ -429,7 +447,7 @@ fn settle(
     context: RequestContext,
     progress: Progress,
 ) -> Option<(RequestId, Started)> {
-    sessions.add_work(now, &context.client, broker.take_work());
+    sessions.add_work(now, &context.client, broker.clients.take_work());
     let reply = match progress {
         Progress::Waiting(pending) => return Some((context.id, Started { context, pending })),
         Progress::Done(reply) => reply,
@@ -452,7 +470,7 @@ fn settle(
 
 /// Nobody is there to be answered any more.
 fn forget(requests: &mut BTreeMap<RequestId, Started>, broker: &mut Broker, connection: ConnectionId) {
-    broker.producer_connection_closed(connection);
+    broker.coordinators.producer_connection_closed(connection);
     let first = RequestId { connection, sequence: 0 };
     let last = RequestId { connection, sequence: u64::MAX };
     let gone: Vec<RequestId> = requests.range(first..=last).map(|(id, _)| *id).collect();

@@ -3,13 +3,13 @@
 use std::{rc::Rc, sync::Arc};
 
 use kauri_core::{
-    broker::{self, GroupInspection, Inspection, PlacementCounts, health::NotReady},
     config::NodeConfig,
     ids::GroupId,
     io::{Effects, Input, Urgency},
     metadata::{MetadataImage, Topic},
     replication::group::{Membership, Role},
     shard::Shard,
+    status::{self, GroupInspection, Inspection, NotReady, PlacementCounts},
     time::{Monotonic, Now},
 };
 use slog::Logger;
@@ -50,6 +50,7 @@ impl Core for Shard {
 
     fn poll(&mut self, now: Now, effects: &mut Effects) {
         Self::poll(self, now, effects);
+        self.assert_invariants();
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {
@@ -123,7 +124,7 @@ impl Core for Shard {
     }
 
     fn placement(&self) -> Option<Inspection> {
-        self.inspect(broker::Depth::Placement)
+        self.inspect(status::Depth::Placement)
     }
 
     fn members(&self) -> Vec<Members> {
@@ -142,10 +143,10 @@ impl Core for Shard {
     }
 }
 
-fn inspection_depth(depth: Depth) -> broker::Depth {
+fn inspection_depth(depth: Depth) -> status::Depth {
     match depth {
-        Depth::Shallow => broker::Depth::Shallow,
-        Depth::Deep => broker::Depth::Deep,
+        Depth::Shallow => status::Depth::Shallow,
+        Depth::Deep => status::Depth::Deep,
     }
 }
 

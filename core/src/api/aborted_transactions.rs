@@ -12,15 +12,16 @@ use kauri_protocol::{
     wire::Records,
 };
 
+use super::views;
 use crate::{
-    broker::{
-        Broker, View,
-        logs::{ReadOutcome, ReadStart},
-    },
+    broker::Broker,
+    cluster::View,
     ids::{Offset, RequestId, Waiter},
     limits::ABORTED_LISTED_MAX,
     log::segment::{Batches, Read},
     partition::Aborted,
+    storage::ReadStart,
+    waits::ReadOutcome,
 };
 
 /// The partitions of one response that have records. It reads one page at a time.
@@ -71,7 +72,7 @@ impl AbortedTransactions {
                 continue;
             }
             if pages.is_none() {
-                let state = broker.state_of_view(*view);
+                let state = views::state_of_view(broker, *view);
                 let Some((rows, found)) = state.and_then(|state| state.aborted().find(offsets)) else {
                     self.give_up(answers, ErrorCode::None);
                     continue;
@@ -88,7 +89,8 @@ impl AbortedTransactions {
             };
             sometimes!(AbortedPageRead);
             let read = Read { from, upper: from.plus(1), max_bytes: 0, at_least_one: true };
-            match broker.read(view.group, read, Waiter { request, part: *part }) {
+            let waiter = Waiter { request, part: *part };
+            match broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter)) {
                 ReadStart::Waiting { .. } => return false,
                 ReadStart::Ready(batches) => self.page_read(answers, ReadOutcome::Records(batches)),
                 ReadStart::Empty | ReadStart::OutOfRange => self.give_up(answers, ErrorCode::None),

@@ -5,7 +5,6 @@
 
 use std::fmt;
 
-pub(super) use kauri_protocol::acl::{Operation, Resource};
 use kauri_protocol::{
     acl::{CLUSTER_NAME, Permission},
     api::ApiKey,
@@ -15,12 +14,15 @@ use kauri_protocol::{
 
 use super::table;
 use crate::{
-    broker::{Broker, security::audit::Outcome},
+    broker::Broker,
     metadata::security::{Decision, Subject},
+    requests::Outcome,
     security::{ADMIN, Mode, SecurityConfig},
     session::RequestContext,
     time::Now,
 };
+
+pub(super) use kauri_protocol::acl::{Operation, Resource};
 
 /// Before a login. Kafka takes one, and a second one from a client that has to fall back to an older version.
 const VERSION_REQUESTS_MAX: u64 = 3;
@@ -55,7 +57,7 @@ impl Access<'_> {
             None => ("the client has not logged in", config.mode == Mode::On),
             Some(_) => return true,
         };
-        self.broker.security.audit.record(self.context, refusal(is_enforced), "Connect", "", reason);
+        self.broker.security.audit().record(self.context, refusal(is_enforced), "Connect", "", reason);
         !is_enforced
     }
 
@@ -141,7 +143,7 @@ impl Access<'_> {
             _ => return Some(()),
         };
         let resource = format!("{}:{name}", resource.name());
-        self.broker.security.audit.record(self.context, outcome, operation.name(), &resource, &verdict.to_string());
+        self.broker.security.audit().record(self.context, outcome, operation.name(), &resource, &verdict.to_string());
         (outcome != Outcome::Refused).then_some(())
     }
 

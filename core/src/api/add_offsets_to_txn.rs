@@ -6,7 +6,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    Operation, Progress, RequestContext, access, done, transactions, transactions::TransactionEvent, wait, waits_for,
+    Operation, Progress, RequestContext, access, done, topics, transactions, transactions::TransactionEvent, wait,
+    waits_for,
 };
 use crate::{
     broker::Broker,
@@ -36,7 +37,8 @@ pub(super) fn start(
     }
     let waiter = Waiter { request: context.id, part: 0 };
     if broker.image().topic_by_name(GroupsState::TOPIC).is_none()
-        && broker.create_internal_topic(now, GroupsState::TOPIC, broker.config.coordinator_partitions, waiter).is_ok()
+        && topics::create_internal_topic(broker, now, GroupsState::TOPIC, broker.config.coordinator_partitions, waiter)
+            .is_ok()
     {
         return wait(request, |broker, now, context, request, Created::Controller| {
             join(broker, now, context, &request)

@@ -19,12 +19,12 @@ use kauri_protocol::{
 };
 
 use super::{
-    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext,
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, broker_config,
     describe_configs::{BROKER, TOPIC, authorize},
     done, wait, waits_for,
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{NodeId, Waiter},
     limits::CONFIG_VALUE_BYTES_MAX,
     metadata::{
@@ -34,6 +34,7 @@ use crate::{
         dynamic_config, topic_config,
     },
     time::Now,
+    waits::ControllerError,
 };
 
 /// These requests name no time.
@@ -117,8 +118,8 @@ fn confirm(
     if asked.iter().all(|asked| asked.authorized.is_err()) {
         return change(broker, now, context, asked, validate_only);
     }
-    broker.controller_client.confirm_metadata(context.id);
-    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
+    broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait((asked, validate_only), confirmed)
 }
 
@@ -176,7 +177,7 @@ fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<As
                 if validate_only {
                     return Ok(());
                 }
-                broker.controller_client.call_for(
+                broker.cluster.controller_client_mut().call_for(
                     context.client.user_id(),
                     now.monotonic,
                     command,
@@ -191,7 +192,7 @@ fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<As
     if open.is_empty() {
         return answer(context, responses);
     }
-    broker.set_deadline(context.id, now.monotonic + CHANGE_WAIT);
+    broker.waits.set_deadline(context.id, now.monotonic + CHANGE_WAIT);
     wait(Changing { responses, open }, resume)
 }
 
@@ -236,8 +237,7 @@ fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<M
             changes.retain(|change| !is_deletion(change) || dynamic_config::find(&change.name).is_some());
             let command = AlterBrokerConfigs { node, replaces, changes };
             let configs = command.outcome(broker.image())?;
-            broker
-                .check_dynamic_configs(&configs)
+            broker_config::check_dynamic_configs(broker, &configs)
                 .map_err(|error| ControllerError::new(ErrorCode::InvalidConfig, error.to_string()))?;
             Ok(MetadataCommand::AlterBrokerConfigs(command))
         }

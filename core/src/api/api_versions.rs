@@ -44,7 +44,7 @@ fn check(context: &RequestContext, request: &ApiVersionsRequest, broker: Option<
     }
     // Another node may have the address that the client remembers (KIP-1242).
     if let (Some(meant), Some(broker)) = (&request.cluster_id, broker)
-        && let Some(cluster) = broker.cluster_id()
+        && let Some(cluster) = broker.process.cluster_id()
         && (request.node_id != broker.config.node.0 || meant.as_str() != cluster.to_string())
     {
         return Err(ErrorCode::RebootstrapRequired);

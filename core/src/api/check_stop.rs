@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 
 use kauri_protocol::messages::{CheckStopRequest, CheckStopResponse, check_stop::UnavailableTopic};
 
-use super::{Operation, Progress, RequestContext, access, done, security_changes::confirmed};
+use super::{Operation, Progress, RequestContext, access, done, security_changes::confirmed, views};
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{GroupId, NodeId},
     metadata::{Refusal, Topic},
     time::Now,
+    waits::ControllerError,
 };
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: CheckStopRequest) -> Progress {
@@ -35,7 +36,7 @@ fn check(broker: &Broker, request: CheckStopRequest) -> Result<CheckStopResponse
     for node in request.node_ids.into_iter().map(NodeId) {
         stopping.insert(image.node(node).ok_or(Refusal::UnknownNode(node))?.id);
     }
-    let outage = broker.outage_after_stop(&stopping);
+    let outage = views::outage_after_stop(broker, &stopping);
     let unavailable = |topic: &Topic| {
         let named = topic.partitions.iter().zip(0..).filter(|(partition, _)| outage.groups.contains(&partition.group));
         let partition_indexes: Vec<i32> = named.map(|(_, index)| index).collect();

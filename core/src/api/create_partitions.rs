@@ -17,14 +17,15 @@ use kauri_protocol::{
 
 use super::{
     CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, new_leaders::NewLeaders,
-    quotas::charge_mutations, wait, waits_for,
+    quotas::charge_mutations, topics, wait, waits_for,
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{NodeId, Waiter},
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{MetadataOutcome, commands::AddPartitions, placement::Placer},
     time::Now,
+    waits::ControllerError,
 };
 
 #[derive(Debug)]
@@ -53,9 +54,9 @@ pub(super) fn start(
         return add(broker, now, context, request);
     }
     let give_up = context.deadline(request.timeout_ms);
-    broker.controller_client.confirm_metadata(context.id);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
     // Who does not want to wait for the partitions waits for this all the same.
-    broker.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+    broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
     wait(request, confirmed)
 }
 
@@ -100,12 +101,12 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
             let before = partitions;
             let placer = placer.get_or_insert_with(|| Placer::new(broker.image()));
             plan(broker, context, placer, topic, &mut partitions).and_then(|command| {
-                broker.check_partitions(&command)?;
+                topics::check_partitions(broker, &command)?;
                 if request.validate_only {
                     return Ok(());
                 }
                 charge_mutations(broker, now, context, partitions - before, &mut pending.response.throttle_time_ms)?;
-                broker.add_partitions(now, command, waiter)
+                topics::add_partitions(broker, now, command, waiter)
             })
         };
         match started {
@@ -121,7 +122,7 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
     if pending.open.is_empty() {
         return done(context, &pending.response);
     }
-    broker.set_deadline(context.id, give_up);
+    broker.waits.set_deadline(context.id, give_up);
     wait(pending, resume)
 }
 
@@ -149,7 +150,7 @@ fn plan(
         let nodes = |ids: Vec<i32>| ids.into_iter().map(NodeId).collect();
         assignments.into_iter().map(|assignment| nodes(assignment.broker_ids)).collect()
     });
-    broker.plan_partitions(placer, &topic, asked.count, nodes, context.client.owner())
+    topics::plan_partitions(broker, placer, &topic, asked.count, nodes, context.client.owner())
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {

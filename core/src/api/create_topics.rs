@@ -17,10 +17,10 @@ use kauri_protocol::{
 
 use super::{
     CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, new_leaders::NewLeaders,
-    quotas::charge_mutations, wait, waits_for,
+    quotas::charge_mutations, topics, views, wait, waits_for,
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::Waiter,
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{
@@ -28,6 +28,7 @@ use crate::{
         placement::{Demand, Placer},
     },
     time::Now,
+    waits::ControllerError,
 };
 
 /// A cluster that was just formed is looked at this often for nodes that are still to register.
@@ -54,7 +55,7 @@ waits_for! {
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
     let give_up = context.deadline(request.timeout_ms);
     if now.monotonic < give_up && lacks_nodes(broker, &request) {
-        broker.set_deadline(context.id, give_up.min(now.monotonic + REGISTRATION_LOOK));
+        broker.waits.set_deadline(context.id, give_up.min(now.monotonic + REGISTRATION_LOOK));
         return wait(request, |broker, now, context, request, _: Event| start(broker, now, context, request));
     }
     let access = access(broker, context);
@@ -62,9 +63,9 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         |name| access.may_on_cluster(Operation::Create) || access.may(Operation::Create, Resource::Topic, name);
     if request.topics.iter().any(|topic| may_create(&topic.name) && broker.image().topic_by_name(&topic.name).is_some())
     {
-        broker.controller_client.confirm_metadata(context.id);
+        broker.cluster.controller_client_mut().confirm_metadata(context.id);
         // Who does not want to wait for the topic waits for this all the same.
-        broker.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+        broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
         return wait(request, confirmed);
     }
     create(broker, now, context, request)
@@ -82,7 +83,7 @@ fn not_confirmed(request: CreateTopicsRequest) -> CreateTopicsResponse {
 
 /// Whether a topic wants more replicas than there are nodes, and the nodes that are still to register would do.
 fn lacks_nodes(broker: &Broker, request: &CreateTopicsRequest) -> bool {
-    let (live, expected) = (broker.live_nodes(), broker.expected_nodes());
+    let (live, expected) = (views::live_nodes(broker), views::expected_nodes(broker));
     expected > 0
         && request.topics.iter().any(|topic| {
             let wanted = if topic.assignments.is_empty() { replication_factor(broker, topic) } else { 0 };
@@ -134,8 +135,9 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                     }
                 }
                 let placer = placer.get_or_insert_with(|| Placer::new(broker.image()));
-                let command = broker.plan_topic(placer, &topic.name, &demand, configs, context.client.owner())?;
-                let checked = broker.check_topic(&command);
+                let command =
+                    topics::plan_topic(broker, placer, &topic.name, &demand, configs, context.client.owner())?;
+                let checked = topics::check_topic(broker, &command);
                 // A user beyond its share costs the controller nothing. After a deletion on another node it may have to ask again.
                 if request.validate_only
                     || checked.as_ref().is_err_and(|error| error.code == ErrorCode::PolicyViolation)
@@ -145,7 +147,7 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                 // Applications create their topics at every start. The controller decides all the same.
                 let created = checked.map_or(0, |()| command.partitions.len());
                 charge_mutations(broker, now, context, created, &mut pending.response.throttle_time_ms)?;
-                broker.create_topic(now, command, waiter)
+                topics::create_topic(broker, now, command, waiter)
             })
         };
         match started {
@@ -160,7 +162,7 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
     if pending.open.is_empty() {
         return done(context, &pending.response);
     }
-    broker.set_deadline(context.id, give_up);
+    broker.waits.set_deadline(context.id, give_up);
     wait(pending, resume)
 }
 

@@ -6,7 +6,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -44,7 +44,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
 
 fn delete(broker: &mut Broker, context: &RequestContext, group: &Str, part: u32) -> Result<(), ErrorCode> {
     let group = GroupName::new(group);
-    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
+    let partition = views::coordinated::<GroupsState>(broker, group.as_str())?;
     groups::submit(broker, context, partition, &group, Action::DeleteGroup(DeleteGroup), part);
     Ok(())
 }

@@ -12,7 +12,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{CONFIRM_WAIT, Operation, Progress, RequestContext, access, done, wait, waits_for};
+use super::{CONFIRM_WAIT, Operation, Progress, RequestContext, access, append, done, wait, waits_for};
 use crate::{
     broker::Broker,
     ids::{Offset, Waiter},
@@ -56,8 +56,8 @@ pub(super) fn start(
             let place = (&*topic.name, partition.partition_index);
             let started = match (authorized, partition.offset) {
                 (Err(refused), _) => Err(refused.into()),
-                (_, HIGH_WATERMARK) => broker.delete_records(place, None, waiter),
-                (_, offset @ 0..) => broker.delete_records(place, Some(Offset(offset)), waiter),
+                (_, HIGH_WATERMARK) => append::delete_records(broker, place, None, waiter),
+                (_, offset @ 0..) => append::delete_records(broker, place, Some(Offset(offset)), waiter),
                 _ => Err(ErrorCode::OffsetOutOfRange.into()),
             };
             let error_code = match started {
@@ -79,7 +79,7 @@ pub(super) fn start(
     }
     // Kafka deletes for clients that give it no time, too; here a majority has to have it first.
     let timeout = Duration::from_millis(request.timeout_ms.max(0).unsigned_abs().into());
-    broker.set_deadline(context.id, now.monotonic + timeout.max(CONFIRM_WAIT));
+    broker.waits.set_deadline(context.id, now.monotonic + timeout.max(CONFIRM_WAIT));
     wait(Pending { response, open: waiting.len(), waiting }, resume)
 }
 
@@ -93,7 +93,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
             pending.open -= 1;
         }
         Event::Deadline => {
-            broker.withdraw(context.id);
+            broker.replicas.withdraw(context.id);
             pending.open = 0;
         }
     }

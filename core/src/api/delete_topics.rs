@@ -18,13 +18,14 @@ use kauri_protocol::{
 
 use super::{
     CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, quotas::charge_mutations,
-    wait, waits_for,
+    topics, wait, waits_for,
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{TopicId, Waiter},
     metadata::MetadataOutcome,
     time::Now,
+    waits::ControllerError,
 };
 
 #[derive(Debug)]
@@ -64,9 +65,9 @@ pub(super) fn start(
     if !request.topics.iter().any(|topic| topic.name.as_ref().is_none_or(may_delete)) {
         return delete(broker, now, context, request);
     }
-    broker.controller_client.confirm_metadata(context.id);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
     // Who does not want to wait for the deletion waits for this all the same.
-    broker.set_deadline(context.id, now.monotonic + timeout(&request).max(CONFIRM_WAIT));
+    broker.waits.set_deadline(context.id, now.monotonic + timeout(&request).max(CONFIRM_WAIT));
     wait(request, confirmed)
 }
 
@@ -103,7 +104,7 @@ fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: Dele
         let waiter = Waiter { request: context.id, part };
         let started = find(broker, context, &topic, &mut result).and_then(|(id, partitions)| {
             charge_mutations(broker, now, context, partitions, &mut pending.response.throttle_time_ms)?;
-            broker.delete_topic(now, id, context.client.user_id(), waiter)
+            topics::delete_topic(broker, now, id, context.client.user_id(), waiter)
         });
         match started {
             Ok(()) => {
@@ -116,7 +117,7 @@ fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: Dele
     if pending.open.is_empty() {
         return done(context, &pending.response);
     }
-    broker.set_deadline(context.id, now.monotonic + timeout);
+    broker.waits.set_deadline(context.id, now.monotonic + timeout);
     wait(pending, resume)
 }
 

@@ -15,7 +15,8 @@ use kauri_protocol::{
 
 use super::{Operation, Progress, RequestContext, access, done, security_changes::confirmed};
 use crate::{
-    broker::{Broker, MoveStatus, NodeStatus},
+    broker::Broker,
+    controller::{MoveStatus, NodeStatus},
     ids::NodeId,
     metadata::{MetadataImage, Node, NodeIntent},
     time::Now,
@@ -44,7 +45,14 @@ fn describe(broker: &Broker, now: Now, request: DescribeBalanceRequest) -> Descr
     let leaving = request.assume_leaving.into_iter().map(NodeId).filter(|node| broker.image().node(*node).is_some());
     let leaving = Vec::from_iter(leaving.collect::<BTreeSet<_>>());
     let image = broker.image().with_intent(&leaving, NodeIntent::Leaving);
-    let report = match broker.balance_report(now, &image) {
+    let report = match broker.controller.balance_report(
+        &broker.config,
+        &broker.network,
+        &broker.replicas,
+        &broker.cluster,
+        now,
+        &image,
+    ) {
         Ok(report) => report,
         Err(controller) => {
             let controller_id = controller.map_or(-1, |node| node.0);

@@ -33,7 +33,7 @@ pub(super) fn start(
             },
         );
     }
-    let listed: BTreeSet<_> = broker.listed_nodes().map(|(node, ..)| node).collect();
+    let listed: BTreeSet<_> = broker.cluster.listed_nodes().map(|(node, ..)| node).collect();
     let brokers = broker.image().nodes().filter_map(|node| {
         let endpoint = node.registration.as_ref()?.advertised(context.client.listener)?;
         let is_fenced = !listed.contains(&node.id);
@@ -49,7 +49,7 @@ pub(super) fn start(
         context,
         &DescribeClusterResponse {
             endpoint_type: BROKERS,
-            cluster_id: broker.cluster_id().map(|id| Str::from(id.to_string())).unwrap_or_default(),
+            cluster_id: broker.process.cluster_id().map(|id| Str::from(id.to_string())).unwrap_or_default(),
             controller_id: broker.config.node.0,
             brokers: brokers.collect(),
             cluster_authorized_operations: access(broker, context).operations(

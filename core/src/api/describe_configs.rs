@@ -15,9 +15,11 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, done, wait};
+use super::{
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, Resource, access, broker_config, done, wait,
+};
 use crate::{
-    broker::{Broker, broker_config},
+    broker::Broker,
     metadata::{
         dynamic_config::{self, DynamicConfigs},
         topic_config::{ConfigSource, DescribedConfig},
@@ -48,8 +50,8 @@ pub(super) fn start(
     if !request.resources.iter().any(is_unknown) {
         return answer(broker, context, &request, true);
     }
-    broker.controller_client.confirm_metadata(context.id);
-    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
+    broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait(Pending(request), resume)
 }
 

@@ -10,7 +10,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, access, done};
+use super::{Operation, Progress, RequestContext, access, done, views};
 use crate::{broker::Broker, metadata::node::NodeIntent, time::Now};
 
 pub(super) fn start(
@@ -30,7 +30,7 @@ pub(super) fn start(
         asked
     });
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-    for (topic, index, bytes) in broker.stored_partitions() {
+    for (topic, index, bytes) in views::stored_partitions(broker) {
         let is_asked =
             asked.as_ref().is_none_or(|asked| asked.get(topic).is_some_and(|partitions| partitions.contains(&index.0)));
         if is_asked {
@@ -43,13 +43,17 @@ pub(super) fn start(
     }
     let topics =
         topics.into_iter().map(|(name, partitions)| DescribeLogDirsTopic { name: Str::from(name), partitions });
-    let (space, signed) = (broker.disk_space(), |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+    let (space, signed) = (broker.storage.disk_space(), |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
     let result = DescribeLogDirsResult {
         log_dir: Str::from(broker.config.directory.as_str()),
         topics: topics.collect(),
         total_bytes: space.map_or(-1, |space| signed(space.total_bytes)),
         // Writes also fail for a quota, and before the driver's next report.
-        usable_bytes: if broker.has_full_disk() { 0 } else { space.map_or(-1, |space| signed(space.free_bytes)) },
+        usable_bytes: if broker.replicas.has_full_disk() {
+            0
+        } else {
+            space.map_or(-1, |space| signed(space.free_bytes))
+        },
         is_cordoned: broker
             .image()
             .node(broker.config.node)

@@ -13,7 +13,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, access, done};
+use super::{Operation, Progress, RequestContext, access, done, views};
 use crate::{broker::Broker, limits::PRODUCERS_LISTED_MAX, participant::Participant, time::Now};
 
 pub(super) fn start(
@@ -46,7 +46,7 @@ fn describe(
     listed: &mut usize,
 ) -> DescribeProducersPartitionResponse {
     let mut answer = DescribeProducersPartitionResponse { partition_index, ..Default::default() };
-    match broker.local_group(topic, partition_index).map(|group| broker.partition_state(group)) {
+    match views::local_group(broker, topic, partition_index).map(|group| broker.replicas.partition_state(group)) {
         Ok(Some(state)) if *listed + state.producers().len() > PRODUCERS_LISTED_MAX => {
             answer.error_code = ErrorCode::PolicyViolation;
             answer.error_message =

@@ -11,7 +11,8 @@ use kauri_protocol::{
 
 use super::{CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, access, done, wait};
 use crate::{
-    broker::{Broker, Quorum},
+    broker::Broker,
+    cluster::Quorum,
     ids::{LeaderEpoch, LogIndex},
     metadata::GroupMember,
     time::Now,
@@ -39,13 +40,14 @@ pub(super) fn start(
         let message = format!("only {TOPIC} has a quorum, with partition 0");
         return done(context, &failed(ErrorCode::InvalidRequest, &message));
     }
-    broker.controller_client.confirm_metadata(context.id);
-    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
+    broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait((), resume)
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, (): (), event: MetadataRead) -> Progress {
-    let quorum = broker.controller_client.quorum().filter(|_| matches!(event, MetadataRead::MetadataConfirmed));
+    let quorum =
+        broker.cluster.controller_client().quorum().filter(|_| matches!(event, MetadataRead::MetadataConfirmed));
     let Some(quorum) = quorum else {
         let message = "the metadata group has no leader that a majority confirms";
         return done(context, &failed(ErrorCode::RequestTimedOut, message));
@@ -79,7 +81,7 @@ fn describe(broker: &Broker, listener: &str, quorum: &Quorum) -> DescribeQuorumR
         observers: replicas(false),
         ..Default::default()
     };
-    let nodes = broker.listed_nodes().filter(|(node, ..)| members.iter().any(|member| member.node == *node));
+    let nodes = broker.cluster.listed_nodes().filter(|(node, ..)| members.iter().any(|member| member.node == *node));
     let nodes = nodes.map(|(node, endpoint, _)| QuorumNode {
         node_id: node.0,
         listeners: vec![QuorumListener {

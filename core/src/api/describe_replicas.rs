@@ -3,10 +3,7 @@
 use kauri_protocol::messages::{DescribeReplicasRequest, DescribeReplicasResponse};
 
 use super::{Operation, Progress, RequestContext, access, done};
-use crate::{
-    broker::{Broker, health},
-    time::Now,
-};
+use crate::{broker::Broker, status, time::Now};
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -17,5 +14,5 @@ pub(super) fn start(
     if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
         return done(context, &DescribeReplicasResponse { error_code, ..Default::default() });
     }
-    done(context, &health::describe_replicas(broker, now, request.topic.as_deref()))
+    done(context, &status::describe_replicas(broker, now, request.topic.as_deref()))
 }

@@ -36,8 +36,8 @@ pub(super) fn start(
     if visible.all(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
         return done(context, &answer(broker, context, request, true));
     }
-    broker.controller_client.confirm_metadata(context.id);
-    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
+    broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait(Pending(request), resume)
 }
 
@@ -54,7 +54,7 @@ fn answer(
 ) -> DescribeTopicPartitionsResponse {
     let (image, access) = (broker.image(), access(broker, context));
     let names: BTreeSet<Str> = if request.topics.is_empty() {
-        let shown = image.topics().filter(|topic| broker.shown_partitions(topic) > 0);
+        let shown = image.topics().filter(|topic| broker.cluster.shown_partitions(topic) > 0);
         let shown = shown.filter(|topic| access.may(Operation::Describe, Resource::Topic, topic.name.as_str()));
         shown.map(|topic| Str::from(topic.name.as_str())).collect()
     } else {

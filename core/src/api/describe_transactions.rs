@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, Resource, access, done};
+use super::{Operation, Progress, RequestContext, Resource, access, done, views};
 use crate::{
     broker::Broker,
     coordinator::transaction::{Phase, TransactionsState},
@@ -41,7 +41,7 @@ fn describe(broker: &Broker, context: &RequestContext, id: &str) -> Result<Trans
     if id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
-    let state = broker.coordinator::<TransactionsState>(broker.coordinated::<TransactionsState>(id)?);
+    let state = broker.replicas.coordinator::<TransactionsState>(views::coordinated::<TransactionsState>(broker, id)?);
     let known = state.and_then(|state| state.get(id)).ok_or(ErrorCode::TransactionalIdNotFound)?;
     let mut topics: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
     for (topic, index) in known.participants.iter().filter_map(|group| broker.image().topic_of_group(*group)) {

@@ -17,9 +17,9 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{CONFIRM_WAIT, Operation, Progress, RequestContext, access, done, wait, waits_for};
+use super::{CONFIRM_WAIT, Operation, Progress, RequestContext, access, done, views, wait, waits_for};
 use crate::{
-    broker::Broker,
+    broker::{Broker, host},
     ids::{GroupId, NodeId, PartitionIndex},
     time::{Monotonic, Now},
 };
@@ -68,8 +68,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     }
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)).min(ELECTION_MAX);
     let give_up = now.monotonic + timeout;
-    broker.controller_client.confirm_metadata(context.id);
-    broker.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
+    broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
     wait(Pending::Confirming { request, give_up }, resume)
 }
 
@@ -80,7 +80,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
                 return refuse(context, ErrorCode::RequestTimedOut);
             }
             let electing = elect(broker, now, context, request);
-            broker.set_deadline(context.id, give_up);
+            broker.waits.set_deadline(context.id, give_up);
             electing
         }
         Pending::Electing(electing) => electing,
@@ -139,7 +139,7 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
             electing.results.insert((topic, index), Err((ErrorCode::UnknownTopicOrPartition, "")));
             continue;
         };
-        let leader = broker.reachable_leader(group);
+        let leader = broker.cluster.reachable_leader(&broker.network, &broker.replicas, group);
         let refused = match leader {
             Some(_) if request.election_type == UNCLEAN => {
                 Some((ErrorCode::ElectionNotNeeded, "the partition has a leader"))
@@ -149,7 +149,7 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
                 "a majority of the replicas elects a leader, and no fewer",
             )),
             Some(leader) if leader == preferred => Some((ErrorCode::ElectionNotNeeded, "the preferred replica leads")),
-            _ if !broker.is_live(preferred) => {
+            _ if !broker.cluster.is_live(preferred) => {
                 Some((ErrorCode::PreferredLeaderNotAvailable, "the node of the preferred replica is down"))
             }
             _ => None,
@@ -161,8 +161,8 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
                 electing.results.insert((topic, index), Err(refused));
             }
             None => {
-                broker.watch(group, context.id);
-                broker.elect_preferred(now, group);
+                broker.waits.watch(group, context.id);
+                broker.leadership.elect_preferred(host!(broker, leadership), now, group);
                 electing.open.insert((topic, index), (group, preferred));
             }
         }
@@ -173,7 +173,8 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
 impl Electing {
     fn settle(&mut self, broker: &Broker) {
         let leads = |(group, preferred): &(GroupId, NodeId)| {
-            broker.leader_of(*group).is_some_and(|leader| leader.node == *preferred) && broker.is_led(*group)
+            broker.cluster.leader_of(&broker.replicas, *group).is_some_and(|leader| leader.node == *preferred)
+                && views::is_led(broker, *group)
         };
         let results = &mut self.results;
         self.open.retain(|partition, wanted| {

@@ -1,5 +1,5 @@
 //! Fetch: committed records of partitions, as byte ranges of their logs. Leaders serve them, and so do followers in the
-//! consumer's rack: [`Broker::route_fetch`] decides.
+//! consumer's rack: [`route_fetch`] decides.
 //!
 //! A request that finds less than it asked for waits: it registers once for each partition, is evaluated again at
 //! most once per turn when a high watermark moved, and answers with what there is when its time is over. Records that
@@ -23,20 +23,20 @@ use kauri_protocol::{
 };
 
 use super::{
-    Operation, Progress, RequestContext, aborted_transactions::AbortedTransactions, access, done, respond_with_records,
-    tell_endpoint, wait, waits_for,
+    Operation, Progress, RequestContext, aborted_transactions::AbortedTransactions, access, done, quotas,
+    respond_with_records, tell_endpoint, views, wait, waits_for,
 };
 use crate::{
-    broker::{
-        Broker, Position, Refusal, Room, Route,
-        fetch_sessions::{Failure, Session, Target, TopicKey},
-        logs::{ReadOutcome, ReadStart},
-    },
+    broker::Broker,
+    cluster::Refusal,
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, UserId, Waiter},
     limits::{FETCH_BYTES_MAX, FETCH_UNREADABLE_MAX, NODE_TEXT_BYTES_MAX, USER_TURN},
     log::segment::Read,
     metadata::security::QuotaKey,
+    requests::{Failure, Position, Room, Route, Session, Target, TopicKey},
+    storage::ReadStart,
     time::{Monotonic, Now},
+    waits::ReadOutcome,
 };
 
 /// A client that is told once more that a partition cannot be read waits this long for it: as long as clients pause between
@@ -109,7 +109,10 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
     let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0))
         .min(login_ends.map_or(Duration::MAX, |until| until.since(now.monotonic)));
     // One second of its quota: a larger response would make the next fetch wait beyond the client's timeout.
-    let quota = broker.quota(&context.client, QuotaKey::ConsumerBytes).map_or(usize::MAX, |rate| rate as usize);
+    let quota = broker
+        .security
+        .quota(&broker.cluster, &context.client, QuotaKey::ConsumerBytes)
+        .map_or(usize::MAX, |rate| rate as usize);
     let mut pending = Pending {
         session,
         targets,
@@ -134,7 +137,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
     if evaluated.reads == 0 {
         pending.watch(broker, context);
         let until = if evaluated.repeats { pending.repeat_at } else { pending.next_check(now) };
-        broker.set_deadline(context.id, until);
+        broker.waits.set_deadline(context.id, until);
     }
     pending.wait(broker, context, &evaluated);
     wait(pending, resume)
@@ -150,8 +153,8 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
                 // What there was room for is less than one batch: to be asked again at once would read it in vain again.
                 pending.phase = Phase::Polling;
                 pending.watch(broker, context);
-                broker.set_deadline(context.id, pending.next_check(now));
-                broker.wait_for_room(context.id);
+                broker.waits.set_deadline(context.id, pending.next_check(now));
+                broker.response_budget.starve(context.id);
             } else {
                 return pending.finish(broker, now, context);
             }
@@ -180,7 +183,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             }
             if evaluated.reads == 0 {
                 // What was to be told again is not so any more, or only the routes were checked.
-                broker.set_deadline(context.id, pending.next_check(now));
+                broker.waits.set_deadline(context.id, pending.next_check(now));
             }
             pending.wait(broker, context, &evaluated);
         }
@@ -259,8 +262,8 @@ impl Pending {
     /// What was found is not enough, or waits for reads.
     fn wait(&mut self, broker: &mut Broker, context: &RequestContext, sum: &Evaluated) {
         if sum.reads > 0 {
-            broker.keep_part(context.id, self.held_bytes);
-            broker.expect_response(context.id, self.held_bytes + sum.read_bytes);
+            broker.response_budget.keep(context.id, self.held_bytes);
+            broker.response_budget.expect(context.id, self.held_bytes + sum.read_bytes);
             self.phase = Phase::Reading(sum.reads);
             return;
         }
@@ -268,7 +271,7 @@ impl Pending {
         // The client chooses how long it waits for more, and no budget counts these. The next evaluation finds them again.
         self.answers.iter_mut().for_each(|answer| answer.records = None);
         if !sum.room.at_least_one {
-            broker.wait_for_room(context.id);
+            broker.response_budget.starve(context.id);
         }
     }
 
@@ -280,7 +283,7 @@ impl Pending {
         for target in &self.targets {
             // The topic may be created.
             let group = target.group(broker.image()).unwrap_or(GroupId::METADATA);
-            broker.watch(group, context.id);
+            broker.waits.watch(group, context.id);
         }
     }
 
@@ -288,12 +291,12 @@ impl Pending {
     /// batch, however large (KIP-74).
     fn evaluate(&mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Evaluated {
         let work = super::work::of_partitions(self.targets.len());
-        broker.add_work(work);
-        let room = broker.response_room();
+        broker.clients.add_work(work);
+        let room = views::response_room(broker);
         let limit = self.bytes_max.min(room.bytes);
         let mut sum = Evaluated {
             room,
-            must_end: !broker.may_fetch_wait(context.id, self.targets.len())
+            must_end: !broker.response_budget.may_wait(context.id, self.targets.len())
                 || context.client.login.session.is_some() && self.work > USER_TURN,
             limit,
             bytes: 0,
@@ -323,8 +326,8 @@ impl Pending {
             let mut answer =
                 FetchPartitionData { partition_index: target.place.1, high_watermark: -1, ..Default::default() };
             let group = authorized.and_then(|()| target.group(broker.image())).map_err(Refusal::from);
-            let routed =
-                group.and_then(|group| broker.route_fetch(now, position(user, group, target), self.rack.as_deref()));
+            let routed = group
+                .and_then(|group| views::route_fetch(broker, now, position(user, group, target), self.rack.as_deref()));
             self.routes.push(routed.as_ref().ok().map(|(_, route)| *route));
             match routed {
                 Err(refusal) => {
@@ -351,7 +354,9 @@ impl Pending {
                     let upper = if self.read_committed { view.last_stable_offset } else { view.high_watermark };
                     let read = Read { from: Offset(target.offset), upper, max_bytes: bytes_max, at_least_one: first };
                     let started = match route {
-                        Route::Leader | Route::Follower => broker.read(view.group, read, waiter),
+                        Route::Leader | Route::Follower => {
+                            broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter))
+                        }
                         Route::Redirect(follower) => {
                             answer.preferred_read_replica = follower.0;
                             sum.has_news = true;
@@ -365,7 +370,7 @@ impl Pending {
                     #[cfg(feature = "simulation")]
                     if planted!(FollowerServesUncommitted)
                         && (route, read.from) == (Route::Follower, view.high_watermark)
-                        && let Some((batch, end)) = broker.uncommitted_batch(view)
+                        && let Some((batch, end)) = views::uncommitted_batch(broker, view)
                     {
                         sum.bytes += batch.len();
                         (answer.records, answer.high_watermark) = (Some([batch].into_iter().collect()), end.0);
@@ -393,7 +398,7 @@ impl Pending {
                             answer.error_code = ErrorCode::OffsetOutOfRange;
                         }
                         ReadStart::OutOfRange if target.offset > view.high_watermark.0 => {
-                            match broker.confirm(view.group, waiter) {
+                            match broker.replicas.confirm(&mut broker.waits, view.group, waiter) {
                                 Ok(()) => sum.reads += 1,
                                 Err(error) => answer.error_code = error,
                             }
@@ -425,7 +430,9 @@ impl Pending {
         let has_news = |answer: &FetchPartitionData| {
             answer.error_code != ErrorCode::None || answer.records.as_ref().is_some_and(|records| !records.is_empty())
         };
-        now.monotonic < self.deadline && !broker.response_room().at_least_one && !self.answers.iter().any(has_news)
+        now.monotonic < self.deadline
+            && !views::response_room(broker).at_least_one
+            && !self.answers.iter().any(has_news)
     }
 
     /// An offset behind the end that this node knew, now that a majority said whether it leads.
@@ -445,7 +452,7 @@ impl Pending {
         match outcome {
             ReadOutcome::Records(batches) => {
                 self.aborted.records_read(part, &batches);
-                broker.keep_part(context.id, batches.held_bytes);
+                broker.response_budget.keep(context.id, batches.held_bytes);
                 self.held_bytes += batches.held_bytes;
                 answer.records = Some(batches.slices.into_iter().collect());
             }
@@ -457,7 +464,7 @@ impl Pending {
     fn finish(mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Progress {
         if !self.aborted.fill(broker, context.id, &mut self.answers) {
             if matches!(self.phase, Phase::Polling) {
-                broker.keep_part(context.id, self.held_bytes);
+                broker.response_budget.keep(context.id, self.held_bytes);
             }
             self.phase = Phase::Listing;
             return wait(self, resume);
@@ -479,19 +486,26 @@ impl Pending {
             }
             if answer.error_code == ErrorCode::NotLeaderOrFollower
                 && let (Some(rack), Ok(group)) = (&self.rack, target.group(broker.image()))
-                && let Some(leader) = broker.send_back(now, position(context.client.owner(), group, &target), rack)
+                && let Some(leader) = broker.follower_fetch.send_back(
+                    &broker.config,
+                    &broker.replicas,
+                    &broker.cluster,
+                    now,
+                    position(context.client.owner(), group, &target),
+                    rack,
+                )
             {
                 answer.preferred_read_replica = leader.0;
             }
             let bytes = answer.records.as_ref().map_or(0, Records::len);
             record_bytes += bytes;
             if let Some(route) = route {
-                broker.count_fetch(route, bytes);
+                broker.follower_fetch.count_fetch(route, bytes);
             }
             if bytes > 0
                 && let Ok(group) = target.group(broker.image())
             {
-                broker.count_fetched(group, self.rack.as_deref(), bytes);
+                broker.controller.count_fetched(&broker.config, group, self.rack.as_deref(), bytes);
             }
             // A session must not leave out a redirect, which stands in for records.
             let has_records = bytes > 0 || matches!(route, Some(Route::Redirect(_)));
@@ -510,8 +524,7 @@ impl Pending {
             });
             response.responses[topic].partitions.push(answer);
         }
-        response.throttle_time_ms =
-            broker.charge(now.monotonic, &context.client, QuotaKey::ConsumerBytes, record_bytes);
+        response.throttle_time_ms = quotas::charge(broker, now, context, QuotaKey::ConsumerBytes, record_bytes);
         Progress::Done(respond_with_records(context, &response, self.held_bytes.saturating_sub(record_bytes)))
     }
 }

@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, Resource, access, done, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, topics, views, wait, waits_for};
 use crate::{
     broker::Broker,
     coordinator::{group::GROUPS_TOPIC, partition_in, transaction::TRANSACTIONS_TOPIC},
@@ -57,11 +57,11 @@ pub(super) fn start(
     };
     if broker.image().topic_by_name(topic).is_none() {
         let waiter = Waiter { request: context.id, part: 0 };
-        if broker.create_internal_topic(now, topic, broker.config.coordinator_partitions, waiter).is_err() {
+        if topics::create_internal_topic(broker, now, topic, broker.config.coordinator_partitions, waiter).is_err() {
             // Too few nodes are up for as many replicas as it shall have.
             return done(context, &answer(broker, context, request));
         }
-        broker.set_deadline(context.id, give_up);
+        broker.waits.set_deadline(context.id, give_up);
         return wait(Pending { request, topic, give_up }, resume);
     }
     wait_for_leaders(broker, now, context, Pending { request, topic, give_up })
@@ -76,13 +76,14 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
 }
 
 fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending) -> Progress {
-    let is_unled =
-        |key: &Str| partition_in(broker.image(), pending.topic, key).filter(|partition| !broker.is_led(*partition));
+    let is_unled = |key: &Str| {
+        partition_in(broker.image(), pending.topic, key).filter(|partition| !views::is_led(broker, *partition))
+    };
     let is_waiting =
         now.monotonic < pending.give_up && keys(context, &pending.request).any(|key| is_unled(key).is_some());
     if let Some(topic) = broker.image().topic_by_name(pending.topic).map(|topic| topic.id).filter(|_| is_waiting) {
-        broker.watch_topic(topic, context.id);
-        broker.set_deadline(context.id, pending.give_up);
+        views::watch_topic(broker, topic, context.id);
+        broker.waits.set_deadline(context.id, pending.give_up);
         return wait(pending, resume);
     }
     done(context, &answer(broker, context, pending.request))
@@ -144,8 +145,8 @@ fn find(broker: &Broker, topic: &str, key: &Str) -> Result<Coordinator, Unfound>
     let not_yet = |why| (ErrorCode::CoordinatorNotAvailable, why);
     let partition = partition_in(broker.image(), topic, key)
         .ok_or(not_yet("the coordinators' topic cannot be created yet: too few nodes are up"))?;
-    let leader = broker.reachable_leader(partition);
-    let endpoint = leader.and_then(|leader| broker.node_endpoint(leader));
+    let leader = broker.cluster.reachable_leader(&broker.network, &broker.replicas, partition);
+    let endpoint = leader.and_then(|leader| broker.cluster.node_endpoint(leader));
     let endpoint = endpoint.ok_or(not_yet("there is no coordinator at the moment"))?;
     Ok(Coordinator { node_id: endpoint.node_id, host: endpoint.host, port: endpoint.port, ..Default::default() })
 }

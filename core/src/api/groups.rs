@@ -6,9 +6,9 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::RequestContext;
+use super::{RequestContext, views};
 use crate::{
-    broker::{Broker, Event},
+    broker::{Broker, host},
     coordinator::{
         AnyReply,
         group::{
@@ -19,17 +19,19 @@ use crate::{
             state::GroupsState,
             timers::Timers,
         },
+        runtime::Caller,
     },
     ids::{GroupId, TopicId, Waiter},
     time::Now,
+    waits::Event,
 };
 
 /// Has a majority confirm that this node coordinates a group; an [`Event::Confirmed`](super::Event::Confirmed) follows.
 /// Returns the group, and the partition that holds it.
 pub(super) fn confirm(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(GroupName, GroupId), ErrorCode> {
     let group = GroupName::new(group);
-    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
-    broker.confirm(partition, waiter).map_err(|_| ErrorCode::NotCoordinator)?;
+    let partition = views::coordinated::<GroupsState>(broker, group.as_str())?;
+    broker.replicas.confirm(&mut broker.waits, partition, waiter).map_err(|_| ErrorCode::NotCoordinator)?;
     Ok((group, partition))
 }
 
@@ -73,22 +75,23 @@ pub(super) fn submit(
     part: u32,
 ) {
     let command = GroupCommand { group: group.clone(), user: context.client.owner(), action };
-    broker.submit::<GroupsState>(partition, &command, Waiter { request: context.id, part });
+    let caller = Caller::Client(Waiter { request: context.id, part });
+    broker.coordinators.submit::<GroupsState>(host!(broker, coordinators), partition, &command, caller);
 }
 
 /// A group as this node has applied it.
 pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName) -> Option<&'a ClassicGroup> {
-    broker.coordinator::<GroupsState>(partition)?.get(group)
+    broker.replicas.coordinator::<GroupsState>(partition)?.get(group)
 }
 
 /// Whether the groups of a partition, or those of this one's owner, are so large that it gets no new members and offsets.
 pub(super) fn is_full(broker: &Broker, context: &RequestContext, partition: GroupId, group: &GroupName) -> bool {
-    let groups = broker.coordinator::<GroupsState>(partition);
+    let groups = broker.replicas.coordinator::<GroupsState>(partition);
     groups.is_some_and(|groups| groups.is_full(group, context.client.owner()))
 }
 
 pub(super) fn timers(broker: &mut Broker, partition: GroupId) -> Option<&mut Timers> {
-    broker.coordinator_leader::<GroupsState>(partition).map(|leader| &mut leader.timers)
+    broker.coordinators.coordinator_leader::<GroupsState>(partition).map(|leader| &mut leader.timers)
 }
 
 /// Renews the session of a member. A deposed coordinator may do so a little longer, but none of its commits count.

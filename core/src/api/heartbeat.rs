@@ -5,7 +5,7 @@ use kauri_protocol::{
     messages::{HeartbeatRequest, HeartbeatResponse},
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups};
+use super::{Operation, Progress, RequestContext, access, done, groups, views};
 use crate::{
     broker::Broker,
     coordinator::group::{reply::Refusal, state::GroupsState},
@@ -20,7 +20,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
 
 fn beat(broker: &mut Broker, now: Now, request: &HeartbeatRequest) -> Result<(), ErrorCode> {
     let name = groups::group_with_members(&request.group_id)?;
-    let partition = broker.coordinated::<GroupsState>(name.as_str())?;
+    let partition = views::coordinated::<GroupsState>(broker, name.as_str())?;
     let member = groups::member(&request.member_id).ok_or(ErrorCode::UnknownMemberId)?;
     let instance = groups::instance(request.group_instance_id.as_ref());
     let group = groups::get(broker, partition, &name).ok_or(ErrorCode::UnknownMemberId)?;

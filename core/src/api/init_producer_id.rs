@@ -15,11 +15,12 @@ use super::{
     Operation, Progress, RequestContext, access, done, transactions, transactions::TransactionEvent, wait, waits_for,
 };
 use crate::{
-    broker::{Broker, security::producer_tags::Holder},
+    broker::Broker,
     coordinator::transaction::{Action, LAST_EPOCH, Reply},
     ids::ProducerId,
     limits::TRANSACTION_WAIT,
     participant::ProducerIdentity,
+    requests::Holder,
     time::Now,
 };
 
@@ -49,13 +50,13 @@ pub(super) fn with_producer_id<S: Send + 'static>(
     state: S,
     next: Next<S>,
 ) -> Progress {
-    if let Some(id) = broker.controller_client.take_producer_id(context.id) {
+    if let Some(id) = broker.cluster.controller_client_mut().take_producer_id(context.id) {
         // `next` waits for other events.
         broker.stop_waiting(context.id);
         let id = holder.map_or(Some(id), |holder| holder.tagged(id)).ok_or(ErrorCode::UnknownServerError);
         return next(broker, now, context, state, id);
     }
-    broker.set_deadline(context.id, context.started + WAIT_MAX);
+    broker.waits.set_deadline(context.id, context.started + WAIT_MAX);
     wait((holder, state, next), |broker, now, context, (holder, state, next), event| match event {
         Event::ProducerIds if now.monotonic < context.started + WAIT_MAX => {
             with_producer_id(broker, now, context, holder, state, next)

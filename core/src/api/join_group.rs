@@ -8,7 +8,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -76,7 +76,7 @@ fn join(
     if request.protocols.len() > GROUP_PROTOCOLS_MAX {
         return Err(ErrorCode::InvalidRequest.into());
     }
-    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
+    let partition = views::coordinated_with_room::<GroupsState>(broker, group.as_str())?;
     let instance = groups::instance(request.group_instance_id.as_ref());
     if request.member_id.is_empty() && groups::is_full(broker, context, partition, &group) {
         // A static member that starts again takes the place that it had.
@@ -193,5 +193,5 @@ fn refused(context: &RequestContext, error_code: ErrorCode, member_id: Str) -> J
 /// A new id for a member, unique for ever: what the client calls itself, if that is not long, and 128 random bits.
 fn new_member_id(broker: &mut Broker, client: &str) -> MemberId {
     let client = Some(client).filter(|client| client.len() <= MEMBER_PREFIX_BYTES_MAX).unwrap_or("member");
-    MemberId::new(&format!("{client}-{}", broker.random_uuid()))
+    MemberId::new(&format!("{client}-{}", broker.process.random_uuid()))
 }

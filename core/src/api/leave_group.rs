@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -49,7 +49,7 @@ fn leave(
 ) -> Result<Pending, ErrorCode> {
     access(broker, context).group(Operation::Read, &request.group_id)?;
     let group = groups::group_with_members(&request.group_id)?;
-    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
+    let partition = views::coordinated::<GroupsState>(broker, group.as_str())?;
     let mut members = Vec::with_capacity(request.members.len());
     let mut leaving = Vec::new();
     for identity in &request.members {

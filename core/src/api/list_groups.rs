@@ -19,7 +19,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     };
     // Once for each state, because a filter may be long.
     let (wants_classic, mut states) = (passes(&request.types_filter, CLASSIC), BTreeMap::new());
-    let all = broker.led_coordinators::<GroupsState>().flat_map(|groups| groups.iter());
+    let all = broker.coordinators.led_coordinators::<GroupsState>(&broker.replicas).flat_map(|groups| groups.iter());
     let wanted = all.filter(|(_, group)| {
         wants_classic
             && *states.entry(group.phase().name()).or_insert_with_key(|state| passes(&request.states_filter, state))

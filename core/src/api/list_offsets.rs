@@ -18,14 +18,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, Resource, access, done, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, views, wait, waits_for};
 use crate::{
-    broker::{
-        Broker,
-        logs::{Found, ReadOutcome, SearchStart, TimeQuery},
-    },
+    broker::Broker,
     ids::{GroupId, LeaderEpoch, Offset, Waiter},
+    storage::{SearchStart, TimeQuery},
     time::{Monotonic, Now, Wall},
+    waits::{Found, ReadOutcome},
 };
 
 /// The request's own timeout is only for remote storage. This is the default of Kafka's clients for a request.
@@ -122,15 +121,16 @@ fn wait_for_leaders(
             .iter()
             .map(|partition| (&topic.name, partition.partition_index, partition.current_leader_epoch))
     });
-    let unserved = partitions.filter_map(|(topic, index, epoch)| broker.unserved(topic, index, LeaderEpoch(epoch)));
+    let unserved =
+        partitions.filter_map(|(topic, index, epoch)| views::unserved(broker, topic, index, LeaderEpoch(epoch)));
     let unserved: Vec<GroupId> = if now.monotonic < give_up { unserved.collect() } else { Vec::new() };
     if unserved.is_empty() {
         return ask(broker, now, context, request);
     }
     for group in unserved {
-        broker.watch(group, context.id);
+        broker.waits.watch(group, context.id);
     }
-    broker.set_deadline(context.id, give_up);
+    broker.waits.set_deadline(context.id, give_up);
     wait(Pending::Unserved { request, give_up }, resume)
 }
 
@@ -148,14 +148,13 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
             let leader_epoch = LeaderEpoch(partition.current_leader_epoch);
             let part = u32::try_from(pending.parts.len()).expect("a frame holds fewer than 2^32 partitions");
             let started = authorized.and(check_timestamp(context.version, partition.timestamp)).and_then(|()| {
-                let view = broker
-                    .fetch_view(&topic.name, partition.partition_index, leader_epoch)
+                let view = views::fetch_view(broker, &topic.name, partition.partition_index, leader_epoch)
                     .map_err(|refusal| not_available(context.version, refusal.error))?;
                 // Each may take many searches. Kafka refuses every repeated partition.
                 if partition.timestamp == MAX_TIMESTAMP && !largest_asked.insert(view.group) {
                     return Err(ErrorCode::InvalidRequest);
                 }
-                broker.confirm(view.group, Waiter { request: context.id, part })?;
+                broker.replicas.confirm(&mut broker.waits, view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
             });
             match started {
@@ -182,7 +181,7 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
     if pending.open == 0 {
         return done(context, &pending.response);
     }
-    broker.set_deadline(context.id, now.monotonic + WAIT_MAX);
+    broker.waits.set_deadline(context.id, now.monotonic + WAIT_MAX);
     wait(Pending::Asked(pending), resume)
 }
 
@@ -222,13 +221,14 @@ impl Asked {
         let asked = &self.parts[part as usize];
         // Leadership may have changed between the confirmation and now: then the group fails the read, and the view
         // is refused here as well.
-        let view = match broker.fetch_view_of(asked.group, asked.leader_epoch) {
-            Ok(view) => view,
-            Err(refusal) => {
-                let error = not_available(context.version, refusal.error);
-                return self.close(part, |answer| answer.error_code = error);
-            }
-        };
+        let view =
+            match broker.cluster.fetch_view_of(&broker.network, &broker.replicas, asked.group, asked.leader_epoch) {
+                Ok(view) => view,
+                Err(refusal) => {
+                    let error = not_available(context.version, refusal.error);
+                    return self.close(part, |answer| answer.error_code = error);
+                }
+            };
         let asked = &mut self.parts[part as usize];
         if self.read_committed {
             asked.end = view.last_stable_offset;
@@ -256,7 +256,8 @@ impl Asked {
     }
 
     fn search(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, query: TimeQuery) {
-        match broker.search(self.parts[part as usize].group, query, Waiter { request: context.id, part }) {
+        let (group, waiter) = (self.parts[part as usize].group, Waiter { request: context.id, part });
+        match broker.with_storage(|storage, host| storage.search(host, group, query, waiter)) {
             SearchStart::Found(found) => self.searched(broker, context, part, found),
             SearchStart::Waiting => {}
             SearchStart::Failed(error) => self.close(part, |answer| answer.error_code = error),

@@ -9,7 +9,7 @@ use kauri_protocol::{
 };
 use regex_lite::{Regex, RegexBuilder};
 
-use super::{Operation, Progress, RequestContext, Resource, access, done};
+use super::{Operation, Progress, RequestContext, Resource, access, done, views};
 use crate::{
     broker::Broker,
     coordinator::transaction::{TRANSACTIONS_TOPIC, TransactionsState},
@@ -42,7 +42,10 @@ pub(super) fn start(
     let mut response = ListTransactionsResponse::default();
     // Flink aborts the transactions that it finds in this list, so a new leader must not leave its own out.
     let partitions = broker.image().topic_by_name(TRANSACTIONS_TOPIC).map_or(0, |topic| topic.partitions.len());
-    if (0..).take(partitions).any(|index| broker.unserved(TRANSACTIONS_TOPIC, index, LeaderEpoch::UNKNOWN).is_some()) {
+    if (0..)
+        .take(partitions)
+        .any(|index| views::unserved(broker, TRANSACTIONS_TOPIC, index, LeaderEpoch::UNKNOWN).is_some())
+    {
         return refuse(context, ErrorCode::CoordinatorLoadInProgress);
     }
     let pattern =
@@ -53,7 +56,8 @@ pub(super) fn start(
         };
     let states: BTreeSet<&str> = request.state_filters.iter().map(Str::as_str).collect();
     let producers: BTreeSet<i64> = request.producer_id_filters.into_iter().collect();
-    let all = broker.led_coordinators::<TransactionsState>().flat_map(|state| state.iter());
+    let all =
+        broker.coordinators.led_coordinators::<TransactionsState>(&broker.replicas).flat_map(|state| state.iter());
     let wanted = all.filter(|(_, known)| {
         (states.is_empty() || states.contains(known.phase.name()))
             && (producers.is_empty() || producers.contains(&known.producer.id.0))

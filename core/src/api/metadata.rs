@@ -19,8 +19,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    CONFIRM_WAIT, Operation, Progress, RequestContext, Resource, access, done, quotas::charge_mutations, wait,
-    waits_for,
+    CONFIRM_WAIT, Operation, Progress, RequestContext, Resource, access, done, quotas::charge_mutations, topics, views,
+    wait, waits_for,
 };
 use crate::{
     broker::Broker,
@@ -90,7 +90,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
             let placer = placer.as_mut().expect("there is one if a topic is missing");
             let partitions = broker.config.default_partitions.unsigned_abs() as usize;
             if charge_mutations(broker, now, context, partitions, &mut 0).is_ok()
-                && broker.create_default_topic(now, placer, name, context.client.owner(), waiter).is_ok()
+                && topics::create_default_topic(broker, now, placer, name, context.client.owner(), waiter).is_ok()
             {
                 open.insert(part);
             }
@@ -99,7 +99,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
     if open.is_empty() {
         return confirm(broker, now, context, request);
     }
-    broker.set_deadline(context.id, now.monotonic + CREATE_WAIT_MAX);
+    broker.waits.set_deadline(context.id, now.monotonic + CREATE_WAIT_MAX);
     wait(Pending { request, awaits: Awaited::Topics(open) }, resume)
 }
 
@@ -145,13 +145,13 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
 fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
     let names = visible(broker, context, &request).filter_map(|topic| topic.name.as_ref());
     let topics = names.filter_map(|name| broker.image().topic_by_name(name));
-    let new = topics.filter(|topic| broker.shown_partitions(topic) < topic.partitions.len());
+    let new = topics.filter(|topic| broker.cluster.shown_partitions(topic) < topic.partitions.len());
     let new: Vec<TopicId> = new.map(|topic| topic.id).collect();
     if new.is_empty() {
         return confirm(broker, now, context, request);
     }
     for topic in new {
-        broker.watch_topic(topic, context.id);
+        views::watch_topic(broker, topic, context.id);
     }
     wait(Pending { request, awaits: Awaited::Leaders }, resume)
 }
@@ -168,8 +168,8 @@ fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: Met
     if is_confirmed {
         return done(context, &answer(broker, context, request, true));
     }
-    broker.controller_client.confirm_metadata(context.id);
-    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
+    broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait(Pending { request, awaits: Awaited::Confirmation }, resume)
 }
 
@@ -185,7 +185,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
         (request.include_cluster_authorized_operations, request.include_topic_authorized_operations);
     let (access, creates) = (access(broker, context), creates_topics(broker, context, &request));
     let mut topics: Vec<MetadataResponseTopic> = if all {
-        let shown = image.topics().filter(|topic| broker.shown_partitions(topic) > 0);
+        let shown = image.topics().filter(|topic| broker.cluster.shown_partitions(topic) > 0);
         let shown = shown.filter(|topic| access.may(Operation::Describe, Resource::Topic, topic.name.as_str()));
         shown.map(|topic| describe(broker, topic)).collect()
     } else {
@@ -199,7 +199,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
     MetadataResponse {
         cluster_authorized_operations: access.operations(of_cluster, Resource::Cluster, CLUSTER_NAME),
         brokers: brokers(broker),
-        cluster_id: broker.cluster_id().map(|id| Str::from(id.to_string())),
+        cluster_id: broker.process.cluster_id().map(|id| Str::from(id.to_string())),
         // Any node may be asked to administer the cluster: it forwards. Naming the one that was asked saves a hop.
         controller_id: broker.config.node.0,
         topics,
@@ -210,6 +210,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
 /// Every node that takes part. Nodes that are down for long are left out, because clients would try to reach them.
 fn brokers(broker: &Broker) -> Vec<MetadataResponseBroker> {
     broker
+        .cluster
         .listed_nodes()
         .map(|(node, endpoint, rack)| MetadataResponseBroker {
             node_id: node.0,
@@ -254,7 +255,7 @@ fn describe_asked(
 }
 
 fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {
-    let shown = broker.shown_partitions(topic);
+    let shown = broker.cluster.shown_partitions(topic);
     let partitions = topic.partitions.iter().take(shown).zip(0..);
     let partitions = partitions.map(|(partition, index)| describe_partition(broker, partition, index));
     MetadataResponseTopic {
@@ -276,9 +277,10 @@ pub(super) fn describe_partition(
     let nodes = |filter: &dyn Fn(NodeId) -> bool| {
         partition.all_replicas().map(|replica| replica.node).filter(|node| filter(*node)).map(|node| node.0).collect()
     };
-    let known = broker.leader_of(partition.group);
+    let known = broker.cluster.leader_of(&broker.replicas, partition.group);
     // A leader on a node that is gone is one that will be replaced in a moment.
-    let leader = known.as_ref().filter(|known| broker.is_live(known.node) && broker.can_lead(known.node));
+    let leader =
+        known.as_ref().filter(|known| broker.cluster.is_live(known.node) && broker.network.can_lead(known.node));
     MetadataResponsePartition {
         error_code: if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable },
         partition_index,
@@ -288,8 +290,8 @@ pub(super) fn describe_partition(
         replica_nodes: nodes(&|_| true),
         isr_nodes: match &known {
             Some(known) => known.in_sync.iter().map(|node| node.0).collect(),
-            None => nodes(&|node| broker.is_live(node)),
+            None => nodes(&|node| broker.cluster.is_live(node)),
         },
-        offline_replicas: nodes(&|node| !broker.is_live(node)),
+        offline_replicas: nodes(&|node| !broker.cluster.is_live(node)),
     }
 }

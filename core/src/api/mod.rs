@@ -13,6 +13,8 @@ mod add_offsets_to_txn;
 mod add_partitions_to_txn;
 mod alter_configs;
 mod api_versions;
+mod append;
+pub mod broker_config;
 mod check_stop;
 mod create_partitions;
 mod create_topics;
@@ -56,10 +58,12 @@ mod sasl;
 mod security_changes;
 mod sync_group;
 pub mod table;
+mod topics;
 mod transactions;
 mod txn_offset_commit;
 mod update_features;
 mod users;
+mod views;
 mod wait;
 pub(crate) mod work;
 mod write_txn_markers;
@@ -77,16 +81,17 @@ use self::{
     access::{Operation, Resource, access},
     wait::{MetadataRead, wait, waits_for},
 };
-pub(crate) use self::{
-    quotas::{over_byte_rate_until, throttled_until},
-    wait::{Pending, Progress},
-};
 use crate::{
     broker::Broker,
     ids::NodeId,
     limits::REQUEST_COMPARISON_BYTES_MAX,
     session::{CloseReason, Reply, Request, RequestContext},
     time::Now,
+};
+
+pub(crate) use self::{
+    quotas::{over_byte_rate_until, throttled_until},
+    wait::{Pending, Progress},
 };
 
 /// So long a request waits at least for the certainty that this node's metadata are as new as any.
@@ -102,7 +107,7 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
     }
     let progress = (table::row(request.context.api).handler)(broker, now, request);
     let work = work::of_request(&request.context, request.body.elements());
-    broker.add_work(work);
+    broker.clients.add_work(work);
     quotas::charge_request(broker, now, &request.context, work);
     progress
 }
@@ -121,7 +126,7 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
 /// Tells where a leader is that an error names, once: saves the client a request for metadata (KIP-951).
 fn tell_endpoint(broker: &Broker, endpoints: &mut Vec<NodeEndpoint>, leader: NodeId) {
     let is_told = endpoints.iter().any(|known| known.node_id == leader.0);
-    endpoints.extend(broker.node_endpoint(leader).filter(|_| !is_told));
+    endpoints.extend(broker.cluster.node_endpoint(leader).filter(|_| !is_told));
 }
 
 /// Bytes behind the end of a request are ignored, as Kafka does: librdkafka sends three when it asks for all topics.

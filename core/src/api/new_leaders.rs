@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 
 use kauri_protocol::error::ErrorCode;
 
+use super::views;
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{GroupId, RequestId, TopicId},
+    waits::ControllerError,
 };
 
 /// Partitions that were still hidden at the last check, by their topic's position in the response.
@@ -17,13 +19,13 @@ pub(super) struct NewLeaders(BTreeMap<u32, Vec<GroupId>>);
 
 impl NewLeaders {
     pub(super) fn watch(&mut self, broker: &mut Broker, request: RequestId, part: u32, topic: TopicId) {
-        self.0.insert(part, broker.watch_topic(topic, request));
+        self.0.insert(part, views::watch_topic(broker, topic, request));
     }
 
     /// Whether a partition is still hidden.
     pub(super) fn is_waiting(&mut self, broker: &Broker) -> bool {
         self.0.retain(|_, groups| {
-            groups.retain(|group| !broker.is_shown(*group));
+            groups.retain(|group| !broker.cluster.is_shown(*group));
             !groups.is_empty()
         });
         !self.0.is_empty()

@@ -15,13 +15,14 @@ use super::{
     wait, waits_for,
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{NodeId, Waiter},
     metadata::{
         MetadataCommand, NodeIntent, Refusal,
         commands::{SetNodeIntent, SetSuccessor},
     },
     time::{Monotonic, Now},
+    waits::ControllerError,
 };
 
 /// UnregisterBroker waits this long for the removal, and looks at the image at this interval.
@@ -90,7 +91,7 @@ fn propose(
     command: MetadataCommand,
 ) -> Result<(), ControllerError> {
     let waiter = Waiter { request: context.id, part: 0 };
-    broker.controller_client.call(now.monotonic, command, waiter)
+    broker.cluster.controller_client_mut().call(now.monotonic, command, waiter)
 }
 
 /// Kafka unregisters a broker that has the only copy of a partition. Kauri refuses until the node has no replica.
@@ -131,7 +132,7 @@ fn await_removal(broker: &mut Broker, now: Now, context: &RequestContext, node: 
         let message = format!("node {node} is leaving and has not left yet: `kauri node list` shows its state");
         return unregistered(context, Err(ControllerError::new(ErrorCode::RequestTimedOut, message)));
     }
-    broker.set_deadline(context.id, now.monotonic + REMOVAL_CHECK);
+    broker.waits.set_deadline(context.id, now.monotonic + REMOVAL_CHECK);
     wait((node, until), |broker, now, context, (node, until), Elapsed::Deadline| {
         await_removal(broker, now, context, node, until)
     })

@@ -11,7 +11,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -118,7 +118,7 @@ pub(super) fn coordinated_with_room(
     group: &GroupName,
     topics: &Positions,
 ) -> Result<GroupId, ErrorCode> {
-    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
+    let partition = views::coordinated_with_room::<GroupsState>(broker, group.as_str())?;
     if groups::is_full(broker, context, partition, group) {
         let known = groups::get(broker, partition, group).map(|group| group.offsets());
         let is_known = |topic: &str, index| known.is_some_and(|offsets| offsets.get(topic, index).is_some());

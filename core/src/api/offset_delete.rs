@@ -8,7 +8,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -41,7 +41,7 @@ fn delete(
 ) -> Result<OffsetDeleteResponse, ErrorCode> {
     access(broker, context).group(Operation::Delete, &request.group_id)?;
     let group = GroupName::new(&request.group_id);
-    let partition = broker.coordinated::<GroupsState>(group.as_str())?;
+    let partition = views::coordinated::<GroupsState>(broker, group.as_str())?;
     let (mut response, mut topics) = (OffsetDeleteResponse::default(), Vec::new());
     for topic in request.topics {
         let indexes = topic.partitions.iter().map(|partition| partition.partition_index);

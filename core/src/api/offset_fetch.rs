@@ -142,7 +142,7 @@ impl Asked {
         require_stable: bool,
     ) {
         let offsets = groups::get(broker, partition, group).map(|group| group.offsets());
-        let state = broker.coordinator::<GroupsState>(partition).filter(|_| require_stable);
+        let state = broker.replicas.coordinator::<GroupsState>(partition).filter(|_| require_stable);
         let pending = state.map(|state| state.pending().of(group)).unwrap_or_default();
         let unstable: BTreeSet<_> = pending.into_iter().flat_map(|offsets| current(broker, offsets)).collect();
         let topics = self.request.topics.take().unwrap_or_else(|| {

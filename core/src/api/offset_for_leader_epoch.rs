@@ -14,7 +14,7 @@ use kauri_protocol::{
     },
 };
 
-use super::{Operation, Progress, RequestContext, access, done, wait, waits_for};
+use super::{Operation, Progress, RequestContext, access, done, views, wait, waits_for};
 use crate::{
     broker::Broker,
     ids::{GroupId, LeaderEpoch, Offset, Waiter},
@@ -64,10 +64,10 @@ pub(super) fn start(
             let current = LeaderEpoch(partition.current_leader_epoch);
             let part = u32::try_from(waiting.len()).expect("a frame holds fewer than 2^32 partitions");
             let started = authorized.and_then(|()| {
-                broker.fetch_view(&topic.topic, partition.partition, current).map_err(|refusal| refusal.error)
+                views::fetch_view(broker, &topic.topic, partition.partition, current).map_err(|refusal| refusal.error)
             });
             let started = started.and_then(|view| {
-                broker.confirm(view.group, Waiter { request: context.id, part })?;
+                broker.replicas.confirm(&mut broker.waits, view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
             });
             let error_code = match started {
@@ -86,7 +86,7 @@ pub(super) fn start(
     if waiting.is_empty() {
         return done(context, &response);
     }
-    broker.set_deadline(context.id, now.monotonic + WAIT_MAX);
+    broker.waits.set_deadline(context.id, now.monotonic + WAIT_MAX);
     wait(Pending { response, open: waiting.len(), waiting }, resume)
 }
 
@@ -95,7 +95,8 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
         Event::Confirmed { part, result } => {
             let Part { topic_place, place, group, current, asked } = pending.waiting[part as usize];
             let answer = &mut pending.response.topics[topic_place].partitions[place];
-            let end = result.and_then(|_| broker.epoch_end(group, current, asked).map_err(|refusal| refusal.error));
+            let end =
+                result.and_then(|_| views::epoch_end(broker, group, current, asked).map_err(|refusal| refusal.error));
             answer.error_code = end.err().unwrap_or(ErrorCode::None);
             if let Ok(Some((epoch, end))) = end {
                 answer.leader_epoch = epoch.0;

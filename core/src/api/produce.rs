@@ -12,9 +12,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, access, done, tell_endpoint, wait, waits_for};
+use super::{
+    Operation, Progress, RequestContext, access, append, append::Produced, done, quotas, tell_endpoint, views, wait,
+    waits_for,
+};
 use crate::{
-    broker::{Broker, Leader, Produced, Refusal},
+    broker::Broker,
+    cluster::{Leader, Refusal},
     ids::{LeaderEpoch, TopicId, Waiter},
     limits::RECORD_ERRORS_MAX,
     metadata::security::QuotaKey,
@@ -54,7 +58,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     let transactional_id = request.transactional_id.as_deref();
     let refused = transactional_id.and_then(|id| access(broker, context).transactional_id(Operation::Write, id).err());
     let invalid = (!(-1..=1).contains(&request.acks)).then_some(ErrorCode::InvalidRequiredAcks);
-    let throttle_time_ms = broker.charge(now.monotonic, &context.client, QuotaKey::ProducerBytes, context.frame_bytes);
+    let throttle_time_ms = quotas::charge(broker, now, context, QuotaKey::ProducerBytes, context.frame_bytes);
     let mut response = ProduceResponse { throttle_time_ms, ..Default::default() };
     let mut open = Vec::new();
     let mut failed = false;
@@ -78,7 +82,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
                 None => {
                     let records = partition.records.unwrap_or_default();
                     let produced = Produced { topic: &topic.name, index: partition.index, records, transactional_id };
-                    broker.append(now, context, produced, record_errors_left, waiter)
+                    append::append(broker, now, context, produced, record_errors_left, waiter)
                 }
             };
             let mut answer = PartitionProduceResponse { index: partition.index, base_offset: -1, ..Default::default() };
@@ -112,7 +116,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     if !silent {
         let is_unset = request.acks == 1 || request.timeout_ms <= 0;
         let timeout_ms = if is_unset { request.timeout_ms.max(UNSET_TIMEOUT_MS) } else { request.timeout_ms };
-        broker.set_deadline(context.id, context.deadline(timeout_ms));
+        broker.waits.set_deadline(context.id, context.deadline(timeout_ms));
     }
     wait(pending, resume)
 }
@@ -130,7 +134,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
         }
         Event::Deadline => {
             // The batch may still be committed: the outcome is unknown, which is what this code means.
-            broker.withdraw(context.id);
+            broker.replicas.withdraw(context.id);
             for part in 0..pending.open.len() {
                 pending.fill(u32::try_from(part).expect("counted in u32"), Err(ErrorCode::RequestTimedOut));
             }
@@ -146,7 +150,7 @@ impl Pending {
         let Some((topic, partition)) = self.open[part as usize] else { return };
         let topic = &mut self.response.responses[topic];
         let answer = &mut topic.partition_responses[partition];
-        if let Ok(view) = broker.fetch_view(&topic.name, answer.index, LeaderEpoch::UNKNOWN) {
+        if let Ok(view) = views::fetch_view(broker, &topic.name, answer.index, LeaderEpoch::UNKNOWN) {
             let leader = Some(Leader { node: broker.config.node, epoch: view.leader_epoch });
             let refusal = Refusal { leader, ..ErrorCode::NotLeaderOrFollower.into() };
             fill_refusal(context, &mut self.response.node_endpoints, answer, broker, &refusal);

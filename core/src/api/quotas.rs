@@ -23,11 +23,12 @@ use super::{
     security_changes::{Invalid, Results, result_of, submit},
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     limits::SECURITY_NAME_BYTES_MAX,
     metadata::security::{Change, Entity, Name, Quota, QuotaKey},
     session::Client,
     time::{Monotonic, Now},
+    waits::ControllerError,
 };
 
 const USER: &str = "user";
@@ -38,7 +39,7 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Until when a request must not start.
 pub(crate) fn throttled_until(broker: &Broker, now: Now, context: &RequestContext) -> Option<Monotonic> {
-    let debt = |key| broker.in_debt_until(now.monotonic, &context.client, key);
+    let debt = |key| in_debt_until(broker, now, context, key);
     let of_address = if context.id.sequence == 0 { debt(QuotaKey::Connections) } else { None };
     let of_time = debt(QuotaKey::RequestTime).map(|until| until.min(context.started + DELAY_MAX));
     let of_any = of_address.max(of_time.filter(|until| *until > now.monotonic));
@@ -53,11 +54,11 @@ pub(crate) fn throttled_until(broker: &Broker, now: Now, context: &RequestContex
 /// Counts a request that has started, with its estimated work.
 pub(super) fn charge_request(broker: &mut Broker, now: Now, context: &RequestContext, work: Duration) {
     if context.id.sequence == 0 {
-        broker.charge(now.monotonic, &context.client, QuotaKey::Connections, 1);
+        charge(broker, now, context, QuotaKey::Connections, 1);
     }
     // A request that has waited for `DELAY_MAX` has paid with that. Otherwise the debt could grow without end.
-    if broker.in_debt_until(now.monotonic, &context.client, QuotaKey::RequestTime).is_none() {
-        broker.charge(now.monotonic, &context.client, QuotaKey::RequestTime, work.as_nanos() as usize);
+    if in_debt_until(broker, now, context, QuotaKey::RequestTime).is_none() {
+        charge(broker, now, context, QuotaKey::RequestTime, work.as_nanos() as usize);
     }
 }
 
@@ -68,7 +69,7 @@ pub(crate) fn over_byte_rate_until(broker: &Broker, now: Now, client: &Client, a
         ApiKey::Fetch => QuotaKey::ConsumerBytes,
         _ => return None,
     };
-    broker.in_debt_until(now.monotonic, client, key)
+    broker.security.in_debt_until(&broker.cluster, now.monotonic, client, key)
 }
 
 /// Counts partitions that are about to be created or deleted, and sets the response's throttle time (KIP-599).
@@ -79,10 +80,8 @@ pub(super) fn charge_mutations(
     partitions: usize,
     throttle_time_ms: &mut i32,
 ) -> Result<(), ControllerError> {
-    let is_refused =
-        knows_refusal(context) && broker.in_debt_until(now.monotonic, &context.client, QuotaKey::Mutations).is_some();
-    *throttle_time_ms =
-        broker.charge(now.monotonic, &context.client, QuotaKey::Mutations, if is_refused { 0 } else { partitions });
+    let is_refused = knows_refusal(context) && in_debt_until(broker, now, context, QuotaKey::Mutations).is_some();
+    *throttle_time_ms = charge(broker, now, context, QuotaKey::Mutations, if is_refused { 0 } else { partitions });
     if is_refused { Err(ErrorCode::ThrottlingQuotaExceeded.into()) } else { Ok(()) }
 }
 
@@ -215,4 +214,13 @@ impl Results for AlterClientQuotasResponse {
     fn results(&mut self) -> impl Iterator<Item = (&mut ErrorCode, &mut Option<Str>)> {
         self.entries.iter_mut().map(|result| (&mut result.error_code, &mut result.error_message))
     }
+}
+
+/// Charges the request's client. Returns `throttle_time_ms` for the response.
+pub(super) fn charge(broker: &mut Broker, now: Now, context: &RequestContext, key: QuotaKey, amount: usize) -> i32 {
+    broker.security.charge(&broker.cluster, now.monotonic, &context.client, key, amount)
+}
+
+fn in_debt_until(broker: &Broker, now: Now, context: &RequestContext, key: QuotaKey) -> Option<Monotonic> {
+    broker.security.in_debt_until(&broker.cluster, now.monotonic, &context.client, key)
 }

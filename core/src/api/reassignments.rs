@@ -24,7 +24,7 @@ use super::{
     wait,
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{NodeId, PartitionIndex, Waiter},
     limits::REASSIGNMENTS_MAX,
     metadata::{
@@ -32,6 +32,7 @@ use crate::{
         commands::{Change, Reassign, Reassignment},
     },
     time::Now,
+    waits::ControllerError,
 };
 
 pub(super) fn alter(
@@ -135,8 +136,8 @@ fn propose(
     context: &RequestContext,
     partitions: Vec<Reassignment>,
 ) -> Result<(), ControllerError> {
-    let command = MetadataCommand::Reassign(Reassign { at: broker.wall(now), partitions });
-    broker.controller_client.call(now.monotonic, command, Waiter { request: context.id, part: 0 })
+    let command = MetadataCommand::Reassign(Reassign { at: broker.network.wall(now), partitions });
+    broker.cluster.controller_client_mut().call(now.monotonic, command, Waiter { request: context.id, part: 0 })
 }
 
 pub(super) fn list(
@@ -167,7 +168,7 @@ fn ongoing(broker: &Broker, request: ListPartitionReassignmentsRequest) -> Vec<O
         asked
     });
     let mut topics: BTreeMap<&str, Vec<OngoingPartitionReassignment>> = BTreeMap::new();
-    for partition in broker.moving_partitions() {
+    for partition in broker.cluster.moving_partitions() {
         let (topic, index) = broker.image().topic_of_group(partition.group).expect("the partition is of this image");
         let name = topic.name.as_str();
         if asked.as_ref().is_none_or(|asked| asked.get(name).is_some_and(|indexes| indexes.contains(&index.0))) {

@@ -13,7 +13,8 @@ use kauri_protocol::{
 
 use super::{Progress, RequestContext, done, respond, wait, waits_for};
 use crate::{
-    broker::{Broker, security::audit::Outcome},
+    broker::Broker,
+    requests::Outcome,
     security::Verified,
     session::{
         CloseReason, Login, Reply,
@@ -43,7 +44,7 @@ pub(super) fn handshake(
     context: &RequestContext,
     request: SaslHandshakeRequest,
 ) -> Progress {
-    let Some(authenticator) = &broker.security.authenticator else {
+    let Some(authenticator) = broker.security.authenticator() else {
         return done(context, &SaslHandshakeResponse { error_code: ErrorCode::IllegalSaslState, ..Default::default() });
     };
     let offered: Vec<Mechanism> = authenticator.mechanisms(context.client.is_tls).collect();
@@ -62,7 +63,7 @@ pub(super) fn handshake(
             );
         }
     };
-    broker.security.audit.record(context, Outcome::LoginFailed, "Login", "", reason);
+    broker.security.audit().record(context, Outcome::LoginFailed, "Login", "", reason);
     Progress::Login(respond(context, &SaslHandshakeResponse { error_code, mechanisms }), Err(CloseReason::NotLoggedIn))
 }
 
@@ -81,7 +82,7 @@ pub(super) fn authenticate(
             done(context, &response)
         };
     };
-    let step = broker.login_step(now, exchange, &request.auth_bytes);
+    let step = broker.security.login_step(&broker.cluster, now, exchange, &request.auth_bytes);
     take(broker, now, context, step)
 }
 
@@ -91,7 +92,8 @@ fn take(broker: &mut Broker, now: Now, context: &RequestContext, step: Step) -> 
         Step::Verify(proof, login) => {
             broker.security.verify(context, proof, &login);
             return wait(login, |broker, now, context, login, Verification::Verified { result }| {
-                let step = broker.login_verified(now, context.id, login, result);
+                let step =
+                    broker.security.login_verified(&broker.network, &broker.cluster, now, context.id, login, result);
                 take(broker, now, context, step)
             });
         }
@@ -101,7 +103,7 @@ fn take(broker: &mut Broker, now: Now, context: &RequestContext, step: Step) -> 
         }
         Step::LoggedIn(message, session) => {
             let mechanism = session.mechanism.map_or("", Mechanism::name);
-            broker.security.audit.record_as(&session.user, context, Outcome::LoggedIn, "Login", "", mechanism);
+            broker.security.audit().record_as(&session.user, context, Outcome::LoggedIn, "Login", "", mechanism);
             let lifetime = session.until.map_or(0, |until| until.since(now.monotonic).as_millis().max(1));
             (message, i64::try_from(lifetime).unwrap_or(i64::MAX), Login { session: Some(session), ..Login::default() })
         }
@@ -112,8 +114,8 @@ fn take(broker: &mut Broker, now: Now, context: &RequestContext, step: Step) -> 
 }
 
 fn fail(broker: &mut Broker, context: &RequestContext, Failure { user, reason }: &Failure) -> Progress {
-    broker.security.audit.record(context, Outcome::LoginFailed, "Login", &format!("User:{user}"), reason);
-    broker.set_deadline(context.id, context.started + FAILURE_DELAY);
+    broker.security.audit().record(context, Outcome::LoginFailed, "Login", &format!("User:{user}"), reason);
+    broker.waits.set_deadline(context.id, context.started + FAILURE_DELAY);
     wait((), |_, _, context, (), Delay::Deadline| {
         let message = "Authentication failed: the credentials are not valid; the broker's log has the reason";
         Progress::Login(

@@ -9,7 +9,7 @@ use kauri_protocol::{error::ErrorCode, messages::Message, wire::Str};
 
 use super::{CONFIRM_WAIT, MetadataRead, Progress, RequestContext, done, wait, waits_for};
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{NodeId, Waiter},
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -17,6 +17,7 @@ use crate::{
         security::{Change, QuotaKey},
     },
     time::Now,
+    waits::ControllerError,
 };
 
 /// For the other nodes to apply a change.
@@ -56,8 +57,8 @@ pub(super) fn confirmed<R: Send + 'static>(
     request: R,
     next: fn(&mut Broker, Now, &RequestContext, R, Result<(), Invalid>) -> Progress,
 ) -> Progress {
-    broker.controller_client.confirm_metadata(context.id);
-    broker.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+    broker.cluster.controller_client_mut().confirm_metadata(context.id);
+    broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait((request, next), |broker, now, context, (request, next), read| {
         // `next` waits for other events.
         broker.stop_waiting(context.id);
@@ -89,7 +90,7 @@ pub(super) fn submit<R: Results>(
     }
     changes.iter().for_each(|change| audit(broker, context, change));
     let command = MetadataCommand::AlterSecurity(AlterSecurity(changes));
-    match broker.controller_client.call(now.monotonic, command, Waiter { request: context.id, part: 0 }) {
+    match broker.cluster.controller_client_mut().call(now.monotonic, command, Waiter { request: context.id, part: 0 }) {
         Ok(()) => wait(response, |broker, now, context, response, Decided::Controller { outcome }| match outcome {
             Ok(_) => spread(broker, now, context, response),
             Err(error) => finish(context, response, error.code, &error.message),
@@ -99,8 +100,8 @@ pub(super) fn submit<R: Results>(
 }
 
 fn spread<R: Results>(broker: &mut Broker, now: Now, context: &RequestContext, response: R) -> Progress {
-    broker.await_all_nodes(now, context.id);
-    broker.set_deadline(context.id, now.monotonic + NODES_WAIT);
+    broker.security.await_all_nodes(&mut broker.network, &broker.cluster, now, context.id);
+    broker.waits.set_deadline(context.id, now.monotonic + NODES_WAIT);
     wait(response, |_, _, context, response, event| match event {
         Spread::AppliedEverywhere { unreachable } if unreachable.is_empty() => done(context, &response),
         Spread::AppliedEverywhere { unreachable } => {
@@ -147,5 +148,5 @@ fn audit(broker: &Broker, context: &RequestContext, change: &Change) {
             ("SetQuota", whom, format!("{}={value}", key.name()))
         }
     };
-    broker.security.audit.record_change(context, operation, &resource, &rule);
+    broker.security.audit().record_change(context, operation, &resource, &rule);
 }

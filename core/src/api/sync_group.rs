@@ -6,7 +6,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, wait};
+use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -27,7 +27,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
 fn sync(broker: &mut Broker, now: Now, context: &RequestContext, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
     access(broker, context).group(Operation::Read, &request.group_id)?;
     let group = groups::group_with_members(&request.group_id)?;
-    let partition = broker.coordinated_with_room::<GroupsState>(group.as_str())?;
+    let partition = views::coordinated_with_room::<GroupsState>(broker, group.as_str())?;
     let member = groups::member(&request.member_id).ok_or(ErrorCode::UnknownMemberId)?;
     groups::heard(broker, now, partition, &group, &member);
     let text = |text: &Option<Str>| text.as_ref().map(|text| text.as_str().into());

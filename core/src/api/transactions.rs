@@ -2,9 +2,9 @@
 
 use kauri_protocol::{api::ApiKey, error::ErrorCode};
 
-use super::RequestContext;
+use super::{RequestContext, views};
 use crate::{
-    broker::{Broker, Event},
+    broker::{Broker, host},
     coordinator::{
         AnyReply,
         runtime::Caller,
@@ -14,6 +14,7 @@ use crate::{
     limits::TRANSACTIONAL_ID_BYTES_MAX,
     participant::ProducerIdentity,
     time::Now,
+    waits::Event,
 };
 
 /// The transaction coordinator's reply to a command.
@@ -34,7 +35,7 @@ pub(super) fn coordinated(broker: &Broker, id: &str) -> Result<GroupId, ErrorCod
     if id.is_empty() || id.len() > TRANSACTIONAL_ID_BYTES_MAX {
         return Err(ErrorCode::InvalidRequest);
     }
-    broker.coordinated_with_room::<TransactionsState>(id)
+    views::coordinated_with_room::<TransactionsState>(broker, id)
 }
 
 /// Proposes a command. A [`TransactionEvent`] follows.
@@ -51,23 +52,24 @@ pub(super) fn submit(
         let is_commit = matches!(action, Action::End { is_commit: true, .. });
         let fingerprint = (context.api as u64) << 1 | u64::from(is_commit);
         if is_current(broker, partition, id, producer)
-            && !broker.admits_request(partition, id, producer, context, fingerprint)
+            && !broker.coordinators.admits_request(&broker.replicas, partition, id, producer, context, fingerprint)
         {
             return Err(ErrorCode::ConcurrentTransactions);
         }
     }
     if let Action::End { producer, is_commit: true, spare: Some(_) } = action
-        && broker.defers_early_commit(partition, id, producer)
+        && broker.coordinators.defers_early_commit(&broker.replicas, partition, id, producer)
     {
         return Err(ErrorCode::ConcurrentTransactions);
     }
     let caller = Caller::Client(Waiter { request: context.id, part: 0 });
-    broker.submit_to_transactions(now, partition, TransactionCommand { id: id.into(), action }, caller);
+    let command = TransactionCommand { id: id.into(), action };
+    broker.coordinators.submit_to_transactions(host!(broker, coordinators), now, partition, command, caller);
     Ok(())
 }
 
 fn is_current(broker: &Broker, partition: GroupId, id: &str, producer: ProducerIdentity) -> bool {
-    let known = broker.coordinator::<TransactionsState>(partition).and_then(|state| state.get(id));
+    let known = broker.replicas.coordinator::<TransactionsState>(partition).and_then(|state| state.get(id));
     known.is_some_and(|known| known.producer == producer)
 }
 

@@ -11,7 +11,7 @@ use kauri_protocol::{
 
 use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, offset_commit, wait};
 use crate::{
-    broker::Broker,
+    broker::{Broker, host},
     codec::{self, Encode},
     coordinator::group::{commands::CommitOffsets, names::GroupName, offsets::Positions},
     ids::Waiter,
@@ -73,7 +73,14 @@ fn commit(
     let partition = offset_commit::coordinated_with_room(broker, context, &group, &topics)?;
     // In every version: a late copy within the same transaction would move offsets back.
     let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
-    if !broker.admits_request(partition, &request.transactional_id, producer, context, fingerprint(&topics)) {
+    if !broker.coordinators.admits_request(
+        &broker.replicas,
+        partition,
+        &request.transactional_id,
+        producer,
+        context,
+        fingerprint(&topics),
+    ) {
         // kafkajs, which sends version 1, repeats this request after no other error. Not all newer clients do so after this one.
         return Err(if context.version <= 1 {
             ErrorCode::UnknownTopicOrPartition
@@ -84,7 +91,8 @@ fn commit(
     let (member, instance) = (groups::member(&request.member_id), groups::instance(request.group_instance_id.as_ref()));
     let commit = CommitOffsets { generation: request.generation_id, member, instance, topics };
     let id = (request.transactional_id.as_str(), if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 });
-    broker.commit_in_transaction(
+    broker.coordinators.commit_in_transaction(
+        host!(broker, coordinators),
         now,
         id,
         (partition, producer),

@@ -19,10 +19,11 @@ use super::{
     wait,
 };
 use crate::{
-    broker::{Broker, controller_client::ControllerError},
+    broker::Broker,
     ids::{FeatureLevel, Waiter},
     metadata::{MetadataCommand, MetadataImage, commands::FinalizeLevel},
     time::Now,
+    waits::ControllerError,
 };
 
 pub(super) fn start(
@@ -43,7 +44,8 @@ pub(super) fn start(
         let features: Vec<Str> = request.feature_updates.iter().map(|update| update.feature.as_str().into()).collect();
         let Some(command) = command.filter(|_| !request.validate_only) else { return finish(context, Ok(features)) };
         let waiter = Waiter { request: context.id, part: 0 };
-        match broker.controller_client.call(now.monotonic, MetadataCommand::FinalizeLevel(command), waiter) {
+        let command = MetadataCommand::FinalizeLevel(command);
+        match broker.cluster.controller_client_mut().call(now.monotonic, command, waiter) {
             Ok(()) => wait(features, |_, _, context, features, Decided::Controller { outcome }| {
                 finish(context, outcome.map(|_| features))
             }),

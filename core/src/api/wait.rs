@@ -3,9 +3,10 @@
 //! Invariant: the broker sends a request only events that its handler asked for. This is the one place that checks it.
 
 use crate::{
-    broker::{Broker, Event},
+    broker::Broker,
     session::{CloseReason, Login, Reply, RequestContext},
     time::Now,
+    waits::Event,
 };
 
 /// The result of starting or resuming a request.
@@ -39,12 +40,12 @@ macro_rules! waits_for {
             $($variant $({ $($field: $type),* })?,)*
         }
 
-        impl TryFrom<crate::broker::Event> for $name {
-            type Error = crate::broker::Event;
+        impl TryFrom<crate::waits::Event> for $name {
+            type Error = crate::waits::Event;
 
-            fn try_from(event: crate::broker::Event) -> Result<Self, Self::Error> {
+            fn try_from(event: crate::waits::Event) -> Result<Self, Self::Error> {
                 match event {
-                    $(crate::broker::Event::$variant { $($($field,)*)? .. } => Ok(Self::$variant $({ $($field),* })?),)*
+                    $(crate::waits::Event::$variant { $($($field,)*)? .. } => Ok(Self::$variant $({ $($field),* })?),)*
                     other => Err(other),
                 }
             }

@@ -12,7 +12,12 @@ use kauri_protocol::{
 };
 
 use super::{Operation, Progress, RequestContext, access, done, wait, waits_for};
-use crate::{broker::Broker, ids::Waiter, participant::ProducerIdentity, time::Now};
+use crate::{
+    broker::{Broker, host},
+    ids::Waiter,
+    participant::ProducerIdentity,
+    time::Now,
+};
 
 /// Transactions that one request may abort. The tool names one.
 const ABORTS_MAX: usize = 100;
@@ -50,7 +55,13 @@ pub(super) fn start(
                     Err(ErrorCode::InvalidRequest)
                 } else {
                     let waiter = Waiter { request: context.id, part: pending.places.len() as u32 };
-                    broker.abort_transaction(now, (&topic.name, partition_index), producer, waiter)
+                    broker.coordinators.abort_transaction(
+                        host!(broker, coordinators),
+                        now,
+                        (&topic.name, partition_index),
+                        producer,
+                        waiter,
+                    )
                 };
                 if started.is_ok() {
                     pending.places.push((pending.response.markers.len(), topics.len(), partitions.len()));

@@ -10,6 +10,7 @@
 mod cluster_id;
 mod metadata;
 pub mod plan;
+mod quorum_loss_recovery;
 mod salvage;
 mod take_back;
 
@@ -20,16 +21,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slog::Logger;
 
-use self::plan::{Alone, Copy, GroupPlan, Verdict, decide, decide_restored};
-pub use self::{
-    cluster_id::{IdNotSet, set_cluster_id},
-    metadata::PartitionName,
-    salvage::Cut,
-    take_back::{NoWayBack, take_back},
+use self::{
+    plan::{Alone, Copy, GroupPlan, Verdict, decide, decide_restored},
+    quorum_loss_recovery::{QuorumLossRecovery, RecoveryOrder, RecoveryStep},
 };
-pub use crate::broker::{NotRebuilt, Rebuilt};
 use crate::{
-    broker::{QuorumLossRecovery, RecoveryOrder, RecoveryStep, Start},
+    broker::Start,
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::{ClusterId, DirectoryId, GroupId, LogIndex, NodeId, Offset, OperationId, ReplicaId},
     io::{Directory as DirectoryName, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName},
@@ -43,6 +40,14 @@ use crate::{
     replication::group::named_by_change,
     startup::{Startup, Survey, SurveyedGroup},
     time::{Monotonic, Now, Wall},
+};
+
+pub use self::quorum_loss_recovery::{NotRebuilt, Rebuilt};
+pub use self::{
+    cluster_id::{IdNotSet, set_cluster_id},
+    metadata::PartitionName,
+    salvage::Cut,
+    take_back::{NoWayBack, take_back},
 };
 
 /// Carries out an operation in one of the directories, by its number.

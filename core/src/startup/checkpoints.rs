@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use slog::{Logger, warn};
 
 use crate::{
-    broker::{CheckpointStart, Kept},
     ids::{CheckpointNumber, FileSequence, GroupId, OperationId},
     io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
     limits::CHECKPOINTS_KEPT,
@@ -23,6 +22,7 @@ use crate::{
         wal::WalKey,
     },
     replication::group::GroupStart,
+    storage::{CheckpointStart, Kept},
 };
 
 /// What is there to begin with.

@@ -6,14 +6,7 @@
 //! Invariant: a node never abandons data that has no majority elsewhere; the identity records whether it has any. Files of
 //! a newer build, a failed write and a single failed read are no reason either.
 
-use std::collections::BTreeSet;
-
-use crate::{
-    config::NodeConfig,
-    ids::ReplicaId,
-    io::{DiskError, Exit, FileName},
-    replication::group::Membership,
-};
+use crate::io::{DiskError, Exit, FileName};
 
 /// Said by every start of a directory that somebody has to decide about.
 pub(super) const BARRED: &str = "this disk lost what it had made durable, so this node must not go on as who it was; and \
@@ -29,21 +22,4 @@ pub(super) fn is_loss(exit: &Exit) -> bool {
         }
         Exit::DiskFailed { .. } | Exit::Refused(_) | Exit::Restart(_) | Exit::Stopped => false,
     }
-}
-
-/// Whether the metadata group goes on without this node for good, as far as the configuration tells. The identity records
-/// what the group's membership says.
-pub(crate) fn cluster_goes_on(config: &NodeConfig) -> bool {
-    let voters = config.peers.iter().filter(|peer| peer.voter);
-    let others = voters.clone().filter(|peer| peer.node != config.node).count();
-    others * 2 > voters.count() || !config.join.is_empty()
-}
-
-/// Whether a group goes on when this replica of it is gone for good: if it voted, a majority of voters is elsewhere.
-pub(crate) fn goes_on_without(membership: &Membership, replica: ReplicaId) -> bool {
-    let has_majority = |voters: &BTreeSet<ReplicaId>| {
-        let others = voters.iter().filter(|voter| **voter != replica).count();
-        voters.is_empty() || others * 2 > voters.len()
-    };
-    has_majority(&membership.voters) && has_majority(&membership.voters_outgoing)
 }

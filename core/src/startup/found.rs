@@ -8,18 +8,17 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    broker::{Hold, Transferred},
     config::NodeConfig,
-    ids::{CheckpointNumber, GroupId, LogIndex, Offset, ReplicaId, WriteNumber},
+    ids::{CheckpointNumber, GroupId, LogIndex, ReplicaId, WriteNumber},
     io::{Exit, FileName},
-    limits::SEGMENT_PROVE_CHUNKS,
     log::{
         checkpoint::{Checkpoint, CheckpointDone, FoundSection, GroupSection, MachineImage, Quarantine},
         record::{EntryFile, EntryLocation, PayloadState, RecoveredRecord, WalRecord},
         segment::{LogImage, LogImageError, LogSettings},
     },
-    metadata::{GroupCreation, TopicConfigs},
-    replication::group::{GroupStart, InlineEntry, Membership, StartError},
+    metadata::GroupCreation,
+    replicas::{Hold, Transferred, first_start, settings},
+    replication::group::{GroupStart, InlineEntry, StartError},
 };
 
 #[derive(Debug, Default)]
@@ -335,43 +334,6 @@ impl FoundGroup {
     pub(super) fn take_log(&mut self) -> Option<LogImage> {
         self.restored.as_mut().and_then(|restored| restored.log.take())
     }
-}
-
-/// How the log of a partition is stored on this node.
-pub(crate) fn settings(creation: &GroupCreation, replica: ReplicaId, config: &NodeConfig) -> LogSettings {
-    LogSettings {
-        group: creation.group,
-        replica,
-        start: Offset(0),
-        segment_bytes: segment_bytes(&creation.configs, config),
-        segment_ms: creation.configs.segment_ms(),
-        prove_chunks: SEGMENT_PROVE_CHUNKS,
-    }
-}
-
-/// How large a segment of a topic may become on this node.
-pub(crate) fn segment_bytes(configs: &TopicConfigs, config: &NodeConfig) -> u64 {
-    configs.segment_bytes().unwrap_or(config.segment_bytes)
-}
-
-/// What a replica starts from that has nothing yet: with the first membership if the creation of its group names it,
-/// and else empty, knowing nobody but those who may tell it more.
-pub(crate) fn first_start(creation: &GroupCreation, replica: ReplicaId) -> GroupStart {
-    if planted!(LaterReplicaStartsAsMember) {
-        return GroupStart::created(creation.group, replica, membership(creation)).from_term(creation.first_term);
-    }
-    if creation.member(replica).is_some() {
-        GroupStart::created(creation.group, replica, membership(creation)).from_term(creation.first_term)
-    } else {
-        let introduced = creation.members.iter().map(|member| member.replica).collect();
-        GroupStart::newcomer(creation.group, replica, introduced)
-    }
-}
-
-/// The membership that the replicas of a creation record start with.
-fn membership(creation: &GroupCreation) -> Membership {
-    let of = |voter: bool| creation.members.iter().filter(move |member| member.voter == voter).map(|m| m.replica);
-    Membership::new(of(true), of(false))
 }
 
 fn damaged_entry(location: EntryLocation, group: GroupId, error: StartError) -> Exit {

@@ -20,13 +20,8 @@ use self::{
     found::Found,
     replay::{Replayed, Replaying},
 };
-pub(crate) use self::{
-    damaged_directory::{cluster_goes_on, goes_on_without},
-    found::{first_start, segment_bytes, settings},
-    survey::{Survey, SurveyedGroup},
-};
 use crate::{
-    broker::{CheckpointStart, Start, logs::OpeningLogs},
+    broker::Start,
     config::NodeConfig,
     ids::OperationId,
     io::{DiskError, DiskOutput, Effects, Exit, Notice, OperationIds},
@@ -38,9 +33,13 @@ use crate::{
         segment::PartitionLog,
         wal::WalConfig,
     },
+    process::cluster_goes_on,
     rng::Stream,
+    storage::{CheckpointStart, OpeningLogs},
     time::{Monotonic, Now},
 };
+
+pub(crate) use self::survey::{Survey, SurveyedGroup};
 
 /// See the module head. [`Startup::poll`] must be called after any number of calls of the others.
 pub(crate) struct Startup {

@@ -11,10 +11,6 @@ use slog::Logger;
 
 use super::found::FoundGroup;
 use crate::{
-    broker::{
-        ApplyFailure, Hold, Machine, Met, Partition, Replica, State, entry_of,
-        logs::{HasLog, LogWriter},
-    },
     command::ImageError,
     config::NodeConfig,
     ids::{GroupId, OperationId, ReplicaId},
@@ -25,8 +21,10 @@ use crate::{
         segment::PartitionLog,
         wal::Wal,
     },
+    replicas::{ApplyFailure, Hold, Machine, Met, Partition, Replica, State, entry_of},
     replication::group::{Group, InlineEntry, Payload},
     rng::Stream,
+    storage::{HasLog, LogWriter},
     time::{Monotonic, Now, earliest},
 };
 

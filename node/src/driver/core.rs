@@ -4,10 +4,10 @@
 //! what a core asks for.
 
 use kauri_core::{
-    broker::health::NotReady,
     io::{Effects, Input, Urgency},
     metrics::Family,
     shard::Shard,
+    status::NotReady,
     time::{Monotonic, Now},
 };
 

@@ -6,11 +6,11 @@
 use std::{net::IpAddr, sync::mpsc};
 
 use kauri_core::{
-    broker::health::NotReady,
     ids::{ConnectionId, LinkId},
     io::Input,
     metrics::Family,
     security::Transport,
+    status::NotReady,
 };
 use tokio::sync::oneshot;
 

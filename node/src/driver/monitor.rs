@@ -15,7 +15,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
-use kauri_core::{broker::health::NotReady, metrics::Family};
+use kauri_core::{metrics::Family, status::NotReady};
 use kauri_protocol::sasl::Secret;
 use slog::{Logger, debug};
 use tokio::{

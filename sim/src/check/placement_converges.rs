@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
-    broker::Inspection,
     ids::{GroupId, NodeId, ReplicaId},
     io::Directory,
     metadata::{MetadataImage, Node, NodeIntent, Partition, voters::choose_voters},
+    status::Inspection,
 };
 
 use crate::{failure::Failure, world::disk::Disk};

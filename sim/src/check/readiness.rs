@@ -5,9 +5,9 @@
 //! - `ready_after_heal`: all members become ready after the chaos, however many of them were stopped at once.
 
 use kauri_core::{
-    broker::Inspection,
     ids::{GroupId, ReplicaId},
     metadata::MetadataImage,
+    status::Inspection,
 };
 
 use crate::{

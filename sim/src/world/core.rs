@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
-    broker::{AwaitedMarker, Inspection, PlacementCounts, health::NotReady},
     config::NodeConfig,
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
     io::{Effects, Input, Urgency},
     metadata::MetadataImage,
+    status::{AwaitedMarker, Inspection, NotReady, PlacementCounts},
     time::{Monotonic, Now},
 };
 use slog::Logger;

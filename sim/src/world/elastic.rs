@@ -4,11 +4,11 @@
 //! for anything: the operator, a client, does.
 
 use kauri_core::{
-    broker::PlacementCounts,
     config::BalanceMode,
     ids::{DirectoryId, GroupId, LogIndex},
     io::{DiskSpace, Exit, Input},
     metadata::{MetadataImage, MoveCause, NodeIntent, Partition},
+    status::PlacementCounts,
 };
 
 use crate::{

@@ -6,11 +6,11 @@ use kauri_protocol::{messages::ProduceRequest, records::Producer};
 
 use super::{client::*, disk::Disk, world::World};
 use kauri_core::{
-    broker::Inspection,
     config::NodeConfig,
     ids::{CheckpointNumber, GroupId, LogIndex, NodeId},
     io::{Exit, FileName, Input},
     log::segment::Content,
+    status::Inspection,
 };
 
 const FILE_BYTES: u64 = 256 << 10;

@@ -4,9 +4,9 @@ use std::{cell::Cell, time::Duration};
 
 use super::{client::*, world::World};
 use kauri_core::{
-    broker::Depth,
     ids::{GroupId, NodeId},
     limits::CREATIONS_MAX,
+    status::Depth,
 };
 
 const PARTITIONS: usize = 3000;

@@ -188,7 +188,7 @@ fn a_replica_that_lost_an_entry_waits_for_its_disk_when_it_switches() {
     world.start(NodeId(3));
     world.catch("the replica switches", |world| {
         let broker = world.nodes[&NodeId(3)].shard.as_ref().and_then(|shard| shard.broker());
-        broker.is_some_and(|broker| broker.is_switching(GROUP))
+        broker.is_some_and(|broker| broker.repair.is_switching(GROUP))
     });
     world.nodes.get_mut(&NodeId(3)).unwrap().disk_held = true;
     world.run_for(Duration::from_secs(30));

@@ -36,7 +36,16 @@ impl World {
 
     fn command(&mut self, command: MetadataCommand) {
         let (controller, before) = (self.run_until_led(GroupId::METADATA), self.image().version());
-        self.nodes.get_mut(&controller).unwrap().shard.as_mut().unwrap().broker_mut().unwrap().propose_in_test(command);
+        self.nodes
+            .get_mut(&controller)
+            .unwrap()
+            .shard
+            .as_mut()
+            .unwrap()
+            .broker_mut()
+            .unwrap()
+            .replicas
+            .propose_in_test(command);
         self.catch("the command is applied", |world| world.image().version() > before);
     }
 

@@ -90,7 +90,7 @@ fn what_follows_a_refused_batch_is_refused_until_that_comes_again() {
 fn is_truly_led(world: &World, node: NodeId) -> bool {
     let Some(broker) = world.nodes[&node].shard.as_ref().and_then(Shard::broker) else { return true };
     broker.image().topics().all(|topic| {
-        let shown = topic.partitions.iter().take(broker.shown_partitions(topic));
+        let shown = topic.partitions.iter().take(broker.cluster.shown_partitions(topic));
         shown.map(|partition| partition.group).all(|group| world.leader(group).is_some())
     })
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use kauri_core::{
-    broker::health::NotReady,
     config::BalanceMode,
     ids::{GroupId, NodeId},
     metrics::Value,
+    status::NotReady,
 };
 use kauri_protocol::{error::ErrorCode, messages::DescribeReplicasRequest};
 

@@ -7,13 +7,13 @@ use super::{
     world::{Node, World},
 };
 use kauri_core::{
-    broker::Depth,
     ids::{GroupId, NodeId},
     shard::Shard,
+    status::Depth,
 };
 
 fn is_live(world: &World, at: NodeId, node: NodeId) -> bool {
-    world.nodes[&at].shard.as_ref().and_then(Shard::broker).is_some_and(|broker| broker.is_live(node))
+    world.nodes[&at].shard.as_ref().and_then(Shard::broker).is_some_and(|broker| broker.cluster.is_live(node))
 }
 
 /// What the leader proposes while it hands leadership over is refused. If the handover comes to nothing, it goes on to

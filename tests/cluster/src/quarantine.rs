@@ -262,7 +262,7 @@ fn a_state_is_made_again_over_changes_of_members() {
     world.run_until_refilled(GROUP, 3);
     assert_eq!(world.produce_to_leader(batch(&["b"])), ErrorCode::None);
     world.run_until_equal(GROUP);
-    world.broker(victim).evict_all(GROUP);
+    world.broker(victim).replicas.evict_all(GROUP);
     world.produce_to_leader(batch(&[POISON]));
     world.run_until("it is held", |world| world.held(victim).is_some());
     world.run_for(A_WHILE);
@@ -284,7 +284,7 @@ fn an_entry_that_was_overwritten_since_the_checkpoint_is_not_applied_again() {
     world.send(connection, &produce_request(-1, batch(&["never committed"])), 9);
     world.run_for(Duration::from_millis(100));
     let before = world.inspect(victim).checkpoint;
-    world.broker(victim).take_checkpoint();
+    world.broker(victim).storage.checkpoint_soon();
     world.run_for(Duration::from_millis(200));
     assert!(world.inspect(victim).checkpoint > before);
     let group = &world.groups(victim)[&GROUP];
@@ -306,7 +306,7 @@ fn a_command_of_a_newer_level_holds_its_replicas_as_well() {
     world.create_topics(leader, &["other"], 1, 3);
     assert_eq!(world.produce_to_leader(batch(&["a"])), ErrorCode::None);
     let leader = world.run_until_led(GROUP);
-    world.broker(leader).propose_newer(GROUP);
+    world.broker(leader).replicas.propose_newer(GROUP);
     world.run_until("all are held", |world| world.nodes_held() == 3);
     for config in [sound, bad, sound] {
         world.fill_the_wal(OTHER, WAL_BUDGET);

@@ -103,7 +103,17 @@ fn entries_with_equal_indexes_and_terms_are_told_apart_even_after_compaction() {
         assert_eq!(position(&world), lost, "Raft takes the two logs for equal");
         write(&mut world, &["b"]);
         for node in NODES[..2].iter().filter(|_| is_compacted) {
-            world.nodes.get_mut(node).unwrap().shard.as_mut().unwrap().broker_mut().unwrap().compact_group(GROUP);
+            world
+                .nodes
+                .get_mut(node)
+                .unwrap()
+                .shard
+                .as_mut()
+                .unwrap()
+                .broker_mut()
+                .unwrap()
+                .replicas
+                .compact_group(GROUP);
         }
         // The groups hibernate.
         world.run_for(10 * SECOND);

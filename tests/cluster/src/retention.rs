@@ -333,7 +333,7 @@ fn a_node_whose_log_begins_anew_waits_for_its_disk() {
     let (mut world, _, laggard) = World::with_one_who_missed_a_deletion();
     world.catch("the log begins anew", |world| {
         let broker = world.nodes[&laggard].shard.as_ref().and_then(|shard| shard.broker());
-        broker.is_some_and(|broker| broker.is_switching(GROUP))
+        broker.is_some_and(|broker| broker.repair.is_switching(GROUP))
     });
     world.nodes.get_mut(&laggard).unwrap().disk_held = true;
     world.run_for(Duration::from_secs(10));

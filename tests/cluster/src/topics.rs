@@ -292,7 +292,11 @@ fn a_topic_can_be_created_while_one_of_its_nodes_is_down() {
     let mut world = World::formed(3);
     world.kill(NodeId(3));
     world.run_until("it is called down", |world| {
-        world.nodes[&NodeId(1)].shard.as_ref().and_then(Shard::broker).is_some_and(|broker| !broker.is_live(NodeId(3)))
+        world.nodes[&NodeId(1)]
+            .shard
+            .as_ref()
+            .and_then(Shard::broker)
+            .is_some_and(|broker| !broker.cluster.is_live(NodeId(3)))
     });
     let leader = world.create_topic(3);
     let connection = world.connect(leader);

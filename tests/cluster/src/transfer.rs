@@ -56,7 +56,7 @@ impl World {
 
     pub(super) fn compact_on(&mut self, node: NodeId, group: GroupId) {
         let shard = self.nodes.get_mut(&node).unwrap().shard.as_mut().unwrap();
-        shard.broker_mut().unwrap().compact_group(group);
+        shard.broker_mut().unwrap().replicas.compact_group(group);
     }
 
     fn follower(&self, leader: NodeId) -> NodeId {
@@ -269,7 +269,7 @@ fn a_receiver_may_end_at_any_moment_of_its_switch() {
                 .shard
                 .as_ref()
                 .and_then(|shard| shard.broker())
-                .is_some_and(|broker| broker.receiving() > 0)
+                .is_some_and(|broker| broker.repair.receiving() > 0)
         };
         for _ in 0..10_000 {
             if is_receiving(&world) {

@@ -13,7 +13,6 @@ use slog::{Discard, Logger, o};
 
 use super::disk::Disk;
 use kauri_core::{
-    broker::{Depth, GroupInspection, Inspection},
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::{ConnectionId, GroupId, LinkId, NodeId},
     io::{DiskOperation, Effects, Exit, Input, PeerSend, Urgency},
@@ -22,6 +21,7 @@ use kauri_core::{
     replication::group::Role,
     security::{Transport, Verification},
     shard::Shard,
+    status::{Depth, GroupInspection, Inspection},
     time::{Monotonic, Now, Wall},
 };
 
@@ -169,7 +169,8 @@ impl World {
         self.run_until("all nodes are registered and up", |world| {
             world.nodes.keys().all(|node| {
                 world.nodes[node].shard.as_ref().and_then(Shard::broker).is_some_and(|broker| {
-                    broker.listed_nodes().count() == all && broker.leader_of(GroupId::METADATA).is_some()
+                    broker.cluster.listed_nodes().count() == all
+                        && broker.cluster.leader_of(&broker.replicas, GroupId::METADATA).is_some()
                 })
             })
         });
@@ -213,6 +214,7 @@ impl World {
         loop {
             let mut effects = Effects::default();
             shard.poll(self.clocks(), &mut effects);
+            shard.assert_invariants();
             if let Some(exit) = effects.exit {
                 return Err(exit);
             }
@@ -346,6 +348,7 @@ impl World {
         let mut effects = Effects::default();
         if urgency == Urgency::Now {
             shard.poll(now, &mut effects);
+            shard.assert_invariants();
             node.polls += 1;
         }
         let acted = had_input || due || !effects.is_empty();
@@ -359,6 +362,7 @@ impl World {
         let Some(shard) = &mut self.nodes.get_mut(&id).unwrap().shard else { return };
         let mut effects = Effects::default();
         shard.poll(now, &mut effects);
+        shard.assert_invariants();
         if self.windows_lie {
             return self.carry_out(id, effects);
         }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use kauri_core::{
-    broker::broker_config::describe,
+    api::broker_config::describe,
     config::{BROKER_KEYS, NodeConfig, PeerConfig},
     ids::NodeId,
     metadata::{

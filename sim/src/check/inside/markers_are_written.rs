@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use kauri_core::broker::AwaitedMarker;
+use kauri_core::status::AwaitedMarker;
 
 use crate::{
     failure::Failure,

@@ -14,13 +14,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::{
-    broker::{Inspection, LoadInspection},
     ids::{AssignmentNumber, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
     metadata::{
         MetadataImage, MoveCause, NodeIntent, Partition, Topic,
         outage::{Facts, Outage},
     },
     replication::group::Membership,
+    status::{Inspection, LoadInspection},
 };
 
 use crate::{failure::Failure, world::core::NodeView};

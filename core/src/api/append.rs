@@ -1,0 +1,150 @@
+//! A producer's batch on its way into a partition's log.
+
+use bytes::Bytes;
+use kauri_protocol::{error::ErrorCode, records::BatchHeader};
+
+use super::views;
+use crate::{
+    broker::{Broker, host},
+    cluster::Refusal,
+    coordinators::Write,
+    ids::{GroupId, LeaderEpoch, Offset, ProducerId, Waiter},
+    limits::BATCH_SHARED_BYTES_MIN,
+    participant::ProducerIdentity,
+    partition::{Invalid, PartitionCommand, Rules, Valid, validate},
+    replicas::{Machine, Proposal, ProposalOrigin},
+    requests::{Holder, Outcome},
+    session::RequestContext,
+    time::Now,
+};
+
+/// One partition of a Produce request.
+pub(crate) struct Produced<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) index: i32,
+    pub(crate) records: Bytes,
+    pub(crate) transactional_id: Option<&'a str>,
+}
+
+/// The first version of Produce that adds its partitions to the transaction itself (KIP-890).
+const JOINS_TRANSACTION_FROM: i16 = 12;
+
+/// Checks a batch and queues it for its partition's group. The waiter hears of it when it is applied.
+pub(crate) fn append(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    Produced { topic, index, records, transactional_id }: Produced<'_>,
+    record_errors_max: usize,
+    waiter: Waiter,
+) -> Result<(), Refusal> {
+    let group = group_to_append(broker, topic, index)?;
+    let topic = broker.cluster.image().topic_by_name(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    if topic.is_internal() {
+        return Err(Refusal {
+            message: Some("this is an internal topic, which takes no records".to_owned()),
+            ..ErrorCode::InvalidTopicException.into()
+        });
+    }
+    let rules = Rules { record_errors_max, ..Rules::of(&topic.configs) };
+    if let Some(sentence) = broker.replicas.refuses_batch(&broker.network, group, &records) {
+        return Err(Refusal { message: Some(sentence.to_owned()), ..ErrorCode::KafkaStorageError.into() });
+    }
+    let wall = broker.network.wall(now);
+    let allowed = broker.decompression.allowance(context, rules.message_bytes_max);
+    let mut left = allowed;
+    let valid = validate(records, context.version, rules, wall, &mut left);
+    broker.decompression.unpacked(allowed - left);
+    let Valid { batch, max_timestamp } = valid.map_err(|Invalid { code: error, message, records }| Refusal {
+        message: Some(message),
+        records,
+        ..error.into()
+    })?;
+    // A small batch must not keep a frame alive that is much larger.
+    let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
+    let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
+    let header = BatchHeader::parse(&batch).expect("it was just validated");
+    check_producer_id(broker, context, &header, transactional_id)?;
+    let command = PartitionCommand::Append(batch);
+    let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
+    let proposal = Proposal { correction: max_timestamp, ..proposal };
+    if !header.attributes.is_transactional() {
+        broker.replicas.queue_proposal(&broker.network, group, proposal);
+        return Ok(());
+    }
+    let refusal = |error: ErrorCode, message: &str| Refusal { message: Some(message.to_owned()), ..error.into() };
+    let id = transactional_id.ok_or_else(|| {
+        refusal(ErrorCode::TransactionalIdAuthorizationFailed, "a transactional batch needs a transactional id")
+    })?;
+    let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
+    let version = if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 };
+    let fingerprint = header.producer.base_sequence.unsigned_abs().into();
+    // From version 2 on, a late batch has the epoch of an earlier transaction.
+    if version == 1 && !broker.coordinators.admits_request(&broker.replicas, group, id, producer, context, fingerprint)
+    {
+        return Err(refusal(ErrorCode::NotEnoughReplicas, "send the batch again to confirm this connection"));
+    }
+    broker.coordinators.write_in_transaction(
+        host!(broker, coordinators),
+        now,
+        (id, version),
+        (group, producer),
+        Write::Batch(proposal),
+    );
+    Ok(())
+}
+
+/// Refuses the producer id of another user, with Kafka's error for an idempotent write that is not allowed (KIP-98).
+fn check_producer_id(
+    broker: &Broker,
+    context: &RequestContext,
+    header: &BatchHeader,
+    transactional_id: Option<&str>,
+) -> Result<(), Refusal> {
+    let id = ProducerId(header.producer.id);
+    let transactional_id = transactional_id.filter(|_| header.attributes.is_transactional());
+    let holder = context.client.user_id().map(|user| Holder::new(user, transactional_id));
+    if holder.is_none_or(|holder| holder.may_use(id)) || planted!(ForeignProducerAccepted) {
+        return Ok(());
+    }
+    let reason = "another user or another transactional id got this producer id";
+    broker.security.audit().record(context, Outcome::Refused, "IdempotentWrite", &format!("ProducerId:{id}"), reason);
+    let message = Some(format!("{reason}: start a new producer"));
+    Err(Refusal { message, ..ErrorCode::ClusterAuthorizationFailed.into() })
+}
+
+/// The group of a partition that this node leads. A leader that does not serve yet will in a moment: batches wait in
+/// its queue, because a client whose first batch is refused has sent the next one already.
+fn group_to_append(broker: &Broker, topic: &str, index: i32) -> Result<GroupId, Refusal> {
+    match views::unserved(broker, topic, index, LeaderEpoch::UNKNOWN) {
+        Some(group) => Ok(group),
+        None => broker.cluster.led_group(&broker.network, &broker.replicas, topic, index, LeaderEpoch::UNKNOWN),
+    }
+}
+
+/// Has the records before an offset deleted, or all that are committed if none is named. The waiter hears of the new
+/// log start offset when it is applied.
+pub(super) fn delete_records(
+    broker: &mut Broker,
+    (topic, index): (&str, i32),
+    before: Option<Offset>,
+    waiter: Waiter,
+) -> Result<(), Refusal> {
+    let group = broker.cluster.led_group(&broker.network, &broker.replicas, topic, index, LeaderEpoch::UNKNOWN)?;
+    let configs = broker.cluster.image().topic_by_name(topic).map(|topic| &topic.configs);
+    if configs.is_some_and(|configs| !configs.deletes_old_records()) {
+        return Err(ErrorCode::PolicyViolation.into());
+    }
+    let Machine::Partition(partition) = &broker.replicas[&group].machine else {
+        return Err(ErrorCode::InvalidTopicException.into());
+    };
+    // Whether there are so many is judged when it is applied: this node may have been deposed, and not know it.
+    let to = before.unwrap_or(partition.state.next_offset());
+    broker.replicas.propose_to_partition(
+        &broker.network,
+        group,
+        PartitionCommand::AdvanceLogStart { to },
+        ProposalOrigin::Produce(waiter),
+    );
+    Ok(())
+}

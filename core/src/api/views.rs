@@ -1,0 +1,221 @@
+//! What handlers see of partitions and nodes, put together from the owners that know it.
+
+use std::collections::BTreeSet;
+
+use kauri_protocol::error::ErrorCode;
+
+use crate::{
+    broker::Broker,
+    cluster::{Refusal, View},
+    coordinator::{self, Coordinator},
+    ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, RequestId, TopicId},
+    metadata::{
+        NodeIntent,
+        outage::{Facts, Outage},
+    },
+    partition::PartitionState,
+    requests::{Position, Room, Route},
+    time::Now,
+};
+
+/// The group of a partition that has a replica here, in any role.
+pub(super) fn local_group(broker: &Broker, topic: &str, index: i32) -> Result<GroupId, ErrorCode> {
+    let partition =
+        broker.cluster.image().topic_by_name(topic).and_then(|topic| topic.partition(PartitionIndex(index)));
+    let group = partition.ok_or(ErrorCode::UnknownTopicOrPartition)?.group;
+    if broker.replicas.contains_key(&group) { Ok(group) } else { Err(ErrorCode::NotLeaderOrFollower) }
+}
+
+/// The group of a partition whose leader is this node and too new to say where its log ends.
+pub(super) fn unserved(broker: &Broker, topic: &str, index: i32, epoch: LeaderEpoch) -> Option<GroupId> {
+    let group = broker.cluster.image().topic_by_name(topic)?.partition(PartitionIndex(index))?.group;
+    let refusal = broker.cluster.check_led(&broker.network, &broker.replicas, group, epoch).err()?;
+    (refusal.error == ErrorCode::OffsetNotAvailable).then_some(group)
+}
+
+pub(super) fn fetch_view(broker: &Broker, topic: &str, index: i32, epoch: LeaderEpoch) -> Result<View, Refusal> {
+    let group = broker.cluster.led_group(&broker.network, &broker.replicas, topic, index, epoch)?;
+    broker.cluster.fetch_view_of(&broker.network, &broker.replicas, group, epoch)
+}
+
+/// The state that belongs to records which were read with `view`; `None` if term or compaction have moved on.
+pub(super) fn state_of_view(broker: &Broker, view: View) -> Option<&PartitionState> {
+    let replica = broker.replicas.get(&view.group).filter(|replica| !replica.is_rebuilding())?;
+    let partition = replica.partition()?;
+    let is_same = LeaderEpoch::from_term(replica.group.term()) == view.leader_epoch
+        && partition.log.compacted_until() == view.compacted;
+    is_same.then_some(&partition.state)
+}
+
+/// Where the records of `asked`, or of an older epoch, ended; `None` if there was no such epoch. See
+/// [`LeaderEpochs::end_of`](crate::partition::LeaderEpochs::end_of).
+pub(super) fn epoch_end(
+    broker: &Broker,
+    group: GroupId,
+    epoch: LeaderEpoch,
+    asked: LeaderEpoch,
+) -> Result<Option<(LeaderEpoch, Offset)>, Refusal> {
+    let replica = broker.cluster.check_led(&broker.network, &broker.replicas, group, epoch)?;
+    if asked < LeaderEpoch(0) || asked > LeaderEpoch::from_term(replica.group.term()) {
+        return Ok(None);
+    }
+    // Consumer groups: readers find no records there.
+    let Some(partition) = replica.partition() else { return Ok(Some((asked, Offset(0)))) };
+    Ok(Some(partition.state.epochs().end_of(asked, partition.state.next_offset())))
+}
+
+/// Wakes the request when a partition of the topic moves or gets a leader; the topic's groups.
+pub(super) fn watch_topic(broker: &mut Broker, topic: TopicId, request: RequestId) -> Vec<GroupId> {
+    let partitions = broker.cluster.image().topic(topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
+    let groups: Vec<GroupId> = partitions.iter().map(|partition| partition.group).collect();
+    for group in &groups {
+        broker.waits.watch(*group, request);
+    }
+    groups
+}
+
+/// Whether a client that asks now is told who leads the group, and finds it serving if that is this node.
+pub(super) fn is_led(broker: &Broker, group: GroupId) -> bool {
+    match broker.replicas.get(&group) {
+        Some(replica) if replica.group.is_leader() => replica.is_serving(),
+        Some(_) | None => broker.cluster.leader_of(&broker.replicas, group).is_some(),
+    }
+}
+
+/// The groups that would have no majority if these nodes stopped now.
+pub(super) fn outage_after_stop(broker: &Broker, stopping: &BTreeSet<NodeId>) -> Outage {
+    let metadata_voters = broker
+        .replicas
+        .get(&GroupId::METADATA)
+        .map(|replica| replica.group.membership().voters.iter().filter_map(|voter| replica.node_of(*voter)).collect());
+    let facts = Facts {
+        // `leader_of` calls all replicas in sync, learners included, until it has heard from a new leader.
+        in_sync: &|group| {
+            broker.cluster.leaders().leader(group).map(|leader| leader.in_sync.clone()).unwrap_or_default()
+        },
+        is_connected: &|node| broker.network.is_connected(node),
+        metadata_voters: metadata_voters.unwrap_or_default(),
+    };
+    Outage::of(broker.cluster.image(), &facts, stopping)
+}
+
+/// Nodes that can take replicas.
+pub(super) fn live_nodes(broker: &Broker) -> usize {
+    broker.cluster.image().nodes().filter(|node| node.is_live() && node.intent != NodeIntent::Leaving).count()
+}
+
+/// Nodes that never registered as far as this node knows. They will when they start.
+pub(super) fn expected_nodes(broker: &Broker) -> usize {
+    let registered = |node: NodeId| broker.cluster.image().node(node).is_some_and(|node| node.registration.is_some());
+    broker.network.others().chain([broker.config.node]).filter(|node| !registered(*node)).count()
+}
+
+/// The partitions with a replica here, and the bytes of their batches.
+pub(super) fn stored_partitions(broker: &Broker) -> impl Iterator<Item = (&str, PartitionIndex, u64)> {
+    broker.replicas.iter().filter_map(|(id, replica)| {
+        let (topic, index) = broker.cluster.image().topic_of_group(*id)?;
+        Some((topic.name.as_str(), index, replica.partition().map_or(0, |partition| partition.log.kept_bytes())))
+    })
+}
+
+/// What an answer may have now.
+pub(super) fn response_room(broker: &Broker) -> Room {
+    broker.response_budget.room(broker.storage.reads().fetch_bytes())
+}
+
+/// Decides who serves a consumer in `rack`. A refusal is followed by [`FollowerFetch::send_back`].
+pub(super) fn route_fetch(
+    broker: &mut Broker,
+    now: Now,
+    position: Position,
+    rack: Option<&str>,
+) -> Result<(View, Route), Refusal> {
+    let led = broker.cluster.fetch_view_of(&broker.network, &broker.replicas, position.group, position.epoch);
+    let Some(rack) = rack else { return Ok((led?, Route::Leader)) };
+    match (led, broker.config.rack.as_deref() == Some(rack)) {
+        (Ok(view), true) => Ok((view, Route::Leader)),
+        (Ok(view), false) => {
+            // Only the leader judges an offset that is out of range.
+            let exists = (view.log_start..=view.high_watermark).contains(&position.offset);
+            let follower = exists
+                .then(|| {
+                    broker.follower_fetch.redirect(
+                        &broker.network,
+                        &broker.replicas,
+                        &broker.cluster,
+                        now,
+                        position,
+                        rack,
+                    )
+                })
+                .flatten();
+            Ok((view, follower.map_or(Route::Leader, Route::Redirect)))
+        }
+        (Err(refusal), true)
+            if refusal.error == ErrorCode::NotLeaderOrFollower && is_intact(broker, position.group) =>
+        {
+            broker
+                .follower_fetch
+                .route_as_follower(
+                    &broker.config,
+                    &broker.network,
+                    &broker.replicas,
+                    &broker.cluster,
+                    now.monotonic,
+                    position,
+                )
+                .ok_or(refusal)
+        }
+        (Err(refusal), _) => Err(refusal),
+    }
+}
+
+/// Whether the replica has everything that it has applied, and goes on applying.
+fn is_intact(broker: &Broker, group: GroupId) -> bool {
+    let Some(replica) = broker.replicas.get(&group) else { return false };
+    !(replica.is_paused()
+        || replica.group.is_faulty()
+        || broker.repair.is_receiving(group)
+        || broker.storage.is_damaged(group)
+        || replica.partition().is_none_or(|partition| partition.log.lacks_before().is_some())
+        || broker.process.is_stopping())
+}
+
+/// The batch that follows the applied ones, with its future offset, and the offset behind it. For a planted bug.
+#[cfg(feature = "simulation")]
+pub(super) fn uncommitted_batch(broker: &Broker, view: View) -> Option<(bytes::Bytes, Offset)> {
+    let payload = broker.replicas.get(&view.group)?.group.uncommitted_payload()?;
+    let header = crate::command::CommandHeader::decode(&payload.context).ok()?;
+    let mut batch = crate::partition::PartitionCommand::is_batch(header.kind).then(|| payload.data.to_vec())?;
+    batch[..8].copy_from_slice(&view.high_watermark.0.to_be_bytes());
+    let batch = bytes::Bytes::from(batch);
+    let end = kauri_protocol::records::Batches::new(batch.clone()).next()?.ok()?.header().next_offset();
+    Some((batch, Offset(end)))
+}
+
+/// The partition that holds a key, if this node coordinates it.
+///
+/// # Errors
+///
+/// The codes that make clients look for the coordinator again, or wait for it.
+pub(super) fn coordinated<C: Coordinator>(broker: &Broker, key: &str) -> Result<GroupId, ErrorCode> {
+    let partition =
+        coordinator::partition_for::<C>(broker.cluster.image(), key).ok_or(ErrorCode::CoordinatorNotAvailable)?;
+    broker.cluster.check_led(&broker.network, &broker.replicas, partition, LeaderEpoch::UNKNOWN).map_err(
+        |refusal| match refusal.error {
+            ErrorCode::OffsetNotAvailable => ErrorCode::CoordinatorLoadInProgress,
+            _ => ErrorCode::NotCoordinator,
+        },
+    )?;
+    if broker.coordinators.runtime().leads(partition) {
+        Ok(partition)
+    } else {
+        Err(ErrorCode::CoordinatorLoadInProgress)
+    }
+}
+
+/// The same for commands that make the state larger. Clients retry those while disks are full.
+pub(super) fn coordinated_with_room<C: Coordinator>(broker: &Broker, key: &str) -> Result<GroupId, ErrorCode> {
+    let partition = coordinated::<C>(broker, key)?;
+    broker.replicas.check_coordinator_room(&broker.network, partition).map(|()| partition)
+}

@@ -1,0 +1,878 @@
+//! One running node: the order of a turn, and the routing of inputs and events between the owners of its state.
+//!
+//! An owner has private fields and may call only the owners that it gets as arguments, which are all below it (see
+//! DESIGN.md). What concerns an owner above it comes back here as a result or an event, and is routed at once.
+//! [`crate::api`] borrows owners on behalf of clients; [`crate::shard`] feeds the broker and resumes waiting requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kauri_protocol::ErrorCode;
+use slog::{Logger, error, info, warn};
+
+use crate::{
+    cluster::{Action, Cluster, Forwarded},
+    command::{Entry, WaiterToken},
+    config::NodeConfig,
+    controller::Controller,
+    coordinators::Coordinators,
+    ids::{GroupId, NodeId, OperationId, ReplicaId, RequestId, Waiter, WriteNumber},
+    io::{DiskError, DiskOutput, Effects, Exit, Input, OperationIds, Urgency},
+    leadership::Leadership,
+    limits,
+    log::{identity::IdentityKeeper, wal::Wal},
+    metadata::MetadataImage,
+    network::{Decoded, Network, PeerMessage},
+    process::Process,
+    repair::Repair,
+    replicas::{Applied, ApplyFailure, PoisonEntry, ProposalOrigin, Replica, Replicas},
+    replication::{
+        group::{GroupOutput, ReadToken, Role, RoleChange},
+        peer::{PeerEvent, Rejection},
+    },
+    requests::{Clients, DecompressionBudget, FetchSessions, FollowerFetch, ResponseBudget, Security},
+    rng::Stream,
+    storage::{self, CheckpointStart, LogWriter, Storage, StorageEvent},
+    time::{Monotonic, Now, earliest},
+    waits::{Event, Waits},
+};
+
+/// What start-up leaves for a running node.
+pub(crate) struct Start {
+    pub(crate) config: NodeConfig,
+    pub(crate) logger: Logger,
+    pub(crate) keeper: IdentityKeeper,
+    pub(crate) wal: Wal,
+    pub(crate) recovered: WriteNumber,
+    pub(crate) replicas: BTreeMap<GroupId, Replica>,
+    /// Replicas that were removed; a crash may have interrupted that.
+    pub(crate) destroyed: BTreeSet<(GroupId, ReplicaId)>,
+    pub(crate) writer: LogWriter,
+    pub(crate) checkpoints: CheckpointStart,
+    pub(crate) ids: OperationIds,
+}
+
+/// The owners, from the bottom to the top. The public ones have methods for tests/cluster.
+pub struct Broker {
+    /// In force: `static_config` with the values that clients have set.
+    pub config: NodeConfig,
+    pub(crate) static_config: NodeConfig,
+    pub(crate) logger: Logger,
+    ids: OperationIds,
+    pub(crate) waits: Waits,
+    pub(crate) network: Network,
+    pub(crate) process: Process,
+    pub replicas: Replicas,
+    pub storage: Storage,
+    pub cluster: Cluster,
+    pub(crate) leadership: Leadership,
+    pub(crate) controller: Controller,
+    pub(crate) coordinators: Coordinators,
+    pub repair: Repair,
+    pub(crate) clients: Clients,
+    pub(crate) security: Security,
+    pub(crate) fetch_sessions: FetchSessions,
+    pub(crate) follower_fetch: FollowerFetch,
+    pub(crate) response_budget: ResponseBudget,
+    pub(crate) decompression: DecompressionBudget,
+    /// Buffers that are empty between turns.
+    group_output: GroupOutput,
+    peer_events: Vec<PeerEvent>,
+    /// The end of the last turn brought something that was wanted earlier in it.
+    needs_another_turn: bool,
+}
+
+/// Duties are looked at once in so many ticks.
+const DUTY_TICKS: u64 = 5;
+
+const _: () = assert!(limits::HEARTBEAT_TICKS as u64 > DUTY_TICKS);
+
+/// Borrows the `Host` of an owner from a broker. A row has all that the owner can reach.
+macro_rules! host {
+    ($broker:ident, cluster) => {
+        host!($broker, cluster reads [config] calls [ids, waits, network, process, replicas])
+    };
+    ($broker:ident, leadership) => {
+        host!($broker, leadership reads [config, logger] calls [network, process, replicas, storage, cluster])
+    };
+    ($broker:ident, controller) => {
+        host!($broker, controller reads [config, logger, storage] calls [network, replicas, cluster])
+    };
+    ($broker:ident, coordinators) => {
+        host!($broker, coordinators reads [config, logger, network] calls [waits, replicas, cluster])
+    };
+    ($broker:ident, repair) => {
+        host!($broker, repair reads [config, logger] calls [ids, waits, network, process, replicas, storage, cluster])
+    };
+    ($broker:ident, $owner:ident reads [$($read:ident),*] calls [$($called:ident),*]) => {
+        &mut $crate::$owner::Host { $($read: &$broker.$read,)* $($called: &mut $broker.$called,)* }
+    };
+}
+pub(crate) use host;
+
+impl Broker {
+    /// # Errors
+    ///
+    /// [`Exit::Damaged`] if the record of the cluster's formation cannot be read.
+    pub(crate) fn new(now: Now, start: Start) -> Result<Self, Exit> {
+        let Start { config, logger, keeper, wal, recovered, replicas, destroyed, writer, checkpoints, ids } = start;
+        let identity = keeper.identity().expect("a start ends with its identity durable").clone();
+        let boot = identity.boot;
+        let stream = |purpose| Stream::new(config.seed, config.node, purpose, boot.0);
+        let incarnation = crate::codec::hash(&identity.directory.0.0) ^ stream("transactions").next_u64();
+        let network = Network::new(now, &config, &identity, recovered, stream("peers"));
+        let mut process = Process::new(logger.clone(), identity, keeper, stream("mint"));
+        let replicas = Replicas::new(now, (config.node, logger.clone()), replicas, destroyed, wal, stream("campaign"));
+        let mut broker = Self {
+            waits: Waits::default(),
+            storage: Storage::new(now.monotonic, &config, &replicas, writer, checkpoints, stream("compaction")),
+            cluster: Cluster::new(now, &config, logger.clone(), &mut process, &replicas, stream("formation"))?,
+            leadership: Leadership::default(),
+            controller: Controller::default(),
+            coordinators: Coordinators::new(now, &config, incarnation),
+            repair: Repair::default(),
+            clients: Clients::default(),
+            security: Security::new(&config, boot, logger.clone()),
+            fetch_sessions: FetchSessions::new(&config.resources, &mut stream("fetch sessions")),
+            follower_fetch: FollowerFetch::default(),
+            response_budget: ResponseBudget::new(&config.resources),
+            decompression: DecompressionBudget::default(),
+            group_output: GroupOutput::default(),
+            peer_events: Vec::new(),
+            needs_another_turn: false,
+            static_config: config.clone(),
+            config,
+            logger,
+            ids,
+            network,
+            process,
+            replicas,
+        };
+        broker.repair.start_entry_repairs(host!(broker, repair));
+        broker.repair.resume_quarantines(host!(broker, repair));
+        broker.stop_replicas(now);
+        broker.replicas.start_campaigns(&broker.network, &broker.process, now);
+        broker.cluster.join_metadata(host!(broker, cluster), now);
+        Ok(broker)
+    }
+
+    /// Takes every input but those about clients, and says whether anything may follow from it.
+    pub(crate) fn handle(&mut self, now: Now, input: Input) -> Urgency {
+        if let Input::LinkFrame { frame, .. } = &input {
+            self.storage.watch_frame(frame);
+        }
+        if let Some(urgency) = self.network.peers_mut().handle(now, &input) {
+            return urgency;
+        }
+        match input {
+            Input::Disk { operation, result } => match self.disk(now, operation, result) {
+                Ok(urgency) => return urgency,
+                Err(exit) => self.process.end(exit),
+            },
+            Input::JobDone { job, output } => {
+                self.with_storage(|storage, host| storage.job_done(host, now, job, output));
+            }
+            Input::Shutdown if self.process.is_stopping() => {}
+            Input::Shutdown => {
+                self.follower_fetch.stop_serving_as_follower(&self.config, &mut self.waits, &self.network);
+                self.leadership.begin_shutdown(host!(self, leadership), now);
+            }
+            Input::DiskSpace(space) => {
+                self.storage.set_disk_space(space);
+                return Urgency::CanWait;
+            }
+            Input::Verified { request, result } => {
+                self.security.on_verification_ended();
+                self.waits.notify(request, Event::Verified { result });
+            }
+            Input::ClientConnected { .. }
+            | Input::ClientFrame { .. }
+            | Input::ClientCredit { .. }
+            | Input::ClientWritten { .. }
+            | Input::ClientClosed { .. }
+            | Input::LinkUp { .. }
+            | Input::LinkAccepted { .. }
+            | Input::LinkFrame { .. }
+            | Input::LinkWritten { .. }
+            | Input::LinkDown { .. } => unreachable!("sessions and peers take their own inputs"),
+        }
+        Urgency::Now
+    }
+
+    fn disk(
+        &mut self,
+        now: Now,
+        operation: OperationId,
+        result: Result<DiskOutput, DiskError>,
+    ) -> Result<Urgency, Exit> {
+        if let Some(urgency) = self.replicas.on_wal_result(now, operation, &result)? {
+            return Ok(urgency);
+        }
+        if !self.process.keeper_mut().handle(operation, &result)?
+            && !self.repair.on_disk_result(host!(self, repair), now, operation, &result)?
+        {
+            self.with_storage(|storage, host| storage.handle(host, now, operation, result))?;
+        }
+        Ok(Urgency::Now)
+    }
+
+    /// Does everything that the inputs since the last call made possible. May be called again in a turn, after events
+    /// were handed out.
+    pub(crate) fn advance(&mut self, now: Now, effects: &mut Effects) {
+        if self.process.is_distrusted() || self.process.has_disk_failed() {
+            return;
+        }
+        if self.replicas.tick_if_due(&mut self.network, now) {
+            self.repair.expire_transfers(host!(self, repair), now.monotonic);
+            self.run_periodic_tasks(now);
+        }
+        self.create_replicas(now);
+        self.with_storage(|storage, host| storage.check_retention(host, now));
+        self.coordinators.expire_producers(host!(self, coordinators), now);
+        self.network.retry_outbox(now);
+        loop {
+            self.network.poll(now, self.replicas.wal().queued_bytes(), effects);
+            self.route_peer_events(now);
+            self.route_wal_events(now);
+            self.cluster.step_down_without_majority(&mut self.replicas, now);
+            self.replicas.campaign_where_due(&self.network, &self.process, now);
+            self.coordinators.advance_transactions(host!(self, coordinators), now);
+            self.coordinators.poll(host!(self, coordinators), now);
+            self.advance_groups(now);
+            self.repair.advance_quarantines(host!(self, repair), effects);
+            if let Some(id) = self.repair.take_diverged(&mut self.process) {
+                self.remove_group(id, "it has diverged");
+                // Its group id may belong to another partition by now.
+                self.replicas.expect_replica(id);
+            }
+            self.repair.poll(host!(self, repair), now, effects);
+            self.with_storage(|storage, host| storage.poll(host, now));
+            self.advance_metadata(now, effects);
+            self.security.advance_barrier(&mut self.waits, &mut self.network, &self.cluster, now);
+            if self.process.is_distrusted() {
+                return;
+            }
+            if !self.replicas.has_work() && !self.network.has_events() && !self.coordinators.transactions().has_work() {
+                break;
+            }
+        }
+        self.waits.poll(now.monotonic);
+    }
+
+    /// Ends a turn: what was gathered leaves.
+    pub(crate) fn finish(&mut self, now: Now, effects: &mut Effects) {
+        if !self.process.ends_distrusted(&mut self.ids, effects) && !self.process.has_disk_failed() {
+            self.finish_turn(now, effects);
+        }
+        self.process.report_to_driver(effects);
+    }
+
+    fn finish_turn(&mut self, now: Now, effects: &mut Effects) {
+        let (has_creations, has_batches) = (self.replicas.end_turn(), self.decompression.end_turn());
+        self.needs_another_turn = has_creations || has_batches;
+        // A checkpoint waits for logs that are being written, and goes on in the turn in which the last of them is done.
+        self.with_storage(|storage, host| storage.settle_logs(host, now, effects));
+        if self.process.is_level_durable() {
+            let sent = self.repair.sent_snapshots();
+            self.with_storage(|storage, host| storage.advance_checkpoint(host, now, &sent, effects));
+            self.with_storage(|storage, host| storage.record_trims(host));
+            // Once per turn, when everything that the turn appends is there: it shares one write and one sync.
+            self.replicas.write_wal(&mut self.ids, now, effects);
+        }
+        self.route_wal_events(now);
+        self.with_storage(|storage, host| storage.issue_reads_and_removals(host, effects));
+        self.repair.poll_leftovers(&mut self.ids, effects);
+        self.with_storage(|storage, host| storage.write_behind(host, now, effects));
+        self.process.save_identity(&mut self.ids, effects);
+        self.security.finish_turn(now, effects);
+        self.leadership.advance_shutdown(host!(self, leadership), now);
+        self.replicas.broadcast_disk_status(&mut self.network, now);
+        self.coordinators.flush_messages(&mut self.network, now);
+        self.follower_fetch.flush_reports(&mut self.network, &mut self.replicas, now);
+        self.network.peers_mut().set_durable(self.replicas.wal().durable());
+        self.network.poll(now, self.replicas.wal().queued_bytes(), effects);
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
+        if self.process.is_distrusted() {
+            // Only the write of the identity is awaited.
+            return None;
+        }
+        let checkpoint = self.storage.checkpoint_deadline(&self.config, &self.replicas);
+        let disk =
+            earliest(self.replicas.wal().next_deadline(), checkpoint).filter(|_| self.process.is_level_durable());
+        let owners = [
+            self.waits.next_deadline(),
+            self.network.next_deadline(),
+            self.replicas.next_deadline(),
+            self.storage.next_deadline(),
+            self.cluster.next_deadline(),
+            self.coordinators.next_deadline(),
+            self.repair.next_deadline(&self.replicas, &self.storage),
+        ];
+        // What is left over from this turn is done in the next one, at once.
+        let idle = !self.needs_another_turn && !self.network.has_events();
+        if idle { owners.into_iter().fold(disk, earliest) } else { Some(Monotonic(0)) }
+    }
+
+    /// What is looked after now and then.
+    fn run_periodic_tasks(&mut self, now: Now) {
+        if !self.replicas.schedule().ticks().is_multiple_of(DUTY_TICKS) {
+            return;
+        }
+        self.cluster.announce_in_sync(host!(self, cluster), now);
+        self.cluster.reveal_partitions(host!(self, cluster), now);
+        self.leadership.review_leaders(host!(self, leadership), now);
+        self.follower_fetch.recall_stranded(&self.config, &self.network, &mut self.replicas, &self.cluster, now);
+        #[cfg(feature = "simulation")]
+        self.leadership.move_leaders(&mut self.replicas, now);
+        self.repair.watch_histories(host!(self, repair), now);
+        self.leadership.reconcile_memberships(host!(self, leadership), now);
+        self.replicas.retry_deferred();
+        self.leadership.hand_over_for_maintenance(host!(self, leadership));
+        self.repair.remove_leftovers_if_refilled(host!(self, repair));
+        self.repair.update_needed(host!(self, repair));
+        self.cluster.follow_confirmed_addresses(host!(self, cluster), now);
+        self.cluster.watch_nodes(host!(self, cluster), now);
+        self.controller.measure_traffic(host!(self, controller), now);
+        self.controller.balance(host!(self, controller), now);
+        self.storage.adapt_budgets(&self.logger, &self.replicas, now);
+        self.replicas.record_commits();
+        self.replicas
+            .deactivate_hibernating(|id, replica| self.leadership.has_tasks(self.cluster.image(), id, replica));
+    }
+
+    fn route_peer_events(&mut self, now: Now) {
+        let mut events = std::mem::take(&mut self.peer_events);
+        self.network.swap_events(&mut events);
+        for event in events.drain(..) {
+            match event {
+                PeerEvent::Up(node) => {
+                    info!(self.logger, "a node can be reached"; "node" => node.0);
+                    self.replicas.on_node_up(node);
+                    self.cluster.on_node_up(node);
+                    self.resend_state(now, node);
+                }
+                PeerEvent::Down(node) => {
+                    info!(self.logger, "a node cannot be reached"; "node" => node.0,
+                        "peer_address" => self.network.address_of(node).map(|address| address.escape_debug().to_string()));
+                    self.replicas.on_node_down(&self.network, &self.process, now, node);
+                    self.cluster.on_node_down(now, node);
+                }
+                PeerEvent::Unreachable(node) => {
+                    self.replicas.unreachable(node);
+                    if self.network.is_up(node) {
+                        self.resend_state(now, node);
+                    }
+                    // A call may have been lost with the link; what became of it is unknown.
+                    self.cluster.controller_client_mut().on_peer_lost(node);
+                }
+                PeerEvent::Hello { from, boot: _, cluster: _, hello } => self.cluster.on_hello(from, &hello),
+                PeerEvent::Raft { from, envelope, message } => {
+                    let is_crowded = self.storage.is_crowded(&self.config, &self.replicas);
+                    let has_leader = self.replicas.step(self.cluster.image(), from, envelope, message, is_crowded);
+                    if has_leader && self.process.identity().has_previous_files {
+                        self.repair.remove_leftovers_of(envelope.group);
+                    }
+                }
+                PeerEvent::Control { from, kind, bytes } => match PeerMessage::of(kind) {
+                    Some(kind) => {
+                        if let Err(error) = self.route_message(now, from, kind, &bytes) {
+                            warn!(self.logger, "malformed message"; "from" => from.0, "kind" => ?kind, "reason" => %error);
+                        }
+                    }
+                    None => warn!(self.logger, "a message of an unknown kind"; "from" => from.0, "kind" => kind.0),
+                },
+                PeerEvent::Level(level) => {
+                    self.process.follow_level(&self.config, &mut self.network, level);
+                }
+                PeerEvent::IdInUse { address } => self.cluster.on_id_in_use(host!(self, cluster), &address),
+                PeerEvent::Rejected { from, reason, .. } => {
+                    if let Rejection::Level(level) = reason {
+                        self.process.follow_level(&self.config, &mut self.network, level);
+                    }
+                    if let (Some(node), Rejection::ReplacedDirectory(directory)) = (from, &reason) {
+                        self.cluster.send_replaced(&mut self.network, now, node, *directory);
+                    }
+                    if let Rejection::PositionLost { .. } = reason {
+                        self.repair.lose_trust(host!(self, repair), &reason);
+                    }
+                    self.network.log_rejection(&self.logger, now, from, &reason);
+                }
+            }
+        }
+        self.peer_events = events;
+    }
+
+    fn route_message(&mut self, now: Now, from: NodeId, kind: PeerMessage, bytes: &Bytes) -> Decoded {
+        use PeerMessage::*;
+        match kind {
+            Formation => self.cluster.on_formation(host!(self, cluster), now, from, bytes),
+            Members => self.cluster.on_members(host!(self, cluster), now, from, bytes),
+            Leaders => self.cluster.on_gossip(host!(self, cluster), now, from, bytes)?,
+            Replaced => self.cluster.on_replaced(&mut self.process, bytes)?,
+            FullDisk => self.replicas.on_disk_status(from, bytes)?,
+            ElectPreferred => self.leadership.on_elect_preferred(host!(self, leadership), bytes)?,
+            Load => self.controller.on_load(host!(self, controller), from, bytes)?,
+            Traffic => self.controller.on_traffic(&self.cluster, from, bytes)?,
+            CommandRequest => self.controller.on_command(host!(self, controller), from, bytes)?,
+            CommandResponse => self.cluster.on_command_response(host!(self, cluster), now, from, bytes)?,
+            ReadIndexRequest => self.controller.on_read_index_request(&mut self.replicas, from, bytes)?,
+            ReadIndexResponse => self.cluster.on_read_index_response(now, from, bytes)?,
+            ImageVersion => self.security.on_image_version(from, bytes)?,
+            SnapshotRequest => self.repair.on_snapshot_request(host!(self, repair), now, from, bytes)?,
+            SnapshotResponse => self.repair.on_snapshot_response(host!(self, repair), now, from, bytes)?,
+            EntryRequest => self.repair.on_entry_request(host!(self, repair), from, bytes)?,
+            EntryResponse => self.repair.on_entry_response(host!(self, repair), from, bytes)?,
+            Transactions => self.coordinators.on_messages(from, bytes)?,
+            FollowerReports => self.follower_fetch.on_reports(&mut self.replicas, now, from, bytes)?,
+            CompactedRequest => self.with_storage(|storage, host| storage.on_copy_request(host, now, from, bytes))?,
+            CompactedResponse => self.with_storage(|storage, host| storage.on_copy_response(host, now, from, bytes))?,
+            SegmentRequest => self.with_storage(|storage, host| storage.on_segment_request(host, from, bytes))?,
+            SegmentResponse => {
+                self.with_storage(|storage, host| storage.on_segment_response(host, now, from, bytes))?
+            }
+            Verification => self.with_storage(|storage, host| storage.on_verification(host, now, from, bytes))?,
+            Verdict => {
+                self.repair.on_verdict(host!(self, repair), from, bytes)?;
+                self.stop_replicas(now);
+            }
+        }
+        Ok(())
+    }
+
+    /// For a node that may have missed anything.
+    fn resend_state(&mut self, now: Now, node: NodeId) {
+        self.cluster.send_all_leaders(&mut self.network, now, node);
+        self.cluster.send_members(&mut self.network, now, node);
+        self.replicas.send_disk_status(&mut self.network, now, node);
+        self.security.ask_for_image(&mut self.network, now, node);
+        self.controller.report_again(node);
+    }
+
+    fn route_wal_events(&mut self, now: Now) {
+        let (durable, became_full) = self.replicas.take_wal_events(now);
+        // A checkpoint may make room, and is decided on before the WAL writes.
+        self.needs_another_turn |= became_full;
+        if let Some(write) = durable {
+            self.repair.finish_switches(host!(self, repair), now, write);
+            self.with_storage(|storage, host| storage.finish_trims(host, write));
+        }
+    }
+
+    fn route_storage_events(&mut self) {
+        for event in self.storage.take_events() {
+            match event {
+                StorageEvent::Read(Waiter { request, part }, outcome) => {
+                    self.waits.notify(request, Event::Read { part, outcome });
+                }
+                StorageEvent::Propose(group, command) => {
+                    self.replicas.propose_to_partition(&self.network, group, command, ProposalOrigin::Nobody);
+                }
+                StorageEvent::EntriesRead(group, first, payloads) => {
+                    self.replicas.on_entries_read(group, first, payloads);
+                }
+                StorageEvent::Verified(group) => self.replicas.revisit(group),
+                StorageEvent::EntryDamaged(read) => self.repair.entry_damaged(host!(self, repair), &read),
+                StorageEvent::EntryReadForPeer(read, asked, payload) => {
+                    self.repair.repair_read_ended(host!(self, repair), &read, &asked, payload);
+                }
+                StorageEvent::TransferRead(pending, result) => {
+                    self.repair.transfer_read_ended(&self.logger, &pending, result);
+                }
+                StorageEvent::EvictEntries(bytes) => self.replicas.evict_entries(&self.config, bytes),
+                // State transfers that waited for memory ask for more.
+                StorageEvent::MemoryFreed => self.needs_another_turn = true,
+            }
+        }
+    }
+
+    fn advance_groups(&mut self, now: Now) {
+        self.replicas.begin_round();
+        while planted!(OrderOfHashes) && self.replicas.schedule().has_marked() {
+            let groups: std::collections::HashSet<GroupId> =
+                std::iter::from_fn(|| self.replicas.next_marked()).collect();
+            groups.into_iter().for_each(|group| self.advance_group(now, group));
+        }
+        while let Some(group) = self.replicas.next_marked() {
+            self.advance_group(now, group);
+        }
+        self.replicas.end_round();
+    }
+
+    fn advance_group(&mut self, now: Now, id: GroupId) {
+        if !self.replicas.activate(id) {
+            return;
+        }
+        self.leadership.promote_if_caught_up(host!(self, leadership), now, id);
+        let level = self.process.entry_level(&self.config);
+        let mut out = std::mem::take(&mut self.group_output);
+        // Every pass may make another necessary: an entry that is applied frees budget for proposals.
+        for pass in 0.. {
+            let polled =
+                self.replicas.poll_group(self.cluster.image(), &mut self.network, now, level, (id, pass), &mut out);
+            let Some(announced) = polled else { break };
+            for to in announced {
+                self.repair.on_snapshot_offered(now.monotonic, id, to);
+            }
+            for to in out.snapshots_wanted.drain(..) {
+                self.replicas.offer_snapshot(id, to);
+            }
+            if let Some(offer) = out.snapshot_offer.take() {
+                self.repair.on_snapshot_offer(host!(self, repair), now, id, &offer);
+            }
+            for fetch in out.fetches.drain(..) {
+                self.with_storage(|storage, host| storage.read_entries(host, id, fetch));
+            }
+            if let Some(change) = out.role.take() {
+                self.role_changed(now, id, change);
+            }
+            for change in out.memberships.drain(..) {
+                self.replicas.membership_applied(id, &change);
+                self.remove_if_retired(id);
+            }
+            self.apply_committed(now, id);
+            if self.replicas.try_serve(self.cluster.image(), &self.network, &self.process, now, id) {
+                self.cluster.announce_leader(host!(self, cluster), now, id);
+                self.waits.wake(id);
+                self.coordinators.begin_coordinating(host!(self, coordinators), now, id);
+            }
+            for (token, _) in out.reads_ready.drain(..) {
+                self.finish_read(id, token, true);
+            }
+            for token in out.reads_failed.drain(..) {
+                self.finish_read(id, token, false);
+            }
+            out.clear();
+        }
+        out.clear();
+        self.group_output = out;
+        for (origin, never_proposed) in self.replicas.take_failed_proposals(id) {
+            self.fail_proposal(origin, never_proposed);
+        }
+        self.replicas.report_proposed(&self.network, id);
+    }
+
+    fn apply_committed(&mut self, now: Now, id: GroupId) {
+        let (poisonous, is_intact) = loop {
+            let entries = match self.replicas.next_committed(id, self.storage.pauses_apply()) {
+                Ok(entries) if entries.is_empty() => return,
+                Ok(entries) => entries,
+                Err(poisonous) => break (poisonous, true),
+            };
+            let (own, mut last) = (self.replicas[&id].group.replica(), None);
+            let result =
+                entries.iter().try_for_each(|entry| self.apply(now, id, own, entry).map(|()| last = Some(entry.index)));
+            if let Some(last) = last {
+                self.replicas.applied_to(id, last);
+            }
+            match result {
+                Ok(()) => {}
+                Err(poisonous) if planted!(PoisonSkipped) => self.replicas.applied_to(id, poisonous.index),
+                Err(poisonous) => break (poisonous, false),
+            }
+        };
+        self.repair.quarantine(host!(self, repair), id, &poisonous, is_intact);
+        self.stop_replicas(now);
+    }
+
+    fn apply(&mut self, now: Now, id: GroupId, own: ReplicaId, entry: &Entry) -> Result<(), PoisonEntry> {
+        let machine = self.replicas.machine_mut(id).expect("it has committed the entry");
+        let poison = self.config.poison.as_ref();
+        let applied = match self.storage.appending(machine, |machine| machine.apply(now, entry, poison)) {
+            Ok(applied) => applied,
+            Err(ApplyFailure::PoisonEntry(poisonous)) => return Err(poisonous),
+            Err(ApplyFailure::Exit(exit)) => {
+                error!(self.logger, "a partition's files differ from its log"; "group" => id.0, "reason" => %exit);
+                self.process.end(exit);
+                return Ok(());
+            }
+        };
+        if id != GroupId::METADATA && entry.header.token != WaiterToken::NONE {
+            self.storage.note_client_write();
+        }
+        match applied {
+            Applied::Metadata(out) => {
+                for response in out.responses.into_iter().filter(|response| response.origin == own) {
+                    match self.replicas.take_origin(id, response.token, response.term) {
+                        Some(ProposalOrigin::Call(call)) => {
+                            // The image that callers see is the state's own from the next step of this turn on.
+                            let (version, result) = (response.response.version, Forwarded::Applied(response.response));
+                            self.cluster.controller_client_mut().on_result(call, result, version);
+                        }
+                        Some(ProposalOrigin::Forwarded { node, call }) => {
+                            self.controller.respond(node, call, Forwarded::Applied(response.response));
+                        }
+                        Some(ProposalOrigin::Liveness(node)) => self.cluster.liveness_settled(node),
+                        _ => {}
+                    }
+                }
+            }
+            Applied::Coordinator(out) => {
+                self.replicas.take_origin(id, entry.header.token, entry.term);
+                self.coordinators.on_applied(&mut self.waits, now, id, out);
+            }
+            Applied::Partition(out) => {
+                self.waits.wake(id);
+                self.with_storage(|storage, host| storage.applied(host, now.monotonic, id));
+                for response in out.responses.into_iter().filter(|response| response.origin == own) {
+                    match self.replicas.take_origin(id, response.token, response.term) {
+                        Some(ProposalOrigin::Produce(waiter)) => {
+                            self.controller.count_produced(id, entry.data.len());
+                            let event = Event::Appended { part: waiter.part, outcome: response.response };
+                            self.waits.notify(waiter.request, event);
+                        }
+                        Some(ProposalOrigin::Marker { node, call }) => {
+                            self.coordinators.on_marker_result(node, call, Ok(()));
+                        }
+                        _ => {}
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn role_changed(&mut self, now: Now, id: GroupId, change: RoleChange) {
+        self.replicas.on_role_change(&self.network, &self.process, now, id, change);
+        self.leadership.forget_offers(id);
+        self.waits.wake(id);
+        self.coordinators.resign(&mut self.waits, id);
+        // A new leader is announced when it serves.
+        if change.role != Role::Leader {
+            self.repair.stop_sending(id);
+            self.cluster.on_follower(id);
+        }
+    }
+
+    fn finish_read(&mut self, id: GroupId, token: ReadToken, is_confirmed: bool) {
+        match id {
+            GroupId::METADATA => self.controller.finish_metadata_read(&self.replicas, token, is_confirmed),
+            _ => self.replicas.finish_confirmation(&mut self.waits, id, token, is_confirmed),
+        }
+    }
+
+    fn fail_proposal(&mut self, owner: ProposalOrigin, never_proposed: bool) {
+        let result = if never_proposed { Forwarded::NotProposed } else { Forwarded::Lost };
+        match owner {
+            ProposalOrigin::Nobody => {}
+            // Retriable either way; an idempotent producer repeats the batch without writing it twice.
+            ProposalOrigin::Produce(waiter) => self.waits.notify(
+                waiter.request,
+                Event::Appended { part: waiter.part, outcome: Err(ErrorCode::NotLeaderOrFollower) },
+            ),
+
+            ProposalOrigin::Call(call) => self.cluster.on_call_result(call, result),
+            ProposalOrigin::Liveness(_) if planted!(LivenessProposedOnce) => {}
+            ProposalOrigin::Liveness(node) => self.cluster.liveness_settled(node),
+            ProposalOrigin::Coordinator(ticket) => self.coordinators.on_proposal_failed(&mut self.waits, ticket),
+            ProposalOrigin::Marker { node, call } => {
+                self.coordinators.on_marker_result(node, call, Err(ErrorCode::NotLeaderOrFollower));
+            }
+            ProposalOrigin::Forwarded { node, call } => self.controller.respond(node, call, result),
+        }
+    }
+
+    /// Fails all proposals and reads of a replica that ends. `error` is for the reads.
+    fn fail_waiters(&mut self, id: GroupId, error: ErrorCode) {
+        for (origin, never_proposed) in self.replicas.take_all_proposals(id) {
+            self.fail_proposal(origin, never_proposed);
+        }
+        self.replicas.fail_confirmations(&mut self.waits, id, error);
+        self.waits.wake(id);
+    }
+
+    /// Takes the replicas that [`Repair`] has just paused for good out of their groups.
+    fn stop_replicas(&mut self, now: Now) {
+        for id in self.repair.take_stopped() {
+            if id == GroupId::METADATA {
+                self.controller.fail_reads();
+            }
+            if let Some(change) = self.replicas.leave_group(id) {
+                self.role_changed(now, id, change);
+            }
+            self.fail_waiters(id, ErrorCode::NotLeaderOrFollower);
+            self.replicas.report_proposed(&self.network, id);
+        }
+    }
+
+    /// Removes this node's replica of a partition that has moved away.
+    fn remove_if_retired(&mut self, id: GroupId) {
+        if !self.replicas.is_retired(self.cluster.image(), &self.process, id) {
+            return;
+        }
+        sometimes!(ReplicaMovedAway);
+        self.remove_group(id, "the partition has moved away");
+        // The node may have a newer replica of the group by now.
+        self.replicas.expect_replica(id);
+    }
+
+    /// It is proven that the replica is not needed any more: it ends, and its files go.
+    fn remove_group(&mut self, id: GroupId, why: &str) {
+        if !self.replicas.contains_key(&id) {
+            return;
+        }
+        let is_deleted = self.cluster.image().is_deleted(id);
+        let error = if is_deleted { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::NotLeaderOrFollower };
+        self.fail_waiters(id, error);
+        let (replica, write) = self.replicas.remove(id, why);
+        if replica.group.is_leader() {
+            self.cluster.withdraw_leader(id, replica.group.term());
+        }
+        self.coordinators.resign(&mut self.waits, id);
+        self.leadership.forget_offers(id);
+        self.repair.forget(id);
+        self.storage.remove(id, replica, write);
+    }
+
+    /// Everything about the metadata group that the groups' progress made possible.
+    fn advance_metadata(&mut self, now: Now, effects: &mut Effects) {
+        self.cluster.advance_formation(host!(self, cluster), now, effects);
+        if self.replicas.take_image_moved() {
+            self.follow_image(now);
+            // Fetches wait for topics that did not exist.
+            self.waits.wake(GroupId::METADATA);
+        }
+        self.cluster.send_gossip(&mut self.network, now);
+        self.controller.send_responses(host!(self, controller), now);
+        for action in self.cluster.poll_controller_client(host!(self, cluster), now) {
+            self.act_for_client(now, action);
+        }
+    }
+
+    fn act_for_client(&mut self, now: Now, action: Action) {
+        match action {
+            Action::Propose { call, command } => self.replicas.propose_metadata(command, ProposalOrigin::Call(call)),
+            Action::Forward { to, call, bytes } => {
+                if self.network.try_send(now, to, PeerMessage::CommandRequest, bytes).is_err() {
+                    self.cluster.on_call_result(call, Forwarded::NotProposed);
+                }
+            }
+            Action::ReadIndex { at, number } => {
+                self.controller.request_read_index(host!(self, controller), now, at, number);
+            }
+            Action::Wake(request, event) => self.waits.notify(request, event),
+            Action::Registered => {
+                self.network.peers_mut().set_seeds(now, &[]);
+                self.cluster.follow_confirmed_addresses(host!(self, cluster), now);
+                self.process.on_serving();
+                let groups = self.replicas.keys().copied().collect();
+                self.repair.give_up_orphans(host!(self, repair), groups);
+                self.stop_replicas(now);
+            }
+            Action::SkipBoots(registered) => {
+                self.process.keeper_mut().skip_boots(registered);
+                self.process.distrust(Exit::Restart("its data directory is a copy from before its last start"));
+            }
+            Action::Rejected(reason) => {
+                self.process.end(Exit::Refused(reason));
+            }
+        }
+    }
+
+    /// Takes over what the metadata group's state shows now.
+    fn follow_image(&mut self, now: Now) {
+        let Some(image) = self.replicas.metadata_image().cloned() else { return };
+        if !self.process.follow_level(&self.config, &mut self.network, image.level()) {
+            return;
+        }
+        let delta = image.changes_since(self.cluster.image());
+        let nodes = Some(image.staying_nodes().count()).filter(|nodes| *nodes > 0).unwrap_or(self.config.cluster_nodes);
+        if image.dynamic_configs() != self.cluster.image().dynamic_configs() || nodes != self.config.cluster_nodes {
+            self.static_config.cluster_nodes = nodes;
+            self.config = image.dynamic_configs().applied_to(&self.static_config);
+            self.storage.reconfigure(now.monotonic, &self.config);
+        }
+        self.security.follow(self.cluster.image().security(), image.security());
+        let is_starting = !self.takes_requests();
+        let earlier = self.cluster.replace_image(host!(self, cluster), now, image, &delta, is_starting);
+        self.controller.forget_removed_nodes(&self.cluster, &delta);
+        let partitions = delta.changed.iter().chain(&delta.created).flat_map(|topic| {
+            topic.partitions.iter().skip(earlier.topic(topic.id).map_or(0, |before| before.partitions.len()))
+        });
+        self.repair.give_up_orphans(host!(self, repair), partitions.map(|partition| partition.group).collect());
+        self.stop_replicas(now);
+        self.replicas.expect_placed(&self.process, &delta);
+        self.create_replicas(now);
+        let deleted = self.replicas.deleted_groups(self.cluster.image(), &earlier, &delta);
+        for group in &deleted {
+            assert!(self.cluster.image().is_deleted(*group), "a group goes only on proof");
+            self.remove_group(*group, "its topic is deleted");
+            // Whoever created it may still wait for its leaders.
+            self.waits.wake(*group);
+        }
+        self.cluster.forget_leaders(deleted);
+        self.cluster.reveal_partitions(host!(self, cluster), now);
+        self.replicas.forget_deleted(self.cluster.image(), |group| self.storage.has_files_of(group));
+        for group in self.replicas.follow_topics(&self.config, &earlier, &delta) {
+            self.remove_if_retired(group);
+        }
+    }
+
+    /// The request is answered, or its connection is gone: nobody wants its events any more.
+    pub(crate) fn forget(&mut self, request: RequestId) {
+        self.waits.forget(request);
+        self.response_budget.remove(request);
+        self.cluster.controller_client_mut().forget(request);
+        self.coordinators.forget(request);
+        self.security.forget(request);
+    }
+
+    /// The request goes on, and gets none of the events that it has waited for so far, not even one of this turn.
+    pub(crate) fn stop_waiting(&mut self, request: RequestId) {
+        self.forget(request);
+        self.waits.discard_events(request);
+    }
+
+    /// Its connection is gone before it was answered.
+    pub(crate) fn abandon(&mut self, request: RequestId) {
+        self.forget(request);
+        self.replicas.withdraw_if_crowded(request);
+    }
+
+    /// Whether requests may be started: not before the first checkpoint of a start, nor before this node knows of the
+    /// topics that there are.
+    pub(crate) fn takes_requests(&self) -> bool {
+        !self.process.is_distrusted()
+            && self.storage.checkpoints().has_begun()
+            && self.cluster.controller_client().may_serve_metadata()
+    }
+
+    /// Whether a produce request may start. A node that refuses it at once needs no room for that.
+    pub(crate) fn has_proposal_room(&self) -> bool {
+        self.replicas.has_full_disk() || self.replicas.proposed_bytes().has_room() && self.decompression.has_room()
+    }
+
+    pub fn image(&self) -> &MetadataImage {
+        self.cluster.image()
+    }
+
+    fn create_replicas(&mut self, now: Now) {
+        let has_traces = |group| self.storage.has_traces_of(group);
+        self.replicas.create(&self.config, self.cluster.image(), &self.network, &mut self.process, now, has_traces);
+    }
+
+    /// See [`crate::shard::Shard::assert_invariants`].
+    pub(crate) fn assert_invariants(&self, open_requests: usize) {
+        self.waits.assert_invariants(open_requests);
+        self.network.assert_invariants();
+        self.process.assert_invariants(&self.config);
+        self.replicas.assert_invariants();
+        self.storage.assert_invariants(&self.replicas);
+        self.cluster.assert_invariants(&self.replicas);
+        self.leadership.assert_invariants(&self.replicas);
+        self.controller.assert_invariants(&self.replicas);
+        self.coordinators.assert_invariants(&self.replicas);
+        self.repair.assert_invariants(&self.replicas);
+    }
+
+    /// Lends [`Storage`] the owners that it may call, and then routes its events.
+    pub(crate) fn with_storage<T>(&mut self, work: impl FnOnce(&mut Storage, &mut storage::Host<'_>) -> T) -> T {
+        let (image, is_catching_up) = (self.cluster.image(), !self.takes_requests() || self.repair.receiving() > 0);
+        let Self { config, logger, ids, network, process, replicas, .. } = self;
+        let host = &mut storage::Host { config, logger, ids, network, process, replicas, image, is_catching_up };
+        let result = work(&mut self.storage, host);
+        self.route_storage_events();
+        result
+    }
+}

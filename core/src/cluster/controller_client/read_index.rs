@@ -1,0 +1,231 @@
+//! Linearizable reads of the metadata, from any node.
+//!
+//! A topic that a node does not know of may have been created while the node could not hear of it. Before it tells a client
+//! that there is no such topic, it asks the leader of the metadata group, which has a majority confirm that it still leads
+//! (ReadIndex: Raft, section 6.4) and answers with the version of its image. Once this node's image is as new, everything is
+//! in it that was decided before the client asked. Requests that come while a question is under way wait for the next one,
+//! so however many there are, a node asks one question at a time.
+//!
+//! Invariant: a request is told of a confirmation only if the question was asked after the request came. It does not own how
+//! long a request waits: that is its deadline.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use super::calls::first_number;
+use crate::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{BootNumber, DirectoryId, ImageVersion, LogIndex, NodeId, ReplicaId, RequestId, Term},
+    time::Monotonic,
+};
+
+pub(crate) const VERSION: u8 = 1;
+/// A question without an answer for this long is asked again.
+const RESPONSE_MAX: Duration = Duration::from_secs(1);
+/// A node that could not confirm anything is not asked again before.
+const RETRY: Duration = Duration::from_millis(20);
+
+/// The metadata group, as its leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Quorum {
+    pub(crate) leader: NodeId,
+    pub(crate) term: Term,
+    pub(crate) committed: LogIndex,
+    /// Where the log of each member is known to end.
+    pub(crate) members: Vec<(ReplicaId, LogIndex)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Asked {
+    leader: NodeId,
+    /// `None`: in vain, and to be asked again.
+    number: Option<u64>,
+    sent: Monotonic,
+    until: Monotonic,
+    requests: BTreeSet<RequestId>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct MetadataReadIndex {
+    /// Requests of clients for the next question.
+    waiting: BTreeSet<RequestId>,
+    asked: Option<Asked>,
+    last_number: u64,
+    /// Requests that were confirmed while this node's image was older.
+    behind: BTreeMap<ImageVersion, BTreeSet<RequestId>>,
+    /// As of the last confirmation.
+    quorum: Option<Quorum>,
+    /// When the last confirmed read was sent, and its result.
+    confirmed: Option<(Monotonic, ImageVersion)>,
+    /// [`MetadataReadIndex::is_current`] needs a read.
+    is_wanted: bool,
+}
+
+impl MetadataReadIndex {
+    pub(super) fn new(directory: DirectoryId, boot: BootNumber) -> Self {
+        Self { last_number: first_number(directory, boot), ..Self::default() }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        self.asked.as_ref().map(|asked| asked.until)
+    }
+
+    pub(super) fn wait(&mut self, request: RequestId) {
+        self.waiting.insert(request);
+    }
+
+    pub(super) fn is_current(&mut self, image: ImageVersion, as_of: Monotonic) -> bool {
+        let confirmed = self.confirmed.filter(|(sent, _)| *sent > as_of);
+        self.is_wanted |= confirmed.is_none();
+        confirmed.is_some_and(|(_, version)| version <= image)
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.asked.is_some() || !self.waiting.is_empty() || self.is_wanted
+    }
+
+    pub(super) fn quorum(&self) -> Option<&Quorum> {
+        self.quorum.as_ref()
+    }
+
+    /// The controller and the number of the read to send to it, if one is due.
+    pub(super) fn poll(&mut self, now: Monotonic, controller: Option<NodeId>) -> Option<(NodeId, u64)> {
+        if let Some(asked) = self.asked.take_if(|asked| now >= asked.until) {
+            self.waiting.extend(asked.requests);
+        }
+        let leader = controller.filter(|_| self.asked.is_none() && self.is_open())?;
+        self.is_wanted = false;
+        self.last_number += 1;
+        let requests = std::mem::take(&mut self.waiting);
+        self.asked =
+            Some(Asked { leader, number: Some(self.last_number), sent: now, until: now + RESPONSE_MAX, requests });
+        Some((leader, self.last_number))
+    }
+
+    pub(super) fn complete(
+        &mut self,
+        now: Monotonic,
+        leader: NodeId,
+        number: u64,
+        confirmed: Option<(ImageVersion, Quorum)>,
+    ) {
+        let is_answered = |asked: &&mut Asked| (asked.leader, asked.number) == (leader, Some(number));
+        let Some(asked) = self.asked.as_mut().filter(is_answered) else { return };
+        if let Some((version, quorum)) = confirmed {
+            self.behind.entry(version).or_default().append(&mut asked.requests);
+            self.confirmed = Some((asked.sent, version));
+            self.asked = None;
+            self.quorum = Some(quorum);
+        } else {
+            asked.number = None;
+            asked.until = now + RETRY;
+        }
+    }
+
+    /// Nobody waits for it any more.
+    pub(super) fn forget(&mut self, request: RequestId) {
+        self.waiting.remove(&request);
+        if let Some(asked) = &mut self.asked {
+            asked.requests.remove(&request);
+        }
+        self.behind.retain(|_, requests| {
+            requests.remove(&request);
+            !requests.is_empty()
+        });
+    }
+
+    /// Requests that wait.
+    pub(super) fn len(&self) -> usize {
+        let asked = self.asked.as_ref().map_or(0, |asked| asked.requests.len());
+        let behind: usize = self.behind.values().map(BTreeSet::len).sum();
+        self.waiting.len() + asked + behind
+    }
+
+    /// The node cannot be heard any more.
+    pub(super) fn peer_lost(&mut self, node: NodeId) {
+        if let Some(asked) = self.asked.as_mut().filter(|asked| asked.leader == node) {
+            asked.number = None;
+            asked.until = Monotonic::default();
+        }
+    }
+
+    /// Requests whose confirmation this image is as new as.
+    pub(super) fn caught_up(&mut self, image: ImageVersion) -> impl Iterator<Item = RequestId> + use<> {
+        let newer = self.behind.split_off(&ImageVersion(image.0 + 1));
+        std::mem::replace(&mut self.behind, newer).into_values().flatten()
+    }
+}
+
+pub(crate) fn encode_request(number: u64) -> Bytes {
+    let mut out = vec![VERSION];
+    out.put_u64(number);
+    out.into()
+}
+
+pub(crate) fn decode_request(bytes: &[u8]) -> Result<u64, CodecError> {
+    let mut from = Decoder::new(bytes);
+    from.version("a metadata read index request", VERSION)?;
+    let number = from.u64()?;
+    from.finish()?;
+    Ok(number)
+}
+
+pub(crate) fn encode_response(number: u64, confirmed: Option<&(ImageVersion, Quorum)>) -> Bytes {
+    let mut out = vec![VERSION];
+    out.put_u64(number);
+    out.put_bool(confirmed.is_some());
+    if let Some((version, quorum)) = confirmed {
+        out.put_u64(version.0);
+        out.put_u64(quorum.term.0);
+        out.put_u64(quorum.committed.0);
+        out.put_count(quorum.members.len());
+        for (replica, matched) in &quorum.members {
+            out.put_u64(replica.0);
+            out.put_u64(matched.0);
+        }
+    }
+    out.into()
+}
+
+/// The number of the question, and what is confirmed, by the leader that answers.
+pub(in crate::cluster) fn decode_response(
+    leader: NodeId,
+    bytes: &[u8],
+) -> Result<(u64, Option<(ImageVersion, Quorum)>), CodecError> {
+    let mut from = Decoder::new(bytes);
+    from.version("a metadata read index response", VERSION)?;
+    let number = from.u64()?;
+    let confirmed = if from.bool()? {
+        let version = ImageVersion(from.u64()?);
+        let (term, committed) = (Term(from.u64()?), LogIndex(from.u64()?));
+        let members = from.list(16, |from| Ok((ReplicaId(from.u64()?), LogIndex(from.u64()?))))?;
+        Some((version, Quorum { leader, term, committed, members }))
+    } else {
+        None
+    };
+    from.finish()?;
+    Ok((number, confirmed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_said_is_heard() {
+        assert_eq!(decode_request(&encode_request(7)), Ok(7));
+        let leader = NodeId(3);
+        let members = vec![(ReplicaId(1), LogIndex(5)), (ReplicaId(2), LogIndex(4))];
+        let quorum = Quorum { leader, term: Term(2), committed: LogIndex(5), members };
+        for confirmed in [None, Some((ImageVersion(9), quorum))] {
+            let bytes = encode_response(7, confirmed.as_ref());
+            assert!((0..bytes.len()).all(|end| decode_response(leader, &bytes[..end]).is_err()));
+            assert_eq!(decode_response(leader, &bytes), Ok((7, confirmed)));
+        }
+        assert!(decode_request(&[1, 2]).is_err());
+    }
+}

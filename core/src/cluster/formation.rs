@@ -1,0 +1,42 @@
+//! Starts this node's replica of the metadata group when the cluster has formed.
+
+use super::{Cluster, Host};
+use crate::{
+    ids::{GroupId, NodeId},
+    io::Effects,
+    time::Now,
+};
+
+impl Cluster {
+    pub(crate) fn advance_formation(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
+        host.process.save_identity(host.ids, effects);
+        if self.joining.take_formed(host.process.keeper()) {
+            host.process.on_cluster_formed(host.network);
+            self.join_metadata(host, now);
+        }
+        self.joining.poll(now, host.config, host.process.keeper_mut(), host.network);
+        host.process.save_identity(host.ids, effects);
+    }
+
+    /// The node that forms the cluster campaigns before the others have the metadata group, and they drop its request. It
+    /// campaigns again when all have the group, so that the first election does not wait for the next voter's turn.
+    pub(crate) fn on_formation(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &[u8]) {
+        if self.joining.on_formation(from, bytes) {
+            host.replicas.repeat_pre_vote(host.network, host.process, now, GroupId::METADATA);
+        }
+    }
+
+    /// This node's replica of the metadata group begins, if the cluster was formed with this directory. Any other is
+    /// told its replica when it registers.
+    pub(crate) fn join_metadata(&mut self, host: &mut Host<'_>, now: Now) {
+        if host.replicas.contains_key(&GroupId::METADATA) {
+            return;
+        }
+        if let Some(creation) = self.joining.creation()
+            && let Some(replica) = creation.replica_on(self.node, host.process.identity().directory)
+            && !host.replicas.was_destroyed(GroupId::METADATA, replica)
+        {
+            host.replicas.create_group(host.config, &self.image, host.network, host.process, now, (creation, replica));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Partitions that were created a moment ago, and that clients are not told of before they take records.
+//!
+//! Clients that cache what Metadata says, or do not retry, fail for seconds on a partition without a leader. Apache Kafka's
+//! controller appoints leaders in the step that creates the partitions; here they are elected, which takes some
+//! milliseconds. So CreateTopics answers, and Metadata shows the partitions, when a leader of each has announced itself: it
+//! does so when it serves (see [`crate::replicas`]). This node must also be willing to name that leader, which it is not while
+//! the leader's node still counts as down.
+//!
+//! Invariant: a partition is hidden only from the image that first shows it until it had a leader, and never for longer than
+//! [`HIDDEN_MAX`]. Afterwards it stays visible, whatever becomes of its leaders. A node that starts hides nothing.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{Cluster, Host};
+use crate::{
+    ids::GroupId,
+    metadata::{MetadataDelta, Topic},
+    time::{Monotonic, Now},
+};
+
+/// By then something is wrong, and clients can be told of it.
+const HIDDEN_MAX: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Default)]
+pub(super) struct NewPartitions {
+    hidden: BTreeMap<GroupId, Hidden>,
+    /// No group of a later image is below this one.
+    next: GroupId,
+}
+
+#[derive(Debug)]
+struct Hidden {
+    /// When it is shown even without a leader.
+    until: Monotonic,
+    /// How many partitions its topic had before the change that added it.
+    count_before: usize,
+}
+
+impl NewPartitions {
+    /// The image changed. `is_starting`: this node still catches up, so the partitions may be of any age.
+    pub(super) fn follow(&mut self, now: Now, delta: &MetadataDelta, is_starting: bool) {
+        for group in delta.deletions() {
+            self.hidden.remove(&group);
+        }
+        let known = self.next;
+        for topic in delta.created.iter().chain(&delta.changed) {
+            // Ids of groups only grow.
+            let count_before = topic.partitions.partition_point(|partition| partition.group < known);
+            for partition in &topic.partitions[count_before..] {
+                self.next = self.next.max(GroupId(partition.group.0 + 1));
+                if !is_starting {
+                    self.hidden.insert(partition.group, Hidden { until: now.monotonic + HIDDEN_MAX, count_before });
+                }
+            }
+        }
+    }
+
+    pub(super) fn is_shown(&self, group: GroupId) -> bool {
+        !self.hidden.contains_key(&group) || planted!(LeaderAnnouncedEarly)
+    }
+
+    /// How many partitions of a topic clients see; 0 hides the topic. Partitions that were added together appear together:
+    /// with any other count, producers would hash keys to the wrong partitions until their next metadata refresh.
+    pub(super) fn shown_of(&self, topic: &Topic) -> usize {
+        let partitions = &topic.partitions;
+        if self.hidden.is_empty() {
+            return partitions.len();
+        }
+        let first_hidden = partitions.iter().find(|one| !self.is_shown(one.group));
+        first_hidden.map_or(partitions.len(), |partition| self.hidden[&partition.group].count_before)
+    }
+}
+
+impl Cluster {
+    /// Shows a hidden partition if clients can be sent to its leader now, or if it has been hidden for too long.
+    pub(super) fn reveal_partition(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
+        let Some(Hidden { until, .. }) = self.new_partitions.hidden.get(&group) else { return };
+        if now.monotonic >= *until
+            || self.leaders.record(group).is_some()
+                && self.reachable_leader(host.network, host.replicas, group).is_some()
+        {
+            self.new_partitions.hidden.remove(&group);
+            host.waits.wake(group);
+        }
+    }
+
+    pub(crate) fn reveal_partitions(&mut self, host: &mut Host<'_>, now: Now) {
+        let hidden: Vec<GroupId> = self.new_partitions.hidden.keys().copied().collect();
+        hidden.into_iter().for_each(|group| self.reveal_partition(host, now, group));
+    }
+}

@@ -1,0 +1,161 @@
+//! Follows the nodes of the cluster: which there are, their addresses and their data directories.
+//!
+//! A node that joins, or has a new directory, asks the metadata group to be taken in. It starts its replica of that group
+//! empty, under the id that the response names. Nodes tell each other the members of the metadata group by the newest metadata
+//! they know, because a node that is behind could not find a new leader otherwise. A node that hears from a directory which
+//! was replaced or removed tells it so.
+//!
+//! Invariant: such a directory does not run: it ends when its own metadata, or a node that saw newer metadata, says so.
+
+use slog::{info, warn};
+
+use super::{
+    Cluster, Host,
+    controller_client::{
+        addresses::Addresses,
+        joining::{decode_replaced, encode_replaced},
+    },
+};
+use crate::{
+    ids::{DirectoryId, GroupId, ImageVersion, NodeId, ReplicaId},
+    io::Exit,
+    metadata::{GroupMember, Refusal},
+    network::{Decoded, Network, PeerMessage},
+    process::Process,
+    time::Now,
+};
+
+impl Cluster {
+    /// The nodes of the cluster, or what is known of them, changed.
+    pub(super) fn follow_nodes(&mut self, host: &mut Host<'_>, now: Now) {
+        let own = self.node;
+        if self.image.node(own).is_some_and(|node| node.replaced.contains(&host.process.identity().directory)) {
+            self.end_replaced(host.process);
+            return;
+        }
+        if self.image.removed_directories().contains_key(&host.process.identity().directory) {
+            self.end_removed(host.process);
+            return;
+        }
+        if self.image.cluster().is_none() {
+            return;
+        }
+        let addresses = self.joining.addresses.follow(
+            &self.image,
+            self.controller_client.is_registered(),
+            host.process.keeper_mut(),
+        );
+        let before = (self.joining.members().to_vec(), self.joining.member_addresses());
+        self.joining.set_members(self.image.version(), self.image.metadata_members(), addresses);
+        self.place_metadata_members(host, now);
+        host.network.peers_mut().set_removed(self.image.removed_directories().keys().copied());
+        host.network.peers_mut().set_directories(
+            now,
+            self.image.nodes().map(|node| (node.id, node.directory, node.replaced.iter().copied().collect())),
+        );
+        if self.joining.addresses.take_news()
+            || before.0 != self.joining.members()
+            || before.1 != self.joining.member_addresses()
+        {
+            let others: Vec<NodeId> = host.network.others().collect();
+            for node in others {
+                self.send_members(host.network, now, node);
+            }
+        }
+    }
+
+    /// Uses the addresses that peers have confirmed meanwhile. Called periodically.
+    pub(crate) fn follow_confirmed_addresses(&mut self, host: &mut Host<'_>, now: Now) {
+        if self.joining.addresses.trusts_metadata() {
+            return;
+        }
+        self.follow_nodes(host, now);
+        if let Some(nodes) = self.joining.addresses.due_warning(now.monotonic, &self.image) {
+            warn!(self.logger, "this data directory is new at this address, and does not use the stored addresses of some nodes: \
+                if it has moved, name a running node in `join` here, or this node in `join` there; \
+                if it is a copy, see `kauri cluster new-id --help`"; "nodes" => nodes);
+        }
+    }
+
+    fn place_metadata_members(&mut self, host: &mut Host<'_>, now: Now) {
+        host.network.peers_mut().set_peers(now, &self.joining.member_addresses());
+        host.replicas.place_metadata_replica(&self.image, self.joining.members());
+    }
+
+    pub(crate) fn send_members(&mut self, network: &mut Network, now: Now, node: NodeId) {
+        if let Some(bytes) = self.joining.members_message() {
+            network.send(now, node, PeerMessage::Members, bytes);
+        }
+    }
+
+    pub(crate) fn on_members(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &[u8]) {
+        if self.joining.on_members(from, bytes) {
+            self.place_metadata_members(host, now);
+        }
+        self.follow_confirmed_addresses(host, now);
+    }
+
+    /// The metadata group has this node with its directory, as of metadata of this version.
+    pub(super) fn on_registered(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        version: ImageVersion,
+        own: ReplicaId,
+        members: Vec<GroupMember>,
+    ) {
+        let directory = host.process.identity().directory;
+        // Whoever had this node id before may have asked as well, and its replica is not ours.
+        let is_own = |member: &GroupMember| (member.replica, member.directory) == (own, directory);
+        if host.replicas.contains_key(&GroupId::METADATA) || host.process.must_restart() || !members.iter().any(is_own)
+        {
+            return;
+        }
+        let Some(creation) = self.joining.creation() else { return };
+        sometimes!(DirectoryReplaced);
+        info!(self.logger, "the cluster has admitted this data directory: copying the metadata from other nodes";
+            "metadata_replica" => own.0);
+        host.replicas.create_group(host.config, &self.image, host.network, host.process, now, (creation, own));
+        host.process.keeper_mut().forget_before();
+        self.joining.set_members(version, members, Addresses::new());
+        self.place_metadata_members(host, now);
+    }
+
+    /// A node speaks from a directory that was replaced: it cannot hear that from anybody else.
+    pub(crate) fn send_replaced(&mut self, network: &mut Network, now: Now, from: NodeId, directory: DirectoryId) {
+        let is_removed = self.image.removed_directories().contains_key(&directory);
+        // Told again at its next attempt.
+        let _ = network.try_send(now, from, PeerMessage::Replaced, encode_replaced(directory, is_removed));
+    }
+
+    pub(crate) fn on_replaced(&mut self, process: &mut Process, bytes: &[u8]) -> Decoded {
+        match decode_replaced(bytes)? {
+            (directory, true) if directory == process.identity().directory => self.end_removed(process),
+            (directory, false) if directory == process.identity().directory => self.end_replaced(process),
+            // Said to whoever had this node id before.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Ends this node, unless the cluster has admitted it before. In that case the sender has outdated metadata.
+    pub(crate) fn on_id_in_use(&mut self, host: &mut Host<'_>, address: &str) {
+        if !host.replicas.contains_key(&GroupId::METADATA) {
+            warn!(self.logger, "a member has the id of this node"; "peer_address" => %address.escape_debug());
+            host.process.end(Exit::Refused(Refusal::NodeIdTaken(self.node).to_string()));
+        }
+    }
+
+    fn end_removed(&mut self, process: &mut Process) {
+        process.end(Exit::Refused(Refusal::NodeRemoved(self.node).to_string()));
+    }
+
+    fn end_replaced(&mut self, process: &mut Process) {
+        process.end(Exit::Refused(format!(
+            "data directory {} of node {} was replaced by another one, which has its place in the cluster for good; \
+             remove this directory, or start the node with the one that replaced it",
+            process.identity().directory,
+            self.node
+        )));
+    }
+}

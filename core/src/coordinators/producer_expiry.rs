@@ -1,0 +1,102 @@
+//! When partitions forget idempotent producers that are idle. The same round looks for transactions that hang.
+//!
+//! Owns when that is looked at: by the leader of a partition, rarely, and a bounded number of partitions at a time.
+//! Invariant: producers are forgotten by a command, so that all replicas forget the same; and none because one clock says
+//! that it is old. What a forgotten producer may do is for [`Producers`](crate::partition::Producers) to say.
+
+use std::{
+    ops::Bound::{Excluded, Unbounded},
+    time::Duration,
+};
+
+use super::{Coordinators, Host};
+use crate::{
+    ids::GroupId,
+    limits::{PRODUCER_EXPIRY_PARTITIONS, PRODUCER_EXPIRY_PAUSE, PRODUCERS_MAX},
+    partition::PartitionCommand,
+    replicas::{Machine, ProposalOrigin},
+    time::{Monotonic, Now, Wall},
+};
+
+/// A node that restarts more often than the interval must still get to its first round.
+const FIRST_CHECK: Duration = Duration::from_secs(30);
+/// After a restore, a transaction may get no marker. Its consumers must not wait for the next round.
+const INHERITED_CHECK: Duration = Duration::from_secs(10);
+
+/// When partitions are looked at next, and which.
+#[derive(Debug)]
+pub(super) struct ProducerExpiry {
+    at: Monotonic,
+    /// The last group that was looked at in this round.
+    passed: Option<GroupId>,
+    /// When leaders next ask about the transactions that they have inherited, if rounds are rarer than that.
+    inherited_at: Monotonic,
+}
+
+impl ProducerExpiry {
+    pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
+        Self { at: now + interval.min(FIRST_CHECK), passed: None, inherited_at: now + INHERITED_CHECK }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        Some(self.at)
+    }
+}
+
+impl Coordinators {
+    /// Proposes that partitions which this node leads forget producers, where any has been idle for long enough.
+    pub(crate) fn expire_producers(&mut self, host: &mut Host<'_>, now: Now) {
+        if now.monotonic >= self.producer_expiry.inherited_at
+            && host.config.producer_id_expiration_check > INHERITED_CHECK
+        {
+            self.producer_expiry.inherited_at = now.monotonic + INHERITED_CHECK;
+            self.resolve_inherited_transactions(host.replicas, now);
+        }
+        if now.monotonic < self.producer_expiry.at {
+            return;
+        }
+        let agreed = host.network.agreed_wall(now);
+        let agreed = if planted!(OwnClockExpires) { Some(now.wall) } else { agreed };
+        let expiration = i64::try_from(host.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
+        // Without a time that nodes agree on, nobody was idle for too long.
+        let is_over = agreed.is_none_or(|wall| self.expire_in_some(host, now, Wall(wall.0.saturating_sub(expiration))));
+        let pause = if is_over { host.config.producer_id_expiration_check } else { PRODUCER_EXPIRY_PAUSE };
+        self.producer_expiry.at = now.monotonic + pause;
+        if is_over {
+            self.producer_expiry.passed = None;
+        }
+    }
+
+    /// Looks at the next partitions of this round, and says whether they were the last.
+    fn expire_in_some(&mut self, host: &mut Host<'_>, now: Now, before: Wall) -> bool {
+        let from = self.producer_expiry.passed.map_or(Unbounded, Excluded);
+        let mut rest = host.replicas.range((from, Unbounded));
+        let (mut due, mut led) = (Vec::new(), Vec::new());
+        let mut producers = 0;
+        for (id, replica) in rest.by_ref().take(PRODUCER_EXPIRY_PARTITIONS) {
+            self.producer_expiry.passed = Some(*id);
+            led.extend(replica.is_serving().then_some(*id));
+            let Machine::Partition(partition) = &replica.machine else { continue };
+            if replica.is_serving() {
+                producers += partition.state.producers().len();
+                if partition.state.has_idle_producers(before, host.network.wall(now)) {
+                    due.push(*id);
+                }
+            }
+            if producers >= PRODUCERS_MAX {
+                break;
+            }
+        }
+        let is_over = rest.next().is_none();
+        for id in due {
+            host.replicas.propose_to_partition(
+                host.network,
+                id,
+                PartitionCommand::ExpireProducers { before },
+                ProposalOrigin::Nobody,
+            );
+        }
+        led.into_iter().for_each(|id| self.resolve_open_transactions(host, now, id));
+        is_over
+    }
+}

@@ -1,0 +1,270 @@
+//! Leaders bring the membership of their groups to the target in the metadata.
+//!
+//! A replica of the target is added as a learner, which is empty and fetches the state. When it has caught up, one joint change
+//! makes it a voter and removes the one that it replaces. Every step follows from the applied membership and the image, so any
+//! leader can continue. At the end of a move the leader reports to the controller, and only then are replicas deleted.
+//!
+//! Invariants: a group never has fewer voters than the smaller one of its old and new number. Each change carries the number
+//! of its target, and a leader whose image has an older target does nothing. A leader never removes itself. A move drops
+//! a voter only after the replicas that stay have verified their segments.
+
+use std::collections::BTreeSet;
+
+use super::{Host, Leadership};
+use crate::{
+    ids::{AssignmentNumber, GroupId, ReplicaId},
+    limits::{REASSIGNMENTS_MAX, REPLICAS_MAX},
+    metadata::{
+        MetadataImage,
+        commands::{MoveReport, ReportMoves},
+    },
+    replicas::{Machine, Replica, has_most},
+    replication::{
+        group::{Membership, MembershipStep},
+        peer::campaign::majority_up,
+    },
+    time::Now,
+};
+
+/// Changes that are proposed per look, so that a node with many replicas is not filled with all of them at once.
+const CHANGES_MAX: usize = 100;
+
+/// Who shall belong to a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Target {
+    number: AssignmentNumber,
+    /// The preferred leader first.
+    voters: Vec<ReplicaId>,
+    learners: Vec<ReplicaId>,
+    /// The controller waits for a report.
+    is_move: bool,
+}
+
+/// What the leader of a group knows of it.
+#[derive(Clone, Copy)]
+struct GroupView<'a> {
+    own: ReplicaId,
+    membership: &'a Membership,
+    removed: &'a BTreeSet<ReplicaId>,
+    has_caught_up: &'a dyn Fn(ReplicaId) -> bool,
+    /// The replica's node is up, and it lacks little.
+    is_in_sync: &'a dyn Fn(ReplicaId) -> bool,
+    /// It has responded within the last election timeout.
+    is_heard: &'a dyn Fn(ReplicaId) -> bool,
+    /// Its data directory was replaced, so it never comes back.
+    is_lost: &'a dyn Fn(ReplicaId) -> bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Next {
+    Change(Vec<MembershipStep>),
+    HandOver(ReplicaId),
+    Report(MoveReport),
+}
+
+impl Target {
+    fn of(image: &MetadataImage, id: GroupId, replica: &Replica) -> Option<Self> {
+        match &replica.machine {
+            Machine::Metadata(_) => {
+                let members = image.metadata_members();
+                let of = |voter| members.iter().filter(|member| member.voter == voter).map(|m| m.replica).collect();
+                Some(Self {
+                    number: image.metadata_assignment(),
+                    voters: of(true),
+                    learners: of(false),
+                    is_move: false,
+                })
+            }
+            Machine::Partition(_) | Machine::Coordinator(_) => image.partition_of_group(id).map(|partition| Self {
+                number: partition.assignment,
+                voters: partition.replicas.iter().map(|replica| replica.id).collect(),
+                learners: Vec::new(),
+                is_move: partition.moving.is_some(),
+            }),
+        }
+    }
+
+    fn members(&self) -> impl Iterator<Item = ReplicaId> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    fn is_reached(&self, membership: &Membership) -> bool {
+        let equals = |ours: &[ReplicaId], theirs: &BTreeSet<ReplicaId>| {
+            ours.len() == theirs.len() && ours.iter().all(|replica| theirs.contains(replica))
+        };
+        equals(&self.voters, &membership.voters) && equals(&self.learners, &membership.learners)
+    }
+
+    /// `None`: all is as it shall be, or has to be waited for.
+    fn next(&self, group: GroupView<'_>) -> Option<Next> {
+        let GroupView { membership, removed, .. } = group;
+        let is_outdated = self.number < membership.assignment
+            || planted!(CancelTakenForOutdated) && self.members().max() < membership.members().last().copied();
+        if membership.is_joint() || is_outdated {
+            return None;
+        }
+        if self.is_reached(membership) {
+            return self.is_move.then(|| match membership.assignment == self.number {
+                true => Next::Report(MoveReport::Reached(self.number)),
+                // Otherwise a leader with an older image could still follow an older target.
+                false => Next::Change(vec![MembershipStep::Confirm]),
+            });
+        }
+        // A replica that the group removed never comes back. Outside of a move, its node needs a new disk for a new one.
+        if let Some(spent) = self.members().find(|replica| self.is_move && removed.contains(replica)) {
+            return Some(Next::Report(MoveReport::Spent(spent)));
+        }
+        if let Some(missing) =
+            self.members().find(|replica| !membership.contains(*replica) && !removed.contains(replica))
+        {
+            return Some(Next::Change(vec![MembershipStep::AddLearner(missing)]));
+        }
+        if let Some(extra) = membership.learners.iter().find(|replica| self.members().all(|kept| kept != **replica)) {
+            return Some(Next::Change(vec![MembershipStep::Remove(*extra)]));
+        }
+        self.swap_voters(group)
+    }
+
+    fn swap_voters(&self, group: GroupView<'_>) -> Option<Next> {
+        let GroupView { own, membership, has_caught_up, is_in_sync, is_heard, is_lost, .. } = group;
+        let is_ready = |replica: &ReplicaId| membership.learners.contains(replica) && has_caught_up(*replica);
+        let mut promoted: Vec<ReplicaId> = self.voters.iter().copied().filter(is_ready).collect();
+        let mut extra: Vec<ReplicaId> =
+            membership.voters.iter().copied().filter(|voter| *voter != own && !self.voters.contains(voter)).collect();
+        extra.sort_by_key(|voter| (!is_lost(*voter), is_in_sync(*voter)));
+        let least = if planted!(VoterLeavesFirst) { 1 } else { self.voters.len().min(membership.voters.len()) };
+        // Surplus voters stay while learners are being filled.
+        let is_filled = self.voters.iter().all(|voter| membership.voters.contains(voter) || promoted.contains(voter));
+        let surplus = membership.voters.len() + promoted.len() - least;
+        let dropped = if is_filled || planted!(VoterLeavesFirst) { surplus } else { promoted.len() };
+        if !self.voters.contains(&own) && dropped > extra.len() && !planted!(LeaderNeverLeaves) {
+            let can_lead =
+                |voter: &&ReplicaId| membership.voters.contains(voter) && is_in_sync(**voter) && is_heard(**voter);
+            if let Some(successor) = self.voters.iter().find(can_lead) {
+                return Some(Next::HandOver(*successor));
+            }
+        }
+        extra.truncate(dropped);
+        // If the leader is the last voter to go, the group has one more for a moment.
+        promoted.truncate(REPLICAS_MAX + extra.len() - membership.voters.len());
+        let voters = membership.voters.iter().filter(|voter| !extra.contains(voter)).chain(&promoted).copied();
+        if promoted.is_empty() && extra.is_empty() || !majority_up(voters, |voter| voter == own || is_in_sync(voter)) {
+            return None;
+        }
+        let drop = |voter: ReplicaId| match self.learners.contains(&voter) {
+            true => MembershipStep::Demote(voter),
+            false => MembershipStep::Remove(voter),
+        };
+        Some(Next::Change(
+            promoted.into_iter().map(MembershipStep::Promote).chain(extra.into_iter().map(drop)).collect(),
+        ))
+    }
+}
+
+/// The replicas that must be intact before a change: the in-sync voters after it, if it drops a voter that still has its data.
+fn to_verify(group: GroupView<'_>, steps: &[MembershipStep]) -> Vec<ReplicaId> {
+    let GroupView { own, membership, is_in_sync, is_lost, .. } = group;
+    let is_dropped = |voter: &ReplicaId| steps.contains(&MembershipStep::Remove(*voter));
+    if !membership.voters.iter().any(|voter| is_dropped(voter) && !is_lost(*voter)) {
+        return Vec::new();
+    }
+    let promoted = membership.learners.iter().filter(|learner| steps.contains(&MembershipStep::Promote(**learner)));
+    let staying =
+        membership.voters.iter().filter(|voter| !is_dropped(voter) && (**voter == own || is_in_sync(**voter)));
+    staying.chain(promoted).copied().collect()
+}
+
+/// Whether this replica leads a group that has not reached its target, or has to report that it has.
+pub(super) fn has_changes_pending(image: &MetadataImage, id: GroupId, replica: &Replica) -> bool {
+    let is_pending = |target: Target| target.is_move || !target.is_reached(replica.group.membership());
+    replica.has_moved && replica.group.is_leader() && Target::of(image, id, replica).is_some_and(is_pending)
+}
+
+impl Leadership {
+    /// Called periodically, for groups whose target has changed since their creation.
+    pub(crate) fn reconcile_memberships(&mut self, host: &mut Host<'_>, now: Now) {
+        let led = host.replicas.active().filter(|(_, replica)| replica.has_moved && replica.is_serving());
+        let (mut proposed, mut reports) = (0, Vec::new());
+        for id in led.map(|(id, _)| *id).collect::<Vec<_>>() {
+            match self.next_step(host, now, id) {
+                Some((Next::Change(steps), number)) if proposed < CHANGES_MAX => {
+                    proposed += usize::from(host.replicas.propose_change(id, &steps, number));
+                }
+                Some((Next::HandOver(successor), _)) => {
+                    sometimes!(LeaderMovedAway);
+                    assert!(
+                        host.replicas.transfer_leader(id, successor),
+                        "this replica leads, and the successor is another voter"
+                    );
+                }
+                Some((Next::Report(report), _)) if reports.len() < REASSIGNMENTS_MAX => {
+                    if let MoveReport::Spent(_) = report {
+                        sometimes!(SpentReplicaReported);
+                    }
+                    reports.push((id, report));
+                }
+                Some(_) | None => {}
+            }
+        }
+        host.cluster.controller_client_mut().report_moves(now.monotonic, ReportMoves(reports));
+    }
+
+    /// Called in each turn of a group, before it applies. Under steady load a learner has everything only for the moments
+    /// after its acknowledgements, which the periodic look would miss.
+    pub(crate) fn promote_if_caught_up(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
+        let Some(replica) = host.replicas.get(&id).filter(|replica| replica.has_moved && id != GroupId::METADATA)
+        else {
+            return;
+        };
+        if replica.group.membership().learners.iter().any(|learner| replica.group.has_caught_up(*learner))
+            && let Some((Next::Change(steps), number)) = self.next_step(host, now, id)
+            && matches!(steps[0], MembershipStep::Promote(_))
+        {
+            host.replicas.propose_change(id, &steps, number);
+        }
+    }
+
+    /// What this node has to do as the leader of a group, and the number of the target.
+    fn next_step(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) -> Option<(Next, AssignmentNumber)> {
+        let replica = host.replicas.get(&id)?;
+        let group = &replica.group;
+        if replica.is_paused() || !replica.is_serving() || group.is_changing() || host.process.is_stopping() {
+            return None;
+        }
+        let mut target = Target::of(host.cluster.image(), id, replica)?;
+        if !target.voters.contains(&group.replica()) {
+            // A node that is unfit to lead is the last choice for a successor.
+            let unfit = host.cluster.unfit_leaders(host.replicas);
+            target.voters.sort_by_key(|voter| replica.node_of(*voter).is_some_and(|node| unfit.contains(&node)));
+        }
+        let is_in_sync = &|member| {
+            replica.node_of(member).is_some_and(|node| host.network.is_up(node))
+                && group.progress_of(member).is_some_and(|progress| has_most(replica, progress.matched))
+        };
+        let is_heard = &|member| group.progress_of(member).is_some_and(|progress| progress.recently_active);
+        let is_lost = &|member| replica.node_of(member).is_none();
+        let has_caught_up = &|member| group.has_caught_up(member);
+        let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
+        let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost };
+        let next = match target.next(view)? {
+            // A report gets replicas deleted. Any further entry makes the membership known.
+            Next::Report(_) if !group.is_membership_known() => {
+                (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
+            }
+            next => next,
+        };
+        if let Next::Change(steps) = &next
+            && target.is_move
+            && replica.partition().is_some()
+        {
+            let staying = to_verify(view, steps);
+            if !staying.is_empty() && !host.storage.are_verified(now.monotonic, (id, own), target.number, &staying) {
+                return None;
+            }
+        }
+        Some((next, target.number))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,222 @@
+//! What the leaders on this node do by themselves: they hand over their leadership, and change their group's members.
+//!
+//! A leader hands over to the preferred replica, and away from a node that stops, is in maintenance or has a full disk.
+//! Invariant: no handover affects safety. A node acts on its own observation of its peers only.
+
+mod membership;
+mod preferred_leader;
+mod shutdown;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use slog::{Logger, info};
+
+use self::membership::has_changes_pending;
+use crate::{
+    cluster::Cluster,
+    config::NodeConfig,
+    ids::{CheckpointNumber, GroupId, LogIndex, NodeId, ReplicaId},
+    limits::PREFERRED_LEADER_AFTER_MAX,
+    metadata::MetadataImage,
+    network::Network,
+    process::Process,
+    replicas::{Replica, Replicas, TRANSFERS_MAX, can_take_over, is_quorum},
+    replication::{group::ReplicaProgress, peer::Peers},
+    storage::Storage,
+    time::{Monotonic, Now},
+};
+
+/// A node whose disk is full leads its partitions for so long, should there soon be room again.
+const FULL_LEADER_MAX: Duration = Duration::from_secs(3);
+/// A simulation leaves a coordinator of groups alone for so long.
+#[cfg(feature = "simulation")]
+const COORDINATES_MIN: Duration = Duration::from_secs(30);
+
+/// A leader that can commit nothing for so long, because others have no room, gives way.
+const STUCK_MAX: Duration = Duration::from_secs(2);
+
+/// And leaves it to the others to campaign for so long.
+const GIVES_WAY: Duration = Duration::from_secs(2);
+
+/// A leader whose log does not get committed any further.
+#[derive(Clone, Copy, Debug)]
+struct Stuck {
+    committed: LogIndex,
+    since: Monotonic,
+}
+
+/// Offers of one leadership to the preferred replica.
+#[derive(Debug, Default)]
+struct Offers {
+    /// Since when that replica could take over.
+    able_since: Option<Monotonic>,
+    /// How many it has not taken.
+    count: u32,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Leadership {
+    preferred: BTreeMap<GroupId, Offers>,
+    /// Groups that were offered to another node because this one should not lead.
+    handing_over: BTreeSet<GroupId>,
+    /// Leaders whose followers have no room for their last batches.
+    stuck: BTreeMap<GroupId, Stuck>,
+    /// Nothing was led for a moment, and the end follows this checkpoint. What others hand over from then on is not handed
+    /// back.
+    last_checkpoint: Option<CheckpointNumber>,
+}
+
+/// What [`Leadership`] may read and call.
+pub(crate) struct Host<'a> {
+    pub(crate) config: &'a NodeConfig,
+    pub(crate) logger: &'a Logger,
+    pub(crate) network: &'a mut Network,
+    pub(crate) process: &'a mut Process,
+    pub(crate) replicas: &'a mut Replicas,
+    pub(crate) storage: &'a mut Storage,
+    pub(crate) cluster: &'a mut Cluster,
+}
+
+impl Leadership {
+    /// Called periodically.
+    pub(crate) fn review_leaders(&mut self, host: &mut Host<'_>, now: Now) {
+        let before = now.monotonic - FULL_LEADER_MAX;
+        if host.replicas.has_full_disk() && host.replicas.backpressure().full_since() <= before {
+            // Others have room, and producers wait.
+            self.hand_over_partitions(host, before);
+        }
+        self.give_way(host, now);
+        self.prefer_leaders(host, now);
+    }
+
+    /// The replica's role has changed, or it is removed.
+    pub(crate) fn forget_offers(&mut self, id: GroupId) {
+        self.preferred.remove(&id);
+        self.handing_over.remove(&id);
+    }
+
+    /// Whether the periodic tasks have to visit a group although it hibernates.
+    pub(crate) fn has_tasks(&self, image: &MetadataImage, id: GroupId, replica: &Replica) -> bool {
+        self.preferred.get(&id).is_some_and(|offers| offers.able_since.is_some())
+            || has_changes_pending(image, id, replica)
+    }
+
+    /// Hands leadership to the preferred replica once it is up and has everything.
+    fn prefer_leaders(&mut self, host: &mut Host<'_>, now: Now) {
+        let mut transfers = Vec::new();
+        let unfit = host.cluster.unfit_leaders(host.replicas);
+        for (id, replica) in host.replicas.active() {
+            let able = able_successor(host.network, &unfit, host.config.node, replica);
+            let Some(preferred) = able.filter(|_| !host.process.is_stopping()) else {
+                self.preferred.entry(*id).and_modify(|offers| offers.able_since = None);
+                continue;
+            };
+            let offers = self.preferred.entry(*id).or_default();
+            let since = *offers.able_since.get_or_insert(now.monotonic);
+            // While leadership is handed over nothing is proposed. Who does not take it, perhaps because its disk hangs,
+            // is asked ever more rarely.
+            let doubled = host.config.preferred_leader_after * (1 << offers.count.min(16));
+            let pause = doubled.min(PREFERRED_LEADER_AFTER_MAX);
+            // So does one that is held before an entry: it is not heard of.
+            let is_heard = replica.group.progress_of(preferred).is_some_and(|progress| progress.recently_active);
+            if now.monotonic.since(since) >= pause && transfers.len() < TRANSFERS_MAX && is_heard {
+                *offers = Offers { able_since: None, count: offers.count + 1 };
+                transfers.push((*id, preferred));
+            }
+        }
+        for (id, preferred) in transfers {
+            host.replicas.transfer_leader(id, preferred);
+        }
+    }
+
+    /// Leaders whose last batches find no majority with room give way to a replica that has none of them.
+    fn give_way(&mut self, host: &mut Host<'_>, now: Now) {
+        let stuck: BTreeSet<GroupId> = host
+            .replicas
+            .active()
+            .filter(|(id, replica)| {
+                **id != GroupId::METADATA
+                    && replica.group.is_leader()
+                    && replica.group.commit_index() < replica.group.last_index()
+                    && !host.replicas.majority_has_room(host.network, replica)
+            })
+            .map(|(id, _)| *id)
+            .collect();
+        let before = std::mem::take(&mut self.stuck);
+        for id in stuck {
+            let replica = &host.replicas[&id];
+            let committed = replica.group.commit_index();
+            let stuck = before.get(&id).copied().filter(|stuck| stuck.committed == committed);
+            let stuck = stuck.unwrap_or(Stuck { committed, since: now.monotonic });
+            if now.monotonic.since(stuck.since) >= STUCK_MAX
+                && let Some(successor) = successor(host.network, replica)
+            {
+                info!(host.logger, "followers have no room for the last batches: transferring leadership";
+                    "group" => id.0, "successor" => successor.0);
+                host.replicas.yield_to(id, successor, now.monotonic + GIVES_WAY);
+            } else {
+                self.stuck.insert(id, stuck);
+            }
+            // What they hold shall not keep others from producing.
+            host.replicas.report_proposed(host.network, id);
+        }
+    }
+
+    /// Nobody needs this, but leadership may move at any time, and simulations see to it that it does.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn move_leaders(&mut self, replicas: &mut Replicas, now: Now) {
+        for id in replicas.iter().filter(|(_, replica)| replica.is_serving()).map(|(id, _)| *id).collect::<Vec<_>>() {
+            let replica = &replicas[&id];
+            // A coordinator that never leads for longer than a session can call nobody silent.
+            let is_needed = replica.machine.coordinator().is_some()
+                && replica.led_since.is_none_or(|since| now.monotonic.since(since) < COORDINATES_MIN);
+            if !is_needed && rare!(LeadershipMoves) {
+                let progress = replica.group.progress();
+                let own = replica.group.replica();
+                let able = progress
+                    .iter()
+                    .filter(|member| member.replica != own && crate::replicas::has_most(replica, member.matched));
+                if let Some(to) = able.map(|member| member.replica).next_back() {
+                    // A learner, or a leader that has just been deposed, is refused.
+                    replicas.transfer_leader(id, to);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
+        for id in self.preferred.keys().chain(&self.handing_over) {
+            assert!(replicas.may_lead(*id), "group {id} is handed over, and is not led here");
+        }
+    }
+}
+
+/// The preferred leader of a group that this node (`own`) leads for it, if it could take over now. `unfit`: see [`Cluster::unfit_leaders`].
+fn able_successor(peers: &Peers, unfit: &BTreeSet<NodeId>, own: NodeId, replica: &Replica) -> Option<ReplicaId> {
+    let voters = &replica.group.membership().voters;
+    let preferred = replica.places.ranked().find(|(member, _)| voters.contains(member));
+    let (preferred, node) = preferred.filter(|(_, node)| *node != own)?;
+    let progress = replica.group.progress_of(preferred)?;
+    can_take_over(peers, unfit, replica, node, &progress).then_some(preferred)
+}
+
+/// The voter with the longest log that a majority has no more than, and votes for.
+fn successor(peers: &Peers, replica: &Replica) -> Option<ReplicaId> {
+    let membership = replica.group.membership();
+    let mut others = replica.group.progress();
+    others.retain(|member| {
+        let node = replica.node_of(member.replica);
+        member.replica != replica.group.replica()
+            && membership.is_voter(member.replica)
+            && node.is_some_and(|node| peers.is_up(node))
+    });
+    others.sort_by_key(|member| std::cmp::Reverse(member.matched));
+    let is_electable = |candidate: &ReplicaProgress| {
+        let votes = |voter| others.iter().any(|other| other.replica == voter && other.matched <= candidate.matched);
+        is_quorum(membership, votes)
+    };
+    others.iter().find(|member| is_electable(member)).map(|member| member.replica)
+}

@@ -1,0 +1,38 @@
+//! The feature level at which this node writes entries and frames.
+//!
+//! Invariants: the level only grows, and only on proof that the cluster has finalized it; no group here has a higher one; the
+//! identity file names it before the WAL or a checkpoint holds anything of it, so an older build refuses the directory as a
+//! whole. Does not decide when the cluster's level rises: see `FinalizeLevel`.
+
+use slog::info;
+
+use super::Process;
+use crate::{config::NodeConfig, ids::FeatureLevel, io::Exit, metadata::Refusal, network::Network};
+
+impl Process {
+    /// The cluster has finalized this level, as the metadata or a frame shows. False if this node has to end for that.
+    pub(crate) fn follow_level(&mut self, config: &NodeConfig, network: &mut Network, level: FeatureLevel) -> bool {
+        if level > config.newest_level {
+            sometimes!(BuildTooOld);
+            // Unlike `exit`, this stops the rest of the turn: this build cannot write a state of that level.
+            self.distrust(Exit::Refused(Refusal::UnknownLevel(level).to_string()));
+            return false;
+        }
+        if level > self.identity.level {
+            info!(self.logger, "the cluster has a new feature level"; "level" => level.0);
+            self.identity.level = level;
+            self.keeper.raise_level(level);
+            network.peers_mut().raise_level(level);
+        }
+        true
+    }
+
+    pub(crate) fn entry_level(&self, config: &NodeConfig) -> FeatureLevel {
+        if planted!(NewFormatTooEarly) { config.newest_level } else { self.identity.level }
+    }
+
+    /// False from a new level until the identity file names it. The WAL and checkpoints wait meanwhile.
+    pub(crate) fn is_level_durable(&self) -> bool {
+        self.keeper.has_level(self.identity.level) || planted!(LevelSavedLate)
+    }
+}

@@ -1,0 +1,185 @@
+//! This process of the node: its identity on disk, and whether and why it ends.
+//!
+//! Invariants: the first reason to end is the one that counts. A distrusted process writes only its identity file, and
+//! ends when that is durable.
+
+mod feature_level;
+
+use slog::{Logger, error, info, warn};
+
+use crate::{
+    config::NodeConfig,
+    ids::{ClusterId, Uuid},
+    io::{Effects, Exit, Notice, OperationIds},
+    log::identity::{Identity, IdentityKeeper},
+    network::Network,
+    rng::Stream,
+    time::Monotonic,
+};
+
+pub(crate) struct Process {
+    logger: Logger,
+    identity: Identity,
+    keeper: IdentityKeeper,
+    mint: Stream,
+    notices: Vec<Notice>,
+    /// When a requested stop ends the process at the latest.
+    stop_by: Option<Monotonic>,
+    /// The metadata replica was removed. Everything that this process derived from its image is void.
+    must_restart: bool,
+    /// Why this node ends as soon as its next start can know.
+    distrusted: Option<Exit>,
+    exit: Option<Exit>,
+}
+
+impl Process {
+    pub(crate) fn new(logger: Logger, identity: Identity, keeper: IdentityKeeper, mint: Stream) -> Self {
+        let notices = vec![Notice::Recovered];
+        Self {
+            logger,
+            identity,
+            keeper,
+            mint,
+            notices,
+            stop_by: None,
+            must_restart: false,
+            distrusted: None,
+            exit: None,
+        }
+    }
+
+    /// Ends the process after this turn.
+    pub(crate) fn end(&mut self, exit: Exit) {
+        self.exit.get_or_insert(exit);
+    }
+
+    /// Stops all work at once, and ends the process when its identity file is durable.
+    pub(crate) fn distrust(&mut self, exit: Exit) {
+        self.distrusted.get_or_insert(exit);
+    }
+
+    pub(crate) fn is_distrusted(&self) -> bool {
+        self.distrusted.is_some()
+    }
+
+    pub(crate) fn begin_stop(&mut self, by: Monotonic) {
+        info!(self.logger, "stopping");
+        self.stop_by = Some(by);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop_by.is_some()
+    }
+
+    pub(crate) fn is_stop_overdue(&self, now: Monotonic) -> bool {
+        self.stop_by.is_some_and(|by| now >= by)
+    }
+
+    pub(crate) fn require_restart(&mut self) {
+        self.must_restart = true;
+    }
+
+    pub(crate) fn must_restart(&self) -> bool {
+        self.must_restart
+    }
+
+    pub(crate) fn on_serving(&mut self) {
+        self.notices.push(Notice::Serving);
+    }
+
+    pub(crate) fn save_identity(&mut self, ids: &mut OperationIds, effects: &mut Effects) {
+        self.keeper.poll(effects, ids);
+    }
+
+    /// The identity file has the cluster's id now.
+    pub(crate) fn on_cluster_formed(&mut self, network: &mut Network) {
+        self.identity = self.keeper.identity().expect("it was durable since the start").clone();
+        let cluster = self.identity.cluster.expect("it was just set");
+        info!(self.logger, "the cluster is formed"; "cluster" => %cluster);
+        network.peers_mut().set_cluster(cluster);
+    }
+
+    /// Records whether some group has no majority without this node.
+    pub(crate) fn set_needed(&mut self, is_needed: bool) {
+        if is_needed != self.identity.is_needed {
+            self.identity.is_needed = is_needed;
+            self.keeper.set_needed(is_needed);
+        }
+    }
+
+    pub(crate) fn forget_previous_files(&mut self) {
+        self.identity.has_previous_files = false;
+        self.keeper.forget_previous_files();
+    }
+
+    /// Ends a turn: tells the driver of notices and of the exit.
+    pub(crate) fn report_to_driver(&mut self, effects: &mut Effects) {
+        effects.notices.append(&mut self.notices);
+        if let Some(exit) = &self.exit {
+            match exit {
+                Exit::Stopped => info!(self.logger, "stopped"),
+                Exit::Restart(why) => warn!(self.logger, "the node starts again"; "reason" => why),
+                Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) => {
+                    error!(self.logger, "the node ends"; "reason" => %exit);
+                }
+            }
+            effects.exit = Some(exit.clone());
+        }
+    }
+
+    /// The owner of the failed operation would take it for done, so nothing is polled any more.
+    pub(crate) fn has_disk_failed(&self) -> bool {
+        matches!(self.exit, Some(Exit::DiskFailed { .. }))
+    }
+
+    /// Whether this node has to end, and does nothing else any more.
+    pub(crate) fn ends_distrusted(&mut self, ids: &mut OperationIds, effects: &mut Effects) -> bool {
+        let Some(exit) = self.distrusted.clone() else { return false };
+        self.save_identity(ids, effects);
+        if self.keeper.is_durable() {
+            self.end(exit);
+        }
+        true
+    }
+
+    /// 128 random bits, for ids that must never repeat.
+    pub(crate) fn random_uuid(&mut self) -> Uuid {
+        Uuid(self.mint.bytes16())
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.identity.cluster
+    }
+
+    pub(crate) fn assert_invariants(&self, config: &NodeConfig) {
+        assert!(self.identity.level <= config.newest_level, "the node writes a level that it does not know");
+    }
+
+    pub(crate) fn is_ending(&self) -> bool {
+        self.distrusted.is_some() || self.exit.is_some()
+    }
+
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub(crate) fn keeper(&self) -> &IdentityKeeper {
+        &self.keeper
+    }
+
+    pub(crate) fn keeper_mut(&mut self) -> &mut IdentityKeeper {
+        &mut self.keeper
+    }
+
+    pub(crate) fn mint_mut(&mut self) -> &mut Stream {
+        &mut self.mint
+    }
+}
+
+/// Whether the metadata group goes on without this node for good, as far as the configuration tells. The identity records
+/// what the group's membership says.
+pub(crate) fn cluster_goes_on(config: &NodeConfig) -> bool {
+    let voters = config.peers.iter().filter(|peer| peer.voter);
+    let others = voters.clone().filter(|peer| peer.node != config.node).count();
+    others * 2 > voters.count() || !config.join.is_empty()
+}

@@ -1,0 +1,404 @@
+//! Makes replicas go on alone, for groups that lost a majority for good.
+//!
+//! Works on what a start left, instead of a running node: applies what the log holds up to where it shall end, writes the
+//! batches behind, and appends, in one write of the WAL per group, what rebuilds the group from that state with one
+//! voter: a hard state, and the record of a switch. The new state stands at an index of its own, in a new term: nobody's log
+//! has an entry there, so whoever follows from now on gets the state, and with it the new membership.
+//!
+//! The copies that stay behind still have the old membership. If they could elect a leader among themselves, they become learners.
+//!
+//! Invariants: a group is as it was, or rebuilt; no crash shows anything between. Everything that the new state contains is
+//! on the disk before the record of it. Does not decide which replica, nor where its log ends.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use crate::{
+    broker::Start,
+    command::{CommandHeader, Entry, HeaderError},
+    ids::{GroupId, ImageVersion, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
+    io::{DiskError, DiskOperation, DiskOutput, Effects, Exit},
+    limits::SEGMENT_WRITE_BYTES_MAX,
+    log::{
+        checkpoint::{GroupSection, MachineImage},
+        read::{DamagedEntry, EntryRead},
+        record::{EntryKind, EntryLocation, WalRecord},
+    },
+    metadata::Restore,
+    replicas::{ApplyFailure, Machine, Replica, encode_image},
+    replication::group::{History, Membership},
+    storage::HasLog,
+    time::Now,
+};
+
+/// Batches that are held in memory before they are written.
+const UNSYNCED_MAX: u64 = 4 * SEGMENT_WRITE_BYTES_MAX as u64;
+
+/// What shall become of one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RecoveryOrder {
+    pub(crate) group: GroupId,
+    pub(crate) replica: ReplicaId,
+    /// The last entry that is kept, and its term.
+    pub(crate) end: (LogIndex, Term),
+    /// The term that the group goes on in: above every term it ever had.
+    pub(crate) term: Term,
+    /// Payloads that are lost here: in which other directory they lie, and where.
+    pub(crate) fills: BTreeMap<LogIndex, (usize, EntryLocation)>,
+    /// Replicas that were members once and never speak again.
+    pub(crate) removed: BTreeSet<ReplicaId>,
+    /// Only for the metadata group.
+    pub(crate) restore: Option<Restore>,
+}
+
+/// What a replica was rebuilt with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rebuilt {
+    /// Everything up to this entry is kept.
+    pub end: LogIndex,
+    /// Of a partition: the offset after its last record.
+    pub next_offset: Option<Offset>,
+}
+
+/// Why a replica was left as it was.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotRebuilt {
+    #[error("its log is not the one that was planned with")]
+    Changed,
+    #[error("{0}")]
+    Damaged(#[from] DamagedEntry),
+    #[error("{file} cannot be read: {error}")]
+    Unreadable { file: String, error: DiskError },
+    #[error("the command at {index}: {error}; recover with a build that understands it")]
+    Command { index: LogIndex, error: HeaderError },
+    #[error(
+        "it was being filled by another replica and has batches up to offset {stored}, but its state ends at {applied}"
+    )]
+    Unfinished { stored: Offset, applied: Offset },
+    #[error("the command at {index} cannot be applied: {what}; recover with a build that can")]
+    PoisonEntry { index: LogIndex, what: String },
+    #[error("{0}")]
+    Apply(Exit),
+}
+
+/// What [`QuorumLossRecovery::poll`] waits for.
+#[derive(Debug)]
+pub(crate) enum RecoveryStep {
+    /// The operations that it issued, or time.
+    Waiting,
+    /// [`QuorumLossRecovery::supply`] with what this read finds in another directory.
+    Elsewhere {
+        directory: usize,
+        read: EntryRead,
+    },
+    Done(BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>),
+}
+
+/// See the module head.
+pub(crate) struct QuorumLossRecovery {
+    start: Start,
+    orders: VecDeque<RecoveryOrder>,
+    demoted: VecDeque<(GroupId, NewState)>,
+    stage: Stage,
+    done: BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>,
+    /// `None`: nothing was appended.
+    last_write: Option<WriteNumber>,
+}
+
+/// The Raft state that a replica continues with.
+struct NewState {
+    /// The index and the term of its state machine.
+    position: (LogIndex, Term),
+    /// Of the entries up to there.
+    history: History,
+    term: Term,
+    membership: Membership,
+    removed: BTreeSet<ReplicaId>,
+}
+
+enum Stage {
+    Next,
+    Applying { order: RecoveryOrder, applied: LogIndex },
+    Reading { order: RecoveryOrder, read: EntryRead, operation: Option<OperationId> },
+    Over,
+}
+
+impl QuorumLossRecovery {
+    /// `retried`: groups whose replicas here are held before an entry. A record in the name of no build makes the next start
+    /// try again.
+    pub(crate) fn new(mut start: Start, orders: impl IntoIterator<Item = RecoveryOrder>, retried: &[GroupId]) -> Self {
+        let mut last_write = None;
+        for group in retried {
+            let replica = start.replicas.get(group);
+            if let Some((replica, hold)) = replica.and_then(|found| Some((found.group.replica(), found.hold.as_ref()?)))
+            {
+                let (group, index, build) = (*group, hold.index, Bytes::new());
+                last_write = Some(start.wal.append([WalRecord::Quarantine { group, replica, index, build }]));
+            }
+        }
+        Self {
+            start,
+            orders: orders.into_iter().collect(),
+            demoted: VecDeque::new(),
+            stage: Stage::Next,
+            done: BTreeMap::new(),
+            last_write,
+        }
+    }
+
+    /// Makes this directory's replica of a group a learner of `voter`. It keeps its state and its log.
+    pub(crate) fn demote(&mut self, group: GroupId, voter: ReplicaId) {
+        let Some(replica) = self.start.replicas.get_mut(&group) else { return };
+        let (applied, assignment) = (replica.group.applied(), replica.group.membership().assignment);
+        let membership = Membership { assignment, ..Membership::new([voter], [replica.group.replica()]) };
+        let position = (applied, replica.group.log().log_term(applied));
+        let history = replica.group.log().history(applied);
+        // The switch forgets the vote, which is safe only in a new term.
+        let (term, removed) = (Term(replica.group.term().0 + 1), replica.group.removed().clone());
+        self.demoted.push_back((group, NewState { position, history, term, membership, removed }));
+    }
+
+    /// # Errors
+    ///
+    /// [`Exit`] if the disk fails: groups that were rebuilt before stay so.
+    pub(crate) fn handle(
+        &mut self,
+        now: Now,
+        operation: OperationId,
+        result: Result<DiskOutput, DiskError>,
+    ) -> Result<(), Exit> {
+        if self.start.wal.handle(now, operation, &result, &mut Vec::new())? {
+            return Ok(());
+        }
+        if let Stage::Reading { operation: Some(own), .. } = &self.stage
+            && *own == operation
+        {
+            match result {
+                Ok(DiskOutput::Read(bytes)) => self.supply(now, Ok(bytes)),
+                Ok(DiskOutput::Done | DiskOutput::List(_)) => panic!("a read is answered by bytes"),
+                Err(error) => self.supply(now, Err(error)),
+            }
+            return Ok(());
+        }
+        self.start.writer.handle(&mut self.start.replicas, operation, result)
+    }
+
+    /// What lies where [`RecoveryStep::Elsewhere`] said.
+    pub(crate) fn supply(&mut self, now: Now, bytes: Result<Bytes, DiskError>) {
+        let Stage::Reading { order, read, .. } = std::mem::replace(&mut self.stage, Stage::Next) else {
+            panic!("nothing is read")
+        };
+        let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
+        let file = read.location.file.name().path();
+        let applied = bytes
+            .map_err(|error| NotRebuilt::Unreadable { file, error })
+            .and_then(|bytes| Ok(read.check(bytes)?))
+            .and_then(|(context, data)| apply(replica, now, &read, &context, data));
+        match applied {
+            Ok(()) => self.stage = Stage::Applying { order, applied: read.index },
+            Err(reason) => drop(self.done.insert(order.group, Err(reason))),
+        }
+    }
+
+    /// Goes on as far as possible. To be called after any number of calls of the others.
+    pub(crate) fn poll(&mut self, now: Now, effects: &mut Effects) -> Result<RecoveryStep, Exit> {
+        loop {
+            let waits = match std::mem::replace(&mut self.stage, Stage::Over) {
+                Stage::Next => {
+                    self.stage = match self.orders.pop_front() {
+                        Some(order) => self.begin(order),
+                        None => Stage::Over,
+                    };
+                    false
+                }
+                Stage::Applying { order, applied } => self.advance(now, order, applied, effects)?,
+                Stage::Reading { order, read, operation: None } => {
+                    let (directory, _) = order.fills[&read.index];
+                    self.stage = Stage::Reading { order, read, operation: None };
+                    return Ok(RecoveryStep::Elsewhere { directory, read });
+                }
+                Stage::Reading { order, read, operation } => {
+                    self.stage = Stage::Reading { order, read, operation };
+                    true
+                }
+                Stage::Over => {
+                    while let Some((group, state)) = self.demoted.pop_front() {
+                        if self.flush(now, group, 0, effects)? {
+                            self.demoted.push_front((group, state));
+                            return Ok(RecoveryStep::Waiting);
+                        }
+                        self.switch(group, state);
+                    }
+                    let Start { wal, ids, .. } = &mut self.start;
+                    wal.poll(now, effects, ids, &mut Vec::new());
+                    // The write behind it proves the last one, so that no later damage is taken for a torn end.
+                    if self.last_write.is_none_or(|last| wal.durable() > last) {
+                        return Ok(RecoveryStep::Done(std::mem::take(&mut self.done)));
+                    }
+                    if wal.is_full() {
+                        return Err(full("the write-ahead log".to_owned()));
+                    }
+                    true
+                }
+            };
+            if waits {
+                return Ok(RecoveryStep::Waiting);
+            }
+        }
+    }
+
+    fn begin(&mut self, order: RecoveryOrder) -> Stage {
+        let (end, term) = order.end;
+        let is_planned = self.start.replicas.get(&order.group).filter(|replica| {
+            let (group, log) = (&replica.group, replica.group.log());
+            group.replica() == order.replica
+                && log.truncated_index() <= end
+                && end <= log.last_log_index()
+                && log.log_term(end) == term
+                && group.applied() <= end
+        });
+        match is_planned.map(|replica| replica.group.applied()) {
+            Some(applied) => Stage::Applying { order, applied },
+            None => {
+                self.done.insert(order.group, Err(NotRebuilt::Changed));
+                Stage::Next
+            }
+        }
+    }
+
+    /// Writes a partition's applied batches if more than `unsynced_max` bytes of them wait. Whether it has to wait for the disk.
+    fn flush(&mut self, now: Now, group: GroupId, unsynced_max: u64, effects: &mut Effects) -> Result<bool, Exit> {
+        let Start { replicas, ids, writer, .. } = &mut self.start;
+        let log = replicas.get_mut(&group).and_then(HasLog::log);
+        let Some(log) = log.filter(|log| log.unsynced_bytes() > unsynced_max) else { return Ok(false) };
+        writer.write(now.monotonic, log, SEGMENT_WRITE_BYTES_MAX, effects, ids);
+        log.release(0);
+        if log.disk_full() {
+            return Err(full(format!("a segment of group {group}")));
+        }
+        Ok(log.is_writing() || log.unsynced_bytes() > 0)
+    }
+
+    /// Applies what needs no read, and begins the next read, or ends. Whether it has to wait for the disk.
+    fn advance(
+        &mut self,
+        now: Now,
+        order: RecoveryOrder,
+        mut applied: LogIndex,
+        effects: &mut Effects,
+    ) -> Result<bool, Exit> {
+        let is_end = applied == order.end.0;
+        if self.flush(now, order.group, if is_end { 0 } else { UNSYNCED_MAX }, effects)? {
+            self.stage = Stage::Applying { order, applied };
+            return Ok(true);
+        }
+        if is_end {
+            let outcome = self.append(&order);
+            self.done.insert(order.group, outcome);
+            self.stage = Stage::Next;
+            return Ok(false);
+        }
+        let Start { replicas, ids, .. } = &mut self.start;
+        let log = replicas[&order.group].group.log();
+        applied = applied.next();
+        let term = log.log_term(applied);
+        let elsewhere = order.fills.get(&applied).map(|(_, location)| *location);
+        let location = elsewhere.or_else(|| log.location(applied)).expect("everything that a start finds has a place");
+        let read = EntryRead { group: order.group, index: applied, term, location };
+        // Changes of membership are overruled; empty entries mean nothing.
+        let is_command = log.kind(applied) == EntryKind::Normal && read.length() > 0;
+        if !is_command {
+            self.stage = Stage::Applying { order, applied };
+            return Ok(false);
+        }
+        let operation = elsewhere.is_none().then(|| ids.next_id());
+        if let Some(id) = operation {
+            let action = read.action().expect("its payload is not empty");
+            effects.disk.push(DiskOperation { id, action });
+        }
+        self.stage = Stage::Reading { order, read, operation };
+        Ok(operation.is_some())
+    }
+
+    /// Everything is applied and on the disk: the record of it.
+    fn append(&mut self, order: &RecoveryOrder) -> Result<Rebuilt, NotRebuilt> {
+        let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
+        let next_offset = match &mut replica.machine {
+            Machine::Metadata(state) => {
+                state.skip_ids();
+                if let Some(restore) = &order.restore {
+                    state.continue_after(restore, ImageVersion(order.end.0.next().0));
+                }
+                None
+            }
+            Machine::Coordinator(state) => {
+                state.recover_any();
+                None
+            }
+            Machine::Partition(partition) => {
+                let (stored, applied) = (partition.log.next_offset(), partition.state.next_offset());
+                if stored != applied {
+                    return Err(NotRebuilt::Unfinished { stored, applied });
+                }
+                Some(applied)
+            }
+        };
+        let end = order.end.0;
+        let assignment = replica.group.membership().assignment;
+        let membership = Membership { assignment, ..Membership::new([order.replica], []) };
+        let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
+        let (term, removed) = (order.term, order.removed.clone());
+        let history = replica.group.log().history(end).followed_by_snapshot(end.next(), term);
+        self.switch(order.group, NewState { position: (end.next(), term), history, term, membership, removed });
+        Ok(Rebuilt { end, next_offset })
+    }
+
+    /// Appends the records that replace a replica's Raft state. Its applied batches must be on the disk.
+    fn switch(&mut self, group: GroupId, state: NewState) {
+        let NewState { position: (index, truncated_term), history, term, membership, removed } = state;
+        let replica = self.start.replicas.get_mut(&group).expect("the caller looked it up");
+        let log = replica.machine.log_image();
+        let section = GroupSection {
+            level: replica.machine.level(),
+            group,
+            replica: replica.group.replica(),
+            // Everything up to the record that holds this section is reflected: whoever reads it knows its place.
+            write: WriteNumber(0),
+            creation: replica.creation.encode().into(),
+            term,
+            vote: ReplicaId(0),
+            commit: index,
+            applied: index,
+            truncated: index,
+            truncated_term,
+            history: history.encode(),
+            fetched: replica.group.fetched_origin().filter(|_| !membership.is_voter(replica.group.replica())),
+            membership: membership.encode().into(),
+            introduced: BTreeSet::new(),
+            removed,
+            image: MachineImage::Inline(encode_image(&replica.machine)),
+            log,
+            entries: Vec::new(),
+            quarantine: None,
+        };
+        let state = section.encode().slices.concat().into();
+        let replica = section.replica;
+        let hard_state = WalRecord::HardState { group, replica, term, vote: ReplicaId(0), commit: index };
+        self.last_write = Some(self.start.wal.append([hard_state, WalRecord::Switch { group, replica, state }]));
+    }
+}
+
+fn apply(replica: &mut Replica, now: Now, read: &EntryRead, context: &[u8], data: Bytes) -> Result<(), NotRebuilt> {
+    let EntryRead { index, term, .. } = *read;
+    let header = CommandHeader::decode(context).map_err(|error| NotRebuilt::Command { index, error })?;
+    match replica.machine.apply(now, &Entry { index, term, header, data }, None) {
+        Ok(_) => Ok(()),
+        Err(ApplyFailure::Exit(exit)) => Err(NotRebuilt::Apply(exit)),
+        Err(ApplyFailure::PoisonEntry(poisonous)) => Err(NotRebuilt::PoisonEntry { index, what: poisonous.what }),
+    }
+}
+
+fn full(file: String) -> Exit {
+    Exit::DiskFailed { operation: "write", file, error: DiskError::Full }
+}

@@ -1,0 +1,248 @@
+//! Repair of lost payloads on this node: asking for its own, and answering others.
+//!
+//! Connects [`crate::replication::repair`] with groups, peers, reads and the WAL. Invariant: a payload counts as
+//! repaired only when its record is durable; until then the group treats it as lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use slog::{error, info, warn};
+
+use super::{Host, Repair};
+use crate::{
+    ids::{GroupId, NodeId, ReplicaId},
+    limits::{REPAIR_READS_MAX, REPAIR_REQUESTS_MAX},
+    log::read::EntryRead,
+    network::{Decoded, PeerMessage},
+    replicas::{Replica, Replicas},
+    replication::{
+        group::{Copy, Damage, Payload},
+        repair::{
+            asking::{Asking, Next},
+            message::{PeerRequest, PeerResponse, Refusal, Reply},
+        },
+    },
+    storage::AskedFor,
+    time::{Monotonic, Now, earliest},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct Repairs {
+    /// Groups of this node that lost entries.
+    asking: BTreeMap<GroupId, Asking>,
+    /// Of those, the ones of which it was said that an entry is nowhere.
+    lost: BTreeSet<GroupId>,
+    last_question: u64,
+    /// Answers to be sent.
+    answers: Vec<(NodeId, PeerResponse)>,
+    /// Reads from the disk for answers.
+    reads: usize,
+    /// Entries since the start.
+    pub(crate) repaired: u64,
+}
+
+impl Repairs {
+    /// The group is gone from this node.
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.asking.remove(&group);
+        self.lost.remove(&group);
+    }
+
+    /// Groups with entries of which no member holds the payload, as far as is known.
+    pub(crate) fn lost(&self) -> impl Iterator<Item = GroupId> + '_ {
+        self.lost.iter().copied()
+    }
+}
+
+impl Repair {
+    /// Replicas that start with lost entries ask for them.
+    pub(crate) fn start_entry_repairs(&mut self, host: &mut Host<'_>) {
+        let faulty: Vec<GroupId> =
+            host.replicas.iter().filter(|(_, replica)| replica.group.is_faulty()).map(|(id, _)| *id).collect();
+        for id in faulty {
+            let group = &host.replicas[&id].group;
+            warn!(host.logger, "payloads of the write-ahead log are damaged and will be fetched from other replicas";
+                "group" => id.0, "entries" => group.faulty().count(),
+                "first" => group.first_faulty().map(|index| index.0));
+            self.repairs.asking.insert(id, Asking::default());
+        }
+    }
+
+    /// When a replica asks for what it lost, or gives an answer up.
+    pub(super) fn entry_repair_deadline(&self, replicas: &Replicas) -> Option<Monotonic> {
+        if self.repairs.asking.is_empty() {
+            return None;
+        }
+        let has_room = self.may_ask_more(replicas);
+        let asking = self.repairs.asking.iter().filter(|(id, asking)| {
+            let lacks = |replica: &Replica| !replica.is_paused() && replica.group.faulty().next().is_some();
+            (asking.is_waiting() || has_room) && replicas.get(id).is_some_and(lacks)
+        });
+        asking.map(|(_, asking)| asking.next_deadline()).fold(None, earliest)
+    }
+
+    /// Not while as many replicas wait for answers as may.
+    fn may_ask_more(&self, replicas: &Replicas) -> bool {
+        // A paused replica takes no response.
+        let runs = |id| replicas.get(id).is_some_and(|replica| !replica.is_paused());
+        self.repairs.asking.iter().filter(|(id, asking)| asking.is_waiting() && runs(*id)).count() < REPAIR_REQUESTS_MAX
+    }
+
+    /// Called in every turn.
+    pub(super) fn advance_entry_repairs(&mut self, host: &mut Host<'_>, now: Now) {
+        let ids: Vec<GroupId> = self.repairs.asking.keys().copied().collect();
+        for id in ids {
+            self.advance_repair(host, now, id);
+        }
+        for (node, answer) in std::mem::take(&mut self.repairs.answers) {
+            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
+            let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
+            if !host.network.try_send_parts(now, node, PeerMessage::EntryResponse, parts) {
+                // What is small may get through; if not, another member is asked after a while.
+                host.network.try_send_parts(now, node, PeerMessage::EntryResponse, refused.encode());
+            }
+        }
+    }
+
+    fn advance_repair(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
+        // A member that cannot be reached is passed over at once, so a round may end within one turn.
+        loop {
+            let Some(replica) = host.replicas.get(&id).filter(|replica| replica.group.is_faulty()) else {
+                if self.repairs.asking.remove(&id).is_some() {
+                    info!(host.logger, "all lost entries of a replica are repaired"; "group" => id.0);
+                }
+                self.repairs.lost.remove(&id);
+                return;
+            };
+            // What is lost may all be repaired, and not be on the disk yet.
+            let Some(entry) = replica.group.faulty().next().filter(|_| !replica.is_paused()) else { return };
+            if !self.repairs.asking[&id].is_waiting() && !self.may_ask_more(host.replicas) {
+                return;
+            }
+            let asking = self.repairs.asking.get_mut(&id).expect("its key was just listed");
+            let own = replica.group.replica();
+            let others: BTreeSet<ReplicaId> =
+                replica.group.membership().members().into_iter().filter(|member| *member != own).collect();
+            let (group, last) = ((id, own), &mut self.repairs.last_question);
+            match asking.poll(now.monotonic, group, entry, &others, last) {
+                Next::Wait => return,
+                Next::Ask(question) => {
+                    let node = replica.node_of(question.to);
+                    let sent = host.network.try_request(now, node, PeerMessage::EntryRequest, question.encode());
+                    if !sent {
+                        self.repairs.asking.get_mut(&id).expect("it was just polled").not_sent();
+                    }
+                }
+                Next::Compacted => {
+                    self.repairs.lost.remove(&id);
+                    self.request_snapshot(host, now, id, entry.index);
+                }
+                Next::Nowhere => {
+                    if self.repairs.lost.insert(id) {
+                        error!(host.logger, "an entry is lost: no other replica has it, so this replica is paused";
+                            "group" => id.0, "index" => entry.index.0, "term" => entry.term.0,
+                            "alone" => replica.group.is_lost_alone());
+                    }
+                }
+                Next::Unknown => {}
+            }
+        }
+    }
+
+    pub(crate) fn on_entry_response(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) -> Decoded {
+        let answer = PeerResponse::decode(bytes)?;
+        let id = answer.group;
+        let (Some(replica), Some(asking)) = (host.replicas.get(&id), self.repairs.asking.get_mut(&id)) else {
+            return Ok(());
+        };
+        let is_for_us = replica.node_of(answer.from) == Some(from) && answer.to == replica.group.replica();
+        if !is_for_us || replica.is_paused() {
+            return Ok(());
+        }
+        let sender = answer.from;
+        let Some((entry, payload)) = asking.answer(answer) else { return Ok(()) };
+        if host.replicas.repair_entry(id, entry.index, entry.term, payload) {
+            info!(host.logger, "an entry is repaired"; "group" => id.0, "index" => entry.index.0, "from" => sender.0);
+            sometimes!(EntryRepaired);
+            self.repairs.repaired += 1;
+        } else {
+            warn!(host.logger, "a fetched payload does not match the lost entry"; "group" => id.0,
+                    "index" => entry.index.0, "from" => sender.0);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn on_entry_request(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) -> Decoded {
+        let question = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
+        if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
+            return Ok(());
+        }
+        let entry = question.ask;
+        let reply = match replica.group.copy_of(entry.index, entry.term, entry.crc) {
+            _ if replica.suspended => Reply::Refused(Refusal::Busy),
+            Copy::Payload(payload) => Reply::Payload(payload),
+            Copy::OnDisk(_) if self.repairs.reads >= REPAIR_READS_MAX => Reply::Refused(Refusal::Busy),
+            Copy::OnDisk(read) => {
+                self.repairs.reads += 1;
+                self.read_for_repair(host, read, AskedFor { node: from, question });
+                return Ok(());
+            }
+            Copy::Compacted => Reply::Refused(Refusal::Compacted),
+            Copy::Faulty => Reply::Refused(Refusal::Lost),
+            Copy::Absent => Reply::Refused(Refusal::Absent),
+        };
+        self.queue_entry_response(from, &question, reply);
+        Ok(())
+    }
+
+    fn queue_entry_response(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        self.repairs.answers.push((node, question.respond(reply)));
+    }
+
+    fn read_for_repair(&mut self, host: &mut Host<'_>, read: EntryRead, asked: AskedFor) {
+        let id = host.ids.next_id();
+        let action = read.action().expect("an entry without a payload is not on disk only");
+        host.storage.read_for_peer(id, action, read, asked);
+    }
+
+    /// A read for another replica is over.
+    pub(crate) fn repair_read_ended(
+        &mut self,
+        host: &mut Host<'_>,
+        read: &EntryRead,
+        asked: &AskedFor,
+        payload: Option<Payload>,
+    ) {
+        self.repairs.reads -= 1;
+        let reply = match payload {
+            Some(payload) => Reply::Payload(payload),
+            None => {
+                self.entry_damaged(host, read);
+                // Perhaps it moved meanwhile.
+                Reply::Refused(Refusal::Busy)
+            }
+        };
+        self.queue_entry_response(asked.node, &asked.question, reply);
+    }
+
+    /// What was read for an entry of this node is not what was written there.
+    pub(crate) fn entry_damaged(&mut self, host: &mut Host<'_>, read: &EntryRead) {
+        let damage = host.replicas.mark_damaged(read);
+        let file = read.location.file.name().path();
+        match damage {
+            Damage::Needless => {}
+            Damage::Compacted => {
+                warn!(host.logger, "an applied entry is damaged: compacting the Raft log past it"; "file" => file,
+                    "offset" => read.location.offset, "group" => read.group.0, "index" => read.index.0);
+                // The next start must not need it.
+                host.storage.checkpoint_soon();
+            }
+            Damage::Faulty => {
+                warn!(host.logger, "an entry is damaged and will be fetched from another replica"; "file" => file,
+                    "offset" => read.location.offset, "group" => read.group.0, "index" => read.index.0);
+                self.repairs.asking.entry(read.group).or_default();
+            }
+        }
+    }
+}

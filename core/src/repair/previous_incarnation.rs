@@ -1,0 +1,122 @@
+//! Ends an incarnation that has lost acknowledgements, and removes the files of previous ones.
+//!
+//! Invariant: a file in `previous/` stays while it may be the last copy. A partition's files go when a leader contacts the
+//! new replica, which proves a majority without the old one. The rest goes when all replicas of this node vote again.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use slog::{info, warn};
+
+use super::{Host, Repair};
+use crate::{
+    ids::{GroupId, OperationId},
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, OperationIds, PreviousFiles},
+    log::identity::DirectoryState,
+    process::cluster_goes_on,
+    replicas::{Replica, goes_on_without},
+    replication::peer::Rejection,
+};
+
+/// Removals in `previous/`, one at a time.
+#[derive(Debug, Default)]
+pub(super) struct Leftovers {
+    /// Groups whose removal this process has queued.
+    groups: BTreeSet<GroupId>,
+    queue: VecDeque<PreviousFiles>,
+    /// For the head of the queue.
+    operation: Option<OperationId>,
+}
+
+impl Repair {
+    /// Returns false if the operation is no removal in `previous/`.
+    pub(super) fn finish_leftover_removal(
+        &mut self,
+        host: &mut Host<'_>,
+        operation: OperationId,
+        result: &Result<DiskOutput, DiskError>,
+    ) -> Result<bool, Exit> {
+        if self.leftovers.operation.take_if(|own| *own == operation).is_none() {
+            return Ok(false);
+        }
+        if let Err(error) = *result {
+            return Err(Exit::DiskFailed { operation: "removal", file: PreviousFiles::PATH.to_owned(), error });
+        }
+        if self.leftovers.queue.pop_front() == Some(PreviousFiles::RemoveAll) {
+            sometimes!(LeftoversRemoved);
+            info!(host.logger, "removed the files of the previous incarnation");
+            self.leftovers = Leftovers::default();
+            host.process.forget_previous_files();
+        }
+        Ok(true)
+    }
+
+    /// Called periodically.
+    pub(crate) fn remove_leftovers_if_refilled(&mut self, host: &mut Host<'_>) {
+        if host.process.identity().has_previous_files && self.leftovers.queue.is_empty() && self.is_filled(host) {
+            info!(host.logger, "all replicas have caught up: removing the files of the previous incarnation");
+            self.leftovers.queue.push_back(PreviousFiles::RemoveAll);
+        }
+    }
+
+    fn is_filled(&self, host: &Host<'_>) -> bool {
+        let is_member = |group: &GroupId| {
+            let replica = host.replicas.get(group);
+            replica.is_some_and(|replica| replica.group.membership().contains(replica.group.replica()))
+        };
+        let votes = |group: &GroupId| {
+            let replica = host.replicas.get(group);
+            replica.is_some_and(|replica| replica.group.membership().voters.contains(&replica.group.replica()))
+        };
+        let mut own = host.cluster.image().partitions().filter(|partition| partition.is_on(host.config.node));
+        // The old files may be among the last copies of a partition that was moving away.
+        let mut moves = host.cluster.moving_partitions().filter_map(|partition| partition.moving.as_ref());
+        host.cluster.controller_client().is_registered()
+            && is_member(&GroupId::METADATA)
+            && !moves.any(|moving| moving.from.contains(&host.config.node))
+            && own.all(|partition| votes(&partition.group))
+    }
+
+    /// Whether somebody else has what lies here, for the start that has to know it without being able to read.
+    pub(crate) fn update_needed(&mut self, host: &mut Host<'_>) {
+        let goes_on = |replica: &Replica| goes_on_without(replica.group.membership(), replica.group.replica());
+        // The membership of a group changes only while it is active.
+        let may_be_needed =
+            host.process.identity().is_needed || !host.replicas.active().all(|(_, replica)| goes_on(replica));
+        let is_needed = may_be_needed && !host.replicas.values().all(goes_on);
+        host.process.set_needed(is_needed);
+    }
+
+    /// It is certain that the disk lost something that this node had promised: the process ends, once the next start
+    /// can know that.
+    pub(crate) fn lose_trust(&mut self, host: &mut Host<'_>, proof: &Rejection) {
+        if host.process.is_distrusted() {
+            return;
+        }
+        let reason = format!("{proof}: this disk lost what it had made durable, so this node must not vote as itself");
+        self.update_needed(host);
+        let (trust, next) = if cluster_goes_on(host.config) && !host.process.identity().is_needed {
+            (DirectoryState::AcksLost, "the next start goes on as with an empty disk, and the other nodes fill it")
+        } else {
+            (
+                DirectoryState::NeedsOperator,
+                "no majority of other replicas has all that lies here, so that this takes a decision",
+            )
+        };
+        host.process.keeper_mut().set_trust(trust);
+        warn!(host.logger, "this node must not continue under its directory id"; "reason" => &reason);
+        host.process.distrust(Exit::Refused(format!("{reason}; {next}")));
+    }
+
+    pub(crate) fn remove_leftovers_of(&mut self, group: GroupId) {
+        if group != GroupId::METADATA && self.leftovers.groups.insert(group) {
+            self.leftovers.queue.push_back(PreviousFiles::RemoveGroup(group));
+        }
+    }
+
+    pub(crate) fn poll_leftovers(&mut self, ids: &mut OperationIds, effects: &mut Effects) {
+        if let (None, Some(action)) = (self.leftovers.operation, self.leftovers.queue.front()) {
+            let id = *self.leftovers.operation.insert(ids.next_id());
+            effects.disk.push(DiskOperation { id, action: DiskAction::Previous(*action) });
+        }
+    }
+}

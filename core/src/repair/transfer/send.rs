@@ -1,0 +1,255 @@
+//! Answering replicas that fetch what they missed.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use slog::{Logger, error, info, warn};
+
+use crate::{
+    ids::{GroupId, NodeId, Offset, ReplicaId},
+    limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
+    log::segment::{Read, ReadError, ReadResult},
+    network::{Decoded, PeerMessage},
+    repair::{Host, Repair},
+    replicas::{Replicas, end_of, is_moving, log_bounds},
+    replication::{
+        group::SnapshotPosition,
+        transfer::{
+            message::{Ask, LogEnd, PeerRequest, PeerResponse, Refusal, Reply, SnapshotHead, SnapshotNumber},
+            sender::Ended,
+        },
+    },
+    storage::PendingResponse,
+    time::{Monotonic, Now},
+};
+
+impl Repair {
+    /// Raft's message that starts a transfer leaves.
+    pub(crate) fn on_snapshot_offered(&mut self, now: Monotonic, id: GroupId, to: ReplicaId) {
+        self.transfers.senders.entry(id).or_default().announced(now, to);
+    }
+
+    /// Raft is told of transfers whose receivers fell silent.
+    pub(crate) fn expire_transfers(&mut self, host: &mut Host<'_>, now: Monotonic) {
+        let mut failed = Vec::new();
+        self.transfers.senders.retain(|id, sender| {
+            failed.extend(sender.expire(now).into_iter().map(|replica| (*id, replica)));
+            !sender.is_empty()
+        });
+        for (id, replica) in failed {
+            info!(host.logger, "a snapshot transfer timed out"; "group" => id.0, "to" => replica.0);
+            host.replicas.report_snapshot(id, replica, Ended::Failed);
+        }
+    }
+
+    pub(crate) fn on_snapshot_request(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        from: NodeId,
+        bytes: &Bytes,
+    ) -> Decoded {
+        let question = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
+        if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
+            return Ok(());
+        }
+        // Without a leader somebody may have lost an entry, and lead only with the state that has it: any state is one
+        // that was committed.
+        let others_lead = !replica.group.is_leader() && replica.group.leader().is_some();
+        let reply = if others_lead {
+            // The image proves that the replica is wanted. This follower may not have applied its addition yet.
+            let is_intact =
+                !replica.suspended && replica.group.is_history_confirmed() && !self.is_receiving(question.group);
+            if let Ask::Batches { from: offset, upper, bytes_max } = question.ask
+                && is_intact
+                && self.is_for_move(host, question.group, question.from)
+            {
+                self.batches_for(host, now.monotonic, from, &question, offset..upper, bytes_max)
+            } else {
+                Some(Reply::Refused(Refusal::NotLeader))
+            }
+        } else if replica.suspended || replica.has_diverged {
+            Some(Reply::Refused(Refusal::Busy))
+        } else if !replica.group.membership().contains(question.from) {
+            Some(Reply::Refused(Refusal::NotMember))
+        } else {
+            self.reply(host, now.monotonic, from, &question)
+        };
+        if let Some(reply) = reply {
+            self.queue_snapshot_response(from, &question, reply);
+        }
+        Ok(())
+    }
+
+    fn queue_snapshot_response(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        self.transfers.answers.push((node, question.respond(reply)));
+    }
+
+    /// The answer, unless it waits for the disk.
+    fn reply(&mut self, host: &mut Host<'_>, now: Monotonic, node: NodeId, question: &PeerRequest) -> Option<Reply> {
+        let (id, asking) = (question.group, question.from);
+        let sender = self.transfers.senders.entry(id).or_default();
+        match question.ask {
+            Ask::Batches { from, upper, bytes_max } => {
+                sender.asked(now, asking);
+                self.batches_for(host, now, node, question, from..upper, bytes_max)
+            }
+            Ask::Snapshot => {
+                sender.asked(now, asking);
+                Some(self.snapshot_for(host, now, id, asking))
+            }
+            Ask::Image { snapshot, offset, bytes_max } => {
+                sender.asked(now, asking);
+                let bytes_max = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
+                Some(match sender.image(asking, snapshot, offset, bytes_max) {
+                    Some(bytes) => Reply::Image { snapshot, offset, bytes },
+                    None => Reply::Refused(Refusal::Gone),
+                })
+            }
+            Ask::Installed { position } => {
+                info!(host.logger, "a replica caught up from a snapshot"; "group" => id.0, "replica" => asking.0,
+                    "index" => position.index.0);
+                Some(self.transfer_ended(host.replicas, id, asking, Ended::Installed(position)))
+            }
+            Ask::GaveUp => Some(self.transfer_ended(host.replicas, id, asking, Ended::Failed)),
+        }
+    }
+
+    fn is_for_move(&self, host: &Host<'_>, id: GroupId, asking: ReplicaId) -> bool {
+        host.replicas.get(&id).is_some_and(|replica| is_moving(host.cluster.image(), replica, asking))
+    }
+
+    fn transfer_ended(&mut self, replicas: &mut Replicas, id: GroupId, replica: ReplicaId, ended: Ended) -> Reply {
+        let sender = self.transfers.senders.get_mut(&id).expect("whoever asks is remembered");
+        let ended = sender.ended(replica, ended);
+        if sender.is_empty() {
+            self.transfers.senders.remove(&id);
+        }
+        if let Some(ended) = ended {
+            replicas.report_snapshot(id, replica, ended);
+        }
+        Reply::Noted
+    }
+
+    fn batches_for(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Monotonic,
+        node: NodeId,
+        question: &PeerRequest,
+        Range { start: from, end: upper }: Range<Offset>,
+        bytes_max: u32,
+    ) -> Option<Reply> {
+        let budget =
+            Some(&host.storage.moves().serving).filter(|_| self.is_for_move(host, question.group, question.from));
+        let bytes_max = budget.map_or(usize::MAX, |budget| budget.response_bytes(1)).min(bytes_max as usize);
+        if budget.is_some_and(|budget| budget.refuses(now)) {
+            return Some(Reply::Refused(Refusal::Busy));
+        }
+        let busy = self.transfers.reads >= TRANSFER_READS_MAX;
+        let origin = host.replicas[&question.group].group.batch_origin();
+        let Some(partition) = host.replicas.partition_mut(question.group) else {
+            return Some(Reply::Refused(Refusal::NoBatches));
+        };
+        let end = end_of(&partition.log, &partition.state);
+        let upper = upper.min(end.next_offset);
+        if from >= upper {
+            return Some(Reply::Batches { from, end, origin, batches: Vec::new() });
+        }
+        let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max);
+        let (begins, position) = partition.log.served_from();
+        if from < begins && partition.log.lacks_before().is_some() {
+            // Whoever asks may have what is lacking here.
+            return Some(Reply::Refused(Refusal::Unreadable));
+        }
+        if from < begins && begins <= end.next_offset {
+            return Some(Reply::Begins(LogEnd { next_offset: begins, bytes: position }, origin));
+        }
+        match partition.log.read_kept(Read { from, upper, max_bytes, at_least_one: true }) {
+            ReadResult::Ready(batches) => Some(Reply::Batches { from, end, origin, batches: batches.slices }),
+            ReadResult::NeedsDisk(plan) if busy => {
+                partition.log.cancel_read(plan);
+                Some(Reply::Refused(Refusal::Busy))
+            }
+            ReadResult::NeedsDisk(plan) => {
+                self.transfers.reads += 1;
+                let pending = PendingResponse { node, question: *question, from, end, origin };
+                host.storage.start_transfer_read(host.ids.next_id(), question.group, plan, Box::new(pending));
+                None
+            }
+            ReadResult::Empty => Some(Reply::Batches { from, end, origin, batches: Vec::new() }),
+            ReadResult::OutOfRange => Some(Reply::Refused(Refusal::NoBatches)),
+            ReadResult::Damaged => Some(Reply::Refused(Refusal::Unreadable)),
+        }
+    }
+
+    /// A read for a transfer is over, with batches or without any.
+    pub(crate) fn transfer_read_ended(
+        &mut self,
+        logger: &Logger,
+        pending: &PendingResponse,
+        result: Result<Vec<Bytes>, Option<ReadError>>,
+    ) {
+        self.transfers.reads -= 1;
+        let PendingResponse { node, question, from, end, origin } = pending;
+        let reply = match result {
+            Ok(batches) => Reply::Batches { from: *from, end: *end, origin: *origin, batches },
+            Err(error) => {
+                if let Some(error) = error {
+                    warn!(logger, "a read for a snapshot failed"; "group" => question.group.0,
+                        "reason" => %error);
+                }
+                Reply::Refused(Refusal::Unreadable)
+            }
+        };
+        self.queue_snapshot_response(*node, question, reply);
+    }
+
+    /// The state as it is now, for a replica that is close to it.
+    fn snapshot_for(&mut self, host: &mut Host<'_>, now: Monotonic, id: GroupId, asking: ReplicaId) -> Reply {
+        let kept: usize = self.transfers.senders.values().map(|sender| sender.image_bytes()).sum();
+        let replica = host.replicas.get(&id).expect("the caller looked it up");
+        let image = replica.machine.image();
+        let (log_start, end) = log_bounds(replica);
+        if image.len() > TRANSFER_IMAGE_BYTES_MAX {
+            error!(host.logger, "a snapshot is too large to send"; "group" => id.0, "bytes" => image.len());
+            return Reply::Refused(Refusal::TooLarge);
+        }
+        if kept + image.len() > TRANSFER_IMAGES_BYTES_MAX {
+            return Reply::Refused(Refusal::Busy);
+        }
+        let index = replica.group.applied();
+        self.transfers.last_snapshot += 1;
+        let head = SnapshotHead {
+            snapshot: SnapshotNumber(self.transfers.last_snapshot),
+            position: SnapshotPosition { index, term: replica.group.log().log_term(index) },
+            membership: replica.group.membership().clone(),
+            removed: replica.group.removed().clone(),
+            log_start,
+            end,
+            image_bytes: image.len() as u64,
+            image_crc: crc32c::crc32c(&image),
+            history: replica.group.log().history(index),
+        };
+        let sender = self.transfers.senders.get_mut(&id).expect("whoever asks is remembered");
+        sender.keep(now, asking, &head, Bytes::from(image));
+        Reply::Snapshot(Box::new(head))
+    }
+
+    pub(in crate::repair) fn send_snapshot_responses(&mut self, host: &mut Host<'_>, now: Now) {
+        for (node, answer) in std::mem::take(&mut self.transfers.answers) {
+            if let Reply::Batches { batches, .. } = &answer.reply
+                && self.is_for_move(host, answer.group, answer.to)
+            {
+                host.storage.moves_mut().serving.spend(now.monotonic, batches.iter().map(Bytes::len).sum());
+            }
+            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
+            let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
+            if !host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, parts) {
+                // What is small may get through; if not, it is asked again after a while.
+                host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, refused.encode());
+            }
+        }
+    }
+}

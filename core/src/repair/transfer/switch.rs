@@ -1,0 +1,159 @@
+//! Replacing a group by a transferred state.
+//!
+//! Invariant: the record of the switch is behind everything the old group wrote, and holds what a restart needs; the new
+//! group comes to be when it is durable, from the same start.
+//!
+//! A log that begins anew is recorded in the same way: the group is replaced by itself, as it is, with an empty log.
+
+use bytes::Bytes;
+use slog::{info, warn};
+
+use crate::{
+    ids::{GroupId, ReplicaId, WriteNumber},
+    limits::{PARTITION_BYTES_MAX, SEGMENT_FLUSH_BYTES},
+    repair::{Host, Repair},
+    replicas::{Replicas, State, Transferred, encode_image},
+    replication::{
+        group::{GroupStart, SnapshotPosition},
+        transfer::{message::LogEnd, receiver::Complete},
+    },
+    time::Now,
+};
+
+/// A state whose record is on its way to the disk.
+#[derive(Debug)]
+pub(super) struct Switching {
+    write: WriteNumber,
+    position: SnapshotPosition,
+    start: GroupStart,
+    state: State,
+    /// As bytes.
+    image: Bytes,
+    /// Whom the old group followed.
+    leader: Option<ReplicaId>,
+    /// Or the replica's own, as it was.
+    is_transferred: bool,
+}
+
+impl Repair {
+    /// Appends the record of the switch once everything of the snapshot is on the disk, but for as much as the record may
+    /// carry, and Raft's state allows it.
+    pub(super) fn try_switch(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
+        let replica = &host.replicas[&id];
+        let receiver = self.transfers.receivers.get_mut(&id).expect("the caller looked it up");
+        let head = receiver.head().expect("it is complete");
+        let position = head.position;
+        if let Some(partition) = replica.partition()
+            && partition.log.unsynced_bytes() >= SEGMENT_FLUSH_BYTES as u64
+        {
+            // The leader's log grows meanwhile: this does not wait for its turn.
+            host.storage.flush(id);
+            return;
+        }
+        // Reads of the old log would end in the new one.
+        if !replica.group.may_switch(position) || host.storage.reads().reads_entries_of(id) {
+            return;
+        }
+        let Complete { head, image } = receiver.complete();
+        let state = match State::restore(replica.creation.machine, &image) {
+            Ok(state) => state,
+            Err(error) => {
+                warn!(host.logger, "malformed snapshot"; "group" => id.0, "reason" => %error);
+                receiver.discard(now.monotonic);
+                return;
+            }
+        };
+        // A former leader may have sent more than this one has applied: the log is ahead of the new state then, too.
+        if let (State::Partition(state), Some(partition)) = (&state, host.replicas.partition_mut(id))
+            && (!partition.log.reaches_back_to(state.log_start())
+                || !partition.log.applied_to(state.next_offset(), head.end.bytes))
+            && !planted!(TransferLosesLastChunk)
+        {
+            warn!(host.logger, "a snapshot does not match its record batches"; "group" => id.0);
+            receiver.discard(now.monotonic);
+            return;
+        }
+        let start = host.replicas[&id].group.switch(position, head.history, head.membership, &head.removed);
+        self.append_switch(host.replicas, id, position, start, (state, image), true);
+    }
+
+    /// What comes next in the log of a replica is gone everywhere: it lets go of all that it has, and goes on where the others
+    /// begin.
+    pub(super) fn begin_log(&mut self, host: &mut Host<'_>, now: Now, id: GroupId, at: LogEnd) {
+        let start = host.replicas[&id].group.restart();
+        let Some(partition) = host.replicas.partition_mut(id) else { return };
+        let log = &mut partition.log;
+        let is_behind =
+            at.next_offset > log.next_offset() && (log.bytes() + 1..PARTITION_BYTES_MAX).contains(&at.bytes);
+        let Some((position, start)) =
+            start.filter(|_| is_behind && log.is_at_rest() && !host.storage.reads().reads_entries_of(id))
+        else {
+            // It is asked for again, and told again. What is under way comes to its end meanwhile.
+            host.storage.wake(id);
+            self.transfers.receivers.get_mut(&id).expect("the caller looked it up").pause(now.monotonic);
+            return;
+        };
+        sometimes!(LogBegunAnew);
+        info!(host.logger, "resetting a log: other replicas have deleted the records that it lacks"; "group" => id.0,
+            "from" => log.next_offset().0, "to" => at.next_offset.0);
+        log.begin_at(at.next_offset, at.bytes);
+        let replica = &host.replicas[&id];
+        let image = encode_image(&replica.machine);
+        let state = State::restore(replica.creation.machine, &image).expect("it was just encoded");
+        host.storage.restarted(id);
+        self.append_switch(host.replicas, id, position, start, (state, image), false);
+    }
+
+    /// Appends the record; the group stands still until it is durable.
+    fn append_switch(
+        &mut self,
+        replicas: &mut Replicas,
+        id: GroupId,
+        position: SnapshotPosition,
+        start: GroupStart,
+        (state, image): (State, Bytes),
+        is_transferred: bool,
+    ) {
+        let leader = replicas[&id].group.leader();
+        let write = replicas.record_switch(id, position, &start, (&state, &image));
+        let switching = Switching { write, position, start, state, image, leader, is_transferred };
+        self.transfers.switching.insert(id, switching);
+    }
+
+    /// Groups whose record of the switch is on the disk come to be anew.
+    pub(crate) fn finish_switches(&mut self, host: &mut Host<'_>, now: Now, durable: WriteNumber) {
+        let durable = if planted!(SwitchBeforeSync) { WriteNumber(u64::MAX) } else { durable };
+        let ready: Vec<GroupId> = self
+            .transfers
+            .switching
+            .iter()
+            .filter(|(_, switching)| switching.write <= durable)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in ready {
+            let switching = self.transfers.switching.remove(&id).expect("its key was just listed");
+            self.finish_switch(host, now, id, switching);
+        }
+    }
+
+    fn finish_switch(&mut self, host: &mut Host<'_>, now: Now, id: GroupId, switching: Switching) {
+        let Switching { position, start, state, image, leader, is_transferred, .. } = switching;
+        let transferred = Transferred { index: position.index, image, captured: None };
+        if let Err(exit) = host.replicas.switch(host.config, id, start, state, transferred, leader) {
+            return host.process.end(exit);
+        }
+        if is_transferred {
+            sometimes!(StateTransferred);
+            info!(host.logger, "installed a snapshot"; "group" => id.0,
+                "index" => position.index.0, "term" => position.term.0);
+            self.transfers.received += 1;
+        }
+        if let Some(receiver) = self.transfers.receivers.get_mut(&id).filter(|_| is_transferred) {
+            receiver.installed(now.monotonic, position);
+        }
+        host.waits.wake(id);
+        if leader.is_none() {
+            host.replicas.on_leader_lost(host.network, host.process, now, id, false);
+        }
+    }
+}

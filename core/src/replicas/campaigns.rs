@@ -1,0 +1,259 @@
+//! Starts campaigns for the groups of this node that have no leader.
+//!
+//! Owns which groups campaign and when, and bounds how many do so at a time. [`Campaign`] decides for one group.
+//!
+//! Invariant: nothing here affects safety. A node acts on its own observation of its peers only.
+
+use std::collections::BTreeSet;
+
+use super::{Replicas, in_sync::is_quorum, replica::Replica};
+use crate::{
+    ids::{GroupId, LogIndex, NodeId, ReplicaId},
+    limits,
+    network::Network,
+    process::Process,
+    replication::{
+        group::Role,
+        peer::{
+            Peers,
+            campaign::{Campaign, Electorate},
+        },
+    },
+    rng::Stream,
+    time::{Monotonic, Now, earliest},
+};
+
+/// Where a leader is missed.
+#[derive(Debug)]
+pub(crate) struct Campaigns {
+    /// Groups that may have a campaign; whoever ends one leaves it to the next look to take it out.
+    pub(super) groups: BTreeSet<GroupId>,
+    /// When the first campaign is due, or earlier.
+    at: Option<Monotonic>,
+    /// Other nodes are up than before: whoever waited for one that is gone moves up at once.
+    view_changed: bool,
+    /// Campaigns that were begun and may still succeed, as of the last look and but for those that ended since.
+    under_way: usize,
+    /// Others are due, and wait until there are fewer.
+    is_crowded: bool,
+    /// Times that a replica of this node became the leader.
+    won: u64,
+    jitter: Stream,
+}
+
+impl Campaigns {
+    pub(super) fn new(jitter: Stream) -> Self {
+        Self { groups: BTreeSet::new(), at: None, view_changed: false, under_way: 0, is_crowded: false, won: 0, jitter }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
+        self.at
+    }
+
+    pub(crate) fn won(&self) -> u64 {
+        self.won
+    }
+
+    /// One that was under way succeeded, or somebody else's did.
+    fn ended(&mut self, now: Monotonic) {
+        self.under_way = self.under_way.saturating_sub(1);
+        // Each look is at all of them, so it has to be worth it.
+        if self.is_crowded && self.under_way <= limits::CAMPAIGNS_MAX / 2 {
+            self.at = Some(now);
+        }
+    }
+}
+
+impl Replicas {
+    /// After a start no leader is known anywhere.
+    pub(crate) fn start_campaigns(&mut self, network: &Network, process: &Process, now: Now) {
+        let groups: Vec<GroupId> = self.replicas.keys().copied().collect();
+        for group in groups {
+            self.on_leader_lost(network, process, now, group, false);
+        }
+    }
+
+    /// The group's leader is gone as far as this node can see, or none is known.
+    pub(crate) fn on_leader_lost(
+        &mut self,
+        network: &Network,
+        process: &Process,
+        now: Now,
+        group: GroupId,
+        ignore_lease: bool,
+    ) {
+        // A replica that is held leaves it to the others.
+        let Some(replica) = self.replicas.get_mut(&group).filter(|replica| replica.hold.is_none()) else { return };
+        if ignore_lease {
+            replica.group.ignore_lease(true);
+        }
+        // Whoever is about to stop votes, and leaves it to the others to lead.
+        if replica.campaign.is_none() && !process.is_stopping() {
+            let electorate = electorate(network, replica);
+            let mut campaign = electorate.start(now, &mut self.campaigns.jitter);
+            if replica.group.role() == Role::Candidate {
+                // A transfer has begun an election. It counts as the first attempt, which would otherwise discard its votes.
+                campaign.poll(now.monotonic, &electorate.as_ref(), &mut self.campaigns.jitter);
+            }
+            self.campaigns.at = earliest(self.campaigns.at, campaign.next_deadline());
+            self.campaigns.groups.insert(group);
+            replica.campaign = Some(campaign);
+        }
+    }
+
+    pub(crate) fn campaign_where_due(&mut self, network: &Network, process: &Process, now: Now) {
+        let view_changed = std::mem::take(&mut self.campaigns.view_changed);
+        if !view_changed && self.campaigns.at.is_none_or(|at| at > now.monotonic) {
+            return;
+        }
+        let Self { campaigns, replicas, schedule, .. } = self;
+        let jitter = &mut campaigns.jitter;
+        let (mut due, mut under_way, mut next) = (Vec::new(), 0, None);
+        campaigns.groups.retain(|id| {
+            let Some(replica) = replicas.get_mut(id) else { return false };
+            let Some(mut campaign) = replica.campaign.take().filter(|_| !process.is_stopping()) else { return false };
+            if view_changed {
+                campaign.follow(now.monotonic, &electorate(network, replica).as_ref(), jitter);
+            }
+            match campaign.next_deadline() {
+                Some(at) if at <= now.monotonic => {
+                    // Clients and other nodes may need a group that served before; nobody has come to need a new one.
+                    let has_served = replica.group.last_index() > LogIndex::TRUNCATED_AT_CREATION;
+                    due.push((!(has_served && campaign.is_fresh()), at, *id));
+                }
+                at => {
+                    under_way += usize::from(campaign.is_under_way(now.monotonic));
+                    next = earliest(next, at);
+                }
+            }
+            replica.campaign = Some(campaign);
+            true
+        });
+        due.sort_unstable();
+        campaigns.is_crowded = false;
+        for (_, _, id) in due {
+            // The first of those under way whose time is over makes room at the latest.
+            if under_way >= limits::CAMPAIGNS_MAX {
+                campaigns.is_crowded = true;
+                break;
+            }
+            let replica = replicas.get_mut(&id).expect("it was just looked at");
+            let electorate = electorate(network, replica);
+            let Some(campaign) = &mut replica.campaign else { continue };
+            let campaigns = campaign.poll(now.monotonic, &electorate.as_ref(), jitter);
+            next = earliest(next, campaign.next_deadline());
+            if campaigns && !replica.is_paused() && replica.campaigns_from <= now.monotonic {
+                under_way += 1;
+                replica.group.campaign();
+                schedule.mark(id);
+            }
+        }
+        campaigns.under_way = under_way;
+        campaigns.at = next;
+    }
+
+    /// A group's term, role or leader changed here.
+    pub(super) fn follow_leader(
+        &mut self,
+        network: &Network,
+        process: &Process,
+        now: Now,
+        id: GroupId,
+        leader: Option<NodeId>,
+        leads: bool,
+    ) {
+        self.campaigns.won += u64::from(leads);
+        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        if leader.is_some_and(|node| network.is_up(node)) {
+            if replica.campaign.take().is_some_and(|campaign| campaign.is_under_way(now.monotonic)) {
+                self.campaigns.ended(now.monotonic);
+            }
+            replica.group.ignore_lease(false);
+        }
+        if !leads && leader.is_none() {
+            self.on_leader_lost(network, process, now, id, false);
+        }
+    }
+
+    /// A peer cannot be reached: the groups it leads need another leader.
+    pub(crate) fn on_node_down(&mut self, network: &Network, process: &Process, now: Now, node: NodeId) {
+        self.wake_groups_of(node);
+        self.campaigns.view_changed = true;
+        let groups: Vec<GroupId> = self
+            .replicas
+            .iter()
+            .filter(|(_, replica)| replica.leader_node() == Some(node))
+            .map(|(id, _)| *id)
+            .collect();
+        for group in groups {
+            self.on_leader_lost(network, process, now, group, true);
+        }
+        self.unreachable(node);
+    }
+
+    /// A peer is reachable again: if it still leads its groups, nobody needs to campaign.
+    pub(crate) fn on_node_up(&mut self, node: NodeId) {
+        self.wake_groups_of(node);
+        self.campaigns.view_changed = true;
+        for replica in self.replicas.values_mut() {
+            if replica.leader_node() == Some(node) {
+                replica.campaign = None;
+                replica.group.ignore_lease(false);
+            }
+        }
+    }
+
+    pub(crate) fn unreachable(&mut self, node: NodeId) {
+        for (id, replica) in &mut self.replicas {
+            if replica.group.is_leader() {
+                for (member, _) in replica.places.ranked().filter(|(_, at)| *at == node) {
+                    replica.group.unreachable(member);
+                    self.schedule.mark(*id);
+                }
+            }
+        }
+    }
+
+    /// Starts the campaign of a pre-candidate again, because its requests were dropped.
+    pub(crate) fn repeat_pre_vote(&mut self, network: &Network, process: &Process, now: Now, id: GroupId) {
+        if let Some(replica) = self.replicas.get_mut(&id).filter(|replica| replica.group.role() == Role::PreCandidate) {
+            replica.campaign = None;
+            self.on_leader_lost(network, process, now, id, false);
+        }
+    }
+}
+
+/// Whether this node reaches a majority of the group's voters.
+pub(crate) fn is_electable(peers: &Peers, replica: &Replica) -> bool {
+    !replica.group.membership().voters.is_empty() && electorate(peers, replica).electable
+}
+
+/// The voters of a group and what this node sees of them.
+struct Seen {
+    voters: Vec<(ReplicaId, bool)>,
+    own: ReplicaId,
+    electable: bool,
+}
+
+impl Seen {
+    fn as_ref(&self) -> Electorate<'_> {
+        Electorate { voters: &self.voters, own: self.own, electable: self.electable }
+    }
+
+    fn start(&self, now: Now, jitter: &mut Stream) -> Campaign {
+        Campaign::new(now.monotonic, &self.as_ref(), jitter)
+    }
+}
+
+fn electorate(peers: &Peers, replica: &Replica) -> Seen {
+    let membership = replica.group.membership();
+    let up = |id: ReplicaId| replica.node_of(id).is_some_and(|node| peers.is_up(node));
+    // The preferred leader campaigns first. Voters without a place are gone with their disks, or newer than the metadata
+    // that this node has.
+    let (placed, voters) = (&replica.places, &membership.voters);
+    let ranked = placed.ranked().map(|(member, _)| member).filter(|member| membership.is_voter(*member));
+    let others = voters.union(&membership.voters_outgoing).copied().filter(|member| placed.node_of(*member).is_none());
+    let voters: Vec<(ReplicaId, bool)> = ranked.chain(others).map(|member| (member, up(member))).collect();
+    let electable = is_quorum(membership, up);
+    Seen { voters, own: replica.group.replica(), electable }
+}

@@ -1,0 +1,150 @@
+//! Which nodes have room for what producers send.
+//!
+//! A leader that goes on while the disks of its followers are full gets batches into its log that nobody else takes. They
+//! cannot be committed, and nothing behind them can: not even what would delete records and make room. So a node tells
+//! the others when its disk is full, leaders refuse batches while a majority has no room, and followers have a reserve for
+//! what was on its way ([`Wal::takes_appends`](crate::log::wal::Wal::takes_appends)). If that did not do, the leader gives
+//! way to a replica without those batches, if there is one that can be elected: of two voters there is none.
+//!
+//! Invariant: nothing here affects safety. What is believed of another node may be a moment old.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kauri_protocol::ErrorCode;
+use slog::{info, warn};
+
+use super::{Replicas, in_sync::is_quorum, replica::Replica};
+use crate::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{GroupId, NodeId, ReplicaId},
+    network::{Decoded, Network, PeerMessage},
+    time::{Monotonic, Now},
+};
+
+/// Version of the messages.
+const VERSION: u8 = 1;
+
+#[derive(Debug, Default)]
+pub(super) struct FullDisks {
+    /// Other nodes that said so.
+    others: BTreeSet<NodeId>,
+    /// What this node said last.
+    own_is_full: bool,
+    /// Storage has no room for segments.
+    segments_full: bool,
+}
+
+impl Replicas {
+    /// Tells the others when the disk is full, and when it is not any more.
+    pub(crate) fn broadcast_disk_status(&mut self, network: &mut Network, now: Now) {
+        let is_full = self.has_full_disk();
+        if self.full_disks.own_is_full != is_full {
+            self.full_disks.own_is_full = is_full;
+            network.broadcast(now, PeerMessage::FullDisk, &encode(is_full));
+        }
+    }
+
+    /// For a node that may have heard something else, or nothing.
+    pub(crate) fn send_disk_status(&mut self, network: &mut Network, now: Now, node: NodeId) {
+        let bytes = encode(self.full_disks.own_is_full);
+        network.send(now, node, PeerMessage::FullDisk, bytes);
+    }
+
+    pub(crate) fn on_disk_status(&mut self, from: NodeId, bytes: &[u8]) -> Decoded {
+        match decode(bytes)? {
+            true => {
+                if self.full_disks.others.insert(from) {
+                    info!(self.logger, "the disk of another node is full"; "node" => from.0);
+                }
+            }
+            false => {
+                if self.full_disks.others.remove(&from) {
+                    info!(self.logger, "the disk of another node has room again"; "node" => from.0);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_full(&self, node: NodeId) -> bool {
+        if node == self.node { self.has_full_disk() } else { self.full_disks.others.contains(&node) }
+    }
+
+    /// The others of which that is known.
+    pub(crate) fn full_nodes(&self) -> BTreeSet<NodeId> {
+        self.full_disks.others.clone()
+    }
+
+    /// Whether what this node proposes to a group finds a majority that writes it. Without full disks that is not asked:
+    /// nodes that are down may be back in a moment.
+    pub(crate) fn majority_has_room(&self, network: &Network, replica: &Replica) -> bool {
+        if self.full_disks.others.is_empty() && !self.has_full_disk() {
+            return true;
+        }
+        let has_room =
+            |member: ReplicaId| replica.node_of(member).is_some_and(|node| network.is_up(node) && !self.is_full(node));
+        let membership = replica.group.membership();
+        is_quorum(membership, has_room)
+    }
+
+    /// Whether there is no room for what producers send.
+    pub(crate) fn has_full_disk(&self) -> bool {
+        self.backpressure.is_wal_full() || self.full_disks.segments_full
+    }
+
+    pub(crate) fn set_segments_full(&mut self, now: Monotonic, is_full: bool) {
+        if is_full && !self.has_full_disk() {
+            warn!(self.logger, "the disk is full: produce requests are refused until there is room for segments");
+            self.backpressure.disk_became_full(now);
+        }
+        self.full_disks.segments_full = is_full;
+    }
+
+    /// Why a group that this node leads has no room for a batch. A refusal also holds back the producer's later batches.
+    pub(crate) fn refuses_batch(&mut self, network: &Network, group: GroupId, records: &Bytes) -> Option<&'static str> {
+        let is_empty = || self.replicas[&group].partition().is_some_and(|own| own.state.next_offset().0 == 0);
+        let full = if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {
+            Some("the disk of this broker is full")
+        } else if !self.majority_has_room(network, &self.replicas[&group]) {
+            Some("the disks of most replicas of this partition are full")
+        } else {
+            None
+        };
+        let refused = &mut self.replicas.get_mut(&group).expect("it was just found to lead").refused_batches;
+        let full = full.inspect(|_| refused.insert(records));
+        let behind = "an earlier batch of this producer was refused because a disk was full";
+        full.or_else(|| (refused.holds_back(records) && !planted!(RefusalForgotten)).then_some(behind))
+    }
+
+    pub(crate) fn check_coordinator_room(&self, network: &Network, partition: GroupId) -> Result<(), ErrorCode> {
+        let has_room = !self.has_full_disk() && self.majority_has_room(network, &self.replicas[&partition]);
+        if has_room { Ok(()) } else { Err(ErrorCode::CoordinatorNotAvailable) }
+    }
+}
+
+fn encode(is_full: bool) -> Bytes {
+    let mut out = vec![VERSION];
+    out.put_bool(is_full);
+    out.into()
+}
+
+fn decode(bytes: &[u8]) -> Result<bool, CodecError> {
+    let mut from = Decoder::new(bytes);
+    from.version("a message about a full disk", VERSION)?;
+    let is_full = from.bool()?;
+    from.finish()?;
+    Ok(is_full)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_said_is_heard() {
+        assert_eq!(encode(true), Bytes::from_static(&[1, 1]));
+        assert_eq!((decode(&encode(true)), decode(&encode(false))), (Ok(true), Ok(false)));
+        assert!(decode(&[1]).is_err() && decode(&[2, 0]).is_err() && decode(&[1, 0, 0]).is_err());
+    }
+}

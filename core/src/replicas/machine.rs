@@ -1,0 +1,268 @@
+//! The state machine of a replica, whatever its kind: how it is created, restored, applied and encoded.
+//!
+//! Live operation, replay, snapshots, quarantine and `kauri recover` all go through here.
+//!
+//! Invariant: an apply that panics damages its own state only. It sees the state, the entry and an output that is dropped
+//! with the panic, so the state is all that [`crate::repair`] has to rebuild. Storing the batches afterwards is not
+//! guarded: a panic there is a broken invariant of the node.
+
+use std::{
+    any::Any,
+    borrow::{Borrow, BorrowMut},
+    panic::{AssertUnwindSafe, catch_unwind},
+};
+
+use bytes::Bytes;
+
+use crate::{
+    command::{ApplyOutput, CommandHeader, Entry, ImageError, StateMachine},
+    coordinator::{AnyOutput, AnyState, REGISTRY},
+    ids::{FeatureLevel, LogIndex, MachineKind, Term},
+    io::Exit,
+    log::segment::PartitionLog,
+    metadata::MetadataState,
+    partition::PartitionState,
+    time::Now,
+};
+
+#[derive(Debug)]
+pub(crate) enum Machine<P = Box<Partition>> {
+    Metadata(MetadataState),
+    Partition(P),
+    Coordinator(Box<dyn AnyState>),
+}
+
+/// A machine without the log of a partition: what an image holds.
+pub(crate) type State = Machine<PartitionState>;
+
+pub(crate) struct Partition {
+    pub(crate) state: PartitionState,
+    pub(crate) log: PartitionLog,
+}
+
+type OutputOf<M> = ApplyOutput<<M as StateMachine>::Response, <M as StateMachine>::Intent>;
+
+/// The output of an applied entry.
+pub(crate) enum Applied {
+    Metadata(OutputOf<MetadataState>),
+    Partition(OutputOf<PartitionState>),
+    Coordinator(AnyOutput),
+}
+
+impl Borrow<PartitionState> for Box<Partition> {
+    fn borrow(&self) -> &PartitionState {
+        &self.state
+    }
+}
+
+impl BorrowMut<PartitionState> for Box<Partition> {
+    fn borrow_mut(&mut self) -> &mut PartitionState {
+        &mut self.state
+    }
+}
+
+impl State {
+    /// The state before the first command. Fails for a kind that this build does not have.
+    pub(crate) fn empty(kind: MachineKind) -> Result<Self, ImageError> {
+        match kind {
+            MachineKind::METADATA => Ok(Self::Metadata(MetadataState::new())),
+            MachineKind::PARTITION => Ok(Self::Partition(PartitionState::new())),
+            _ => {
+                let registered = REGISTRY.iter().find(|known| known.kind == kind).ok_or(ImageError::Kind(kind.0))?;
+                Ok(Self::Coordinator((registered.empty)()))
+            }
+        }
+    }
+
+    pub(crate) fn restore(kind: MachineKind, image: &[u8]) -> Result<Self, ImageError> {
+        let mut machine = Self::empty(kind)?;
+        match &mut machine {
+            Self::Metadata(state) => *state = MetadataState::restore_image(image)?,
+            Self::Partition(state) => *state = PartitionState::restore_image(image)?,
+            Self::Coordinator(state) => state.load_image(image)?,
+        }
+        Ok(machine)
+    }
+
+    /// `log`: present for a partition of records.
+    pub(crate) fn with_log(self, log: Option<PartitionLog>) -> Machine {
+        match self {
+            Self::Metadata(state) => Machine::Metadata(state),
+            Self::Partition(state) => {
+                Machine::Partition(Box::new(Partition { state, log: log.expect("a partition has a log") }))
+            }
+            Self::Coordinator(state) => Machine::Coordinator(state),
+        }
+    }
+}
+
+impl<P: BorrowMut<PartitionState>> Machine<P> {
+    pub(crate) fn level(&self) -> FeatureLevel {
+        match self {
+            Self::Metadata(state) => state.level(),
+            Self::Partition(state) => state.borrow().level(),
+            Self::Coordinator(state) => state.feature_level(),
+        }
+    }
+
+    pub(crate) fn image(&self) -> Vec<u8> {
+        let mut image = Vec::new();
+        match self {
+            Self::Metadata(state) => state.encode_image(&mut image),
+            Self::Partition(state) => state.borrow().encode_image(&mut image),
+            Self::Coordinator(state) => state.write_image(&mut image),
+        }
+        image
+    }
+
+    /// Applies an entry to the state and stores nothing. After an error the state must not be used.
+    pub(crate) fn apply_to_state(&mut self, entry: &Entry, poison: Option<&Bytes>) -> Result<Applied, PoisonEntry> {
+        let applied = catch_unwind(AssertUnwindSafe(|| {
+            if let Some(poison) = poison.filter(|poison| !poison.is_empty()) {
+                let is_poisoned = entry.data.windows(poison.len()).any(|window| window == &poison[..]);
+                assert!(!is_poisoned, "this build was told not to apply such a command");
+            }
+            match self {
+                Self::Metadata(state) => Applied::Metadata(output_of(state, entry)),
+                Self::Partition(state) => Applied::Partition(output_of(P::borrow_mut(state), entry)),
+                Self::Coordinator(state) => Applied::Coordinator(state.apply_any(entry)),
+            }
+        }));
+        applied.map_err(|panic| PoisonEntry { index: entry.index, term: entry.term, what: said(&*panic) })
+    }
+}
+
+impl Machine {
+    /// Applies an entry, and appends the batches that a partition accepts to its log.
+    /// `poison`: see [`NodeConfig::poison`](crate::config::NodeConfig::poison).
+    pub(crate) fn apply(&mut self, now: Now, entry: &Entry, poison: Option<&Bytes>) -> Result<Applied, ApplyFailure> {
+        let mut applied = self.apply_to_state(entry, poison)?;
+        if let (Self::Partition(partition), Applied::Partition(out)) = (self, &mut applied) {
+            for batch in out.batches.drain(..) {
+                partition.log.append(now.monotonic, batch).map_err(|damage| ApplyFailure::Exit(damage.into()))?;
+            }
+            // A state transfer may have brought batches to storage that the state machine comes to later.
+            assert_eq!(partition.state.next_offset(), partition.log.applied_offset(), "state and storage go together");
+            partition.log.advance_log_start(partition.state.log_start());
+        }
+        Ok(applied)
+    }
+
+    /// Takes another state of the same kind. A partition keeps its log.
+    pub(crate) fn replace_state(&mut self, state: State) {
+        match (self, state) {
+            (Self::Partition(partition), State::Partition(state)) => partition.state = state,
+            (machine, state) => *machine = state.with_log(None),
+        }
+    }
+
+    pub(crate) fn partition_mut(&mut self) -> Option<&mut Partition> {
+        match self {
+            Self::Partition(partition) => Some(partition),
+            Self::Metadata(_) | Self::Coordinator(_) => None,
+        }
+    }
+
+    /// The encoded image of a partition's log, for a checkpoint or a switch.
+    pub(crate) fn log_image(&mut self) -> Option<Vec<Bytes>> {
+        let mut slices = Vec::new();
+        self.partition_mut()?.log.image().encode(&mut slices);
+        Some(slices)
+    }
+
+    pub(crate) fn coordinator(&self) -> Option<&dyn AnyState> {
+        if let Self::Coordinator(state) = self { Some(&**state) } else { None }
+    }
+}
+
+fn output_of<M: StateMachine>(state: &mut M, entry: &Entry) -> OutputOf<M> {
+    let mut out = ApplyOutput::default();
+    state.apply(entry, &mut out);
+    out
+}
+
+/// What a panic says.
+fn said(panic: &(dyn Any + Send)) -> String {
+    let literal = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+    literal.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "it says nothing".to_owned())
+}
+
+/// The command of a committed entry, from its payload.
+pub(crate) fn entry_of(index: LogIndex, term: Term, context: &[u8], data: Bytes) -> Result<Entry, PoisonEntry> {
+    match CommandHeader::decode(context) {
+        Ok(header) => Ok(Entry { index, term, header, data }),
+        Err(error) => Err(PoisonEntry { index, term, what: error.to_string() }),
+    }
+}
+
+/// This build cannot apply an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PoisonEntry {
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    /// What the panic says, or why the command is not understood.
+    pub(crate) what: String,
+}
+
+/// Why an entry is not applied.
+#[derive(Debug)]
+pub(crate) enum ApplyFailure {
+    PoisonEntry(PoisonEntry),
+    Exit(Exit),
+}
+
+impl From<PoisonEntry> for ApplyFailure {
+    fn from(poisonous: PoisonEntry) -> Self {
+        Self::PoisonEntry(poisonous)
+    }
+}
+
+pub(crate) fn encode_image(machine: &Machine) -> Bytes {
+    let mut image = Vec::new();
+    match machine {
+        Machine::Partition(partition) if planted!(CheckpointWithoutProducers) => {
+            partition.state.without_producers().encode_image(&mut image);
+        }
+        Machine::Partition(partition) if planted!(LogStartForgotten) => {
+            partition.state.without_log_start().encode_image(&mut image);
+        }
+        _ => image = machine.image(),
+    }
+    image.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        coordinator::batch::{Batch, ENTRY_KIND},
+        ids::NodeId,
+        metadata::{MetadataCommand, commands::AllocateProducerIds},
+        partition::PartitionCommand,
+        time::Wall,
+    };
+
+    #[test]
+    fn every_machine_writes_its_image_at_the_highest_level_of_its_commands() {
+        let metadata = MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count: 1 });
+        let partition = PartitionCommand::ExpireProducers { before: Wall(0) };
+        let mut commands = vec![
+            (MachineKind::METADATA, metadata.kind(), metadata.encode()),
+            (MachineKind::PARTITION, partition.kind(), partition.into_data()),
+        ];
+        commands.extend(REGISTRY.iter().map(|known| (known.kind, ENTRY_KIND, Batch::default().encode())));
+        let newer = FeatureLevel(FeatureLevel::ARTIFICIAL.0 + 1);
+        for (machine, kind, data) in commands {
+            let mut state = State::restore(machine, &State::empty(machine).unwrap().image()).unwrap();
+            assert_eq!(state.level(), FeatureLevel::FIRST);
+            for level in [newer, FeatureLevel::FIRST] {
+                let header = CommandHeader { level, kind, ..CommandHeader::default() };
+                state
+                    .apply_to_state(&Entry { index: LogIndex(1), term: Term(1), header, data: data.clone() }, None)
+                    .unwrap();
+            }
+            assert_eq!(State::restore(machine, &state.image()).unwrap_err(), ImageError::Version(newer.0.into()));
+        }
+        assert_eq!(State::empty(MachineKind(200)).unwrap_err(), ImageError::Kind(200));
+    }
+}

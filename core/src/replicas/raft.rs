@@ -1,0 +1,359 @@
+//! Drives the Raft groups: ticks, messages, writes, commits.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use slog::{debug, info};
+
+use super::{Replicas, machine::PoisonEntry, replica::Replica};
+use crate::{
+    command::{CommandHeader, Entry},
+    config::NodeConfig,
+    ids::{AssignmentNumber, FeatureLevel, GroupId, LogIndex, NodeId, ReplicaId},
+    limits,
+    log::wal::ENTRY_ITEM_BYTES,
+    metadata::MetadataImage,
+    network::Network,
+    partition::PartitionCommand,
+    process::Process,
+    replication::{
+        RaftEntry, RaftMessage, announces_state,
+        group::{
+            ApplyError, Committed, Group, GroupOutput, MembershipApplied, MembershipStep, Payload, Role, RoleChange,
+        },
+        is_command, is_from_leader,
+        peer::Envelope,
+    },
+    time::{Monotonic, Now},
+};
+
+/// Payload handed to a state machine at once.
+const APPLY_BYTES: usize = 4 << 20;
+
+impl Replicas {
+    /// Returns whether the groups have ticked.
+    pub(crate) fn tick_if_due(&mut self, network: &mut Network, now: Now) -> bool {
+        if !self.schedule.tick(now.monotonic) {
+            return false;
+        }
+        network.peers_mut().tick(now);
+        let is_anxious = self.schedule.ticks().is_multiple_of(limits::ANXIOUS_HEARTBEAT_TICKS);
+        self.schedule.visit_active(&mut self.replicas, |id, replica| {
+            if replica.is_paused() {
+                return false;
+            }
+            let own = replica.group.replica();
+            let is_up = |member| {
+                member == own
+                    || replica.places.node_of(member).is_some_and(|node| node != self.node && network.is_up(node))
+            };
+            // Every node depends on the metadata group, and one group costs little.
+            if *id == GroupId::METADATA {
+                replica.group.tick();
+            } else {
+                replica.group.tick_or_hibernate(now.monotonic, is_up);
+            }
+            // Whoever is down is told everything when it comes back.
+            if is_anxious && replica.group.has_unacknowledged(is_up) {
+                replica.group.beat();
+            }
+            // A leader that does not serve may have been refused what it had to propose first.
+            let waits = !replica.queue.is_empty() && replica.is_serving();
+            waits || replica.group.has_work() || (replica.group.is_leader() && !replica.is_serving())
+        });
+        true
+    }
+
+    /// A message of another node's replica. Returns whether the replica here has heard from a leader.
+    /// `is_crowded`: the memory has no room for more batches.
+    pub(crate) fn step(
+        &mut self,
+        image: &MetadataImage,
+        from: NodeId,
+        envelope: Envelope,
+        mut message: RaftMessage,
+        is_crowded: bool,
+    ) -> bool {
+        let Some(replica) = self.replicas.get_mut(&envelope.group) else {
+            if !image.is_deleted(envelope.group) && !self.was_destroyed(envelope.group, envelope.to) {
+                self.early_votes.keep(from, envelope, message);
+            }
+            return false;
+        };
+        let known = envelope.to == replica.group.replica() && replica.node_of(envelope.from) == Some(from);
+        if !known || replica.is_paused() {
+            return false;
+        }
+        let is_from_leader = is_from_leader(&message);
+        // What room there is on a full disk is for votes, members and deletions. And what is not applied, or not in a segment,
+        // stays in memory.
+        // The metadata group goes on, and so does what Raft itself appends: it is little.
+        let known = replica.creation.topic.and_then(|_| replica.group.known_of(&message));
+        let mut taken = None;
+        for (place, entry) in message.entries.iter().enumerate().skip(known.unwrap_or_default()) {
+            let has_room =
+                !is_crowded && self.wal.takes_appends(self.backpressure.unwritten_appends() + entry_bytes(entry));
+            if known.is_some() && !has_room && holds_data(replica, entry) {
+                taken = Some(place);
+                break;
+            }
+            self.backpressure.append_accepted(entry_bytes(entry));
+        }
+        let taken = taken.map(|taken| if planted!(LargeAppendRefused) { known.unwrap_or(taken) } else { taken });
+        if let Some(taken) = taken {
+            debug!(self.logger, "an append was cut: there is no room"; "group" => envelope.group.0,
+                "memory" => is_crowded, "taken" => taken, "of" => message.entries.len());
+            sometimes!(AppendDropped);
+            // What does fit is taken: a leader sends all that is missing, and that may be more than there is ever room for at
+            // once. It hears how far this log goes.
+            message.entries.truncate(taken);
+        }
+        if let Err(refused) = replica.group.step(message) {
+            debug!(self.logger, "a message was dropped"; "group" => envelope.group.0, "from" => from.0, "reason" => %refused);
+        }
+        self.schedule.mark(envelope.group);
+        is_from_leader
+    }
+
+    pub(crate) fn on_role_change(
+        &mut self,
+        network: &Network,
+        process: &Process,
+        now: Now,
+        id: GroupId,
+        change: RoleChange,
+    ) {
+        debug!(self.logger, "role changed"; "group" => id.0, "term" => change.term.0, "role" => ?change.role, "leader" => change.leader.map(|leader| leader.0));
+        let replica = self.replicas.get_mut(&id).expect("its own poll reported this");
+        replica.served_term = None;
+        replica.refused_batches = Default::default();
+        replica.configured = None;
+        let leads = change.role == Role::Leader;
+        if leads {
+            let since_beat = (self.schedule.ticks() + id.0 / limits::HEARTBEAT_GROUPS) % limits::HEARTBEAT_TICKS as u64;
+            replica.group.beat_earlier_by(usize::try_from(since_beat).expect("it is below a small constant"));
+        }
+        replica.led_since = leads.then_some(now.monotonic);
+        let leader = change.leader.and_then(|leader| replica.node_of(leader));
+        self.follow_leader(network, process, now, id, leader, leads);
+    }
+
+    /// Called before the marked groups are advanced.
+    pub(crate) fn begin_round(&mut self) {
+        let unapplied = self.replicas.values().map(|replica| replica.group.unapplied_bytes());
+        self.backpressure.begin_proposing(self.wal.fill(), unapplied);
+    }
+
+    /// Called when no group is marked any more.
+    pub(crate) fn end_round(&mut self) {
+        self.backpressure.appends_written();
+    }
+
+    /// Lets the group tick again. Returns false if it is paused.
+    pub(crate) fn activate(&mut self, id: GroupId) -> bool {
+        self.schedule.activate(id);
+        !self.replicas.get(&id).is_some_and(Replica::is_paused)
+    }
+
+    /// Advances the group in this turn, because something that its leader waits for has happened.
+    pub(crate) fn revisit(&mut self, id: GroupId) {
+        self.schedule.mark(id);
+    }
+
+    /// Proposes the group's queue, appends its writes and sends its messages. The rest of its output stays in `out`.
+    /// Returns the members that were offered a snapshot, or `None` if the group has no more work.
+    pub(crate) fn poll_group(
+        &mut self,
+        image: &MetadataImage,
+        network: &mut Network,
+        now: Now,
+        level: FeatureLevel,
+        (id, pass): (GroupId, usize),
+        out: &mut GroupOutput,
+    ) -> Option<Vec<ReplicaId>> {
+        let replica = self.replicas.get(&id).filter(|replica| !replica.is_paused())?;
+        let proposes = replica.is_serving() && !replica.queue.is_empty();
+        let lacks_room = proposes && (self.has_full_disk() || !self.majority_has_room(network, replica));
+        // What would be cut off there, again and again, is not sent while others have room for it.
+        let spares = replica.creation.topic.is_some() && self.majority_has_room(network, replica);
+        let spared = if spares { self.full_nodes() } else { BTreeSet::new() };
+        let wall = if proposes { network.wall(now) } else { now.wall };
+        let topic = image.topic_of_group(id).filter(|_| proposes).map(|(topic, _)| Arc::clone(topic));
+        let replica = self.replicas.get_mut(&id).expect("it was just looked at");
+        if proposes {
+            let before = replica.group.unapplied_bytes();
+            let allowed = self.backpressure.group_budget(self.wal.fill(), self.wal.room_bytes(), before);
+            if lacks_room {
+                replica.refuse_batches();
+            }
+            replica.propose_queued(wall, level, allowed, topic.as_deref());
+            self.backpressure.proposed(replica.group.unapplied_bytes().saturating_sub(before));
+        }
+        replica.group.poll(out);
+        if pass > 0 && out.is_empty() {
+            return None;
+        }
+        for write in out.writes.drain(..) {
+            let number = self.wal.append(write.records);
+            self.has_changes = true;
+            replica.group.wrote(write.number, number);
+            self.schedule.await_write(number, id);
+        }
+        let mut announced = Vec::new();
+        for mut message in out.messages.drain(..) {
+            let to = ReplicaId(message.to);
+            if announces_state(&message) {
+                announced.push(to);
+            }
+            // A replica without a node is gone with its disk.
+            let Some(node) = replica.node_of(to) else { continue };
+            if spared.contains(&node)
+                && let Some(first) = first_with_data(replica, &message)
+            {
+                message.entries.truncate(first);
+            }
+            let envelope = Envelope { group: id, from: replica.group.replica(), to };
+            if network.peers_mut().send_raft(now, node, envelope, message).is_err() {
+                replica.group.unreachable(to);
+            }
+        }
+        Some(announced)
+    }
+
+    /// The next committed entries; empty if none can be applied now. [`Self::applied_to`] must follow.
+    /// `pauses_partitions`: partitions of records wait for [`Self::resume_apply`].
+    pub(crate) fn next_committed(&mut self, id: GroupId, pauses_partitions: bool) -> Result<Vec<Entry>, PoisonEntry> {
+        let Some(replica) = self.replicas.get_mut(&id) else { return Ok(Vec::new()) };
+        if pauses_partitions && replica.partition().is_some() {
+            self.schedule.pause_apply(id);
+            return Ok(Vec::new());
+        }
+        match replica.group.next_committed(APPLY_BYTES) {
+            Ok(Committed::Entries(entries)) => Ok(entries),
+            Ok(Committed::Reading | Committed::None) => Ok(Vec::new()),
+            Err(ApplyError::Header { index, error }) => {
+                Err(PoisonEntry { index, term: replica.group.log().log_term(index), what: error.to_string() })
+            }
+        }
+    }
+
+    pub(crate) fn applied_to(&mut self, id: GroupId, index: LogIndex) {
+        self.replicas.get_mut(&id).expect("it has just applied entries").group.applied_to(index);
+        self.image_moved |= id == GroupId::METADATA;
+    }
+
+    pub(crate) fn on_entries_read(&mut self, id: GroupId, first: LogIndex, payloads: Vec<Option<Payload>>) {
+        self.change(id, |group| group.fetched_partly(first, payloads));
+    }
+
+    /// Returns false if this replica does not lead, or `to` is no other voter.
+    pub(crate) fn transfer_leader(&mut self, id: GroupId, to: ReplicaId) -> bool {
+        self.change(id, |group| group.transfer_leader(to).is_ok()) == Some(true)
+    }
+
+    /// Steps down in favour of a replica with a shorter log, and does not campaign before `until`.
+    pub(crate) fn yield_to(&mut self, id: GroupId, successor: ReplicaId, until: Monotonic) {
+        self.replicas.get_mut(&id).expect("the caller looked it up").campaigns_from = until;
+        self.change(id, |group| group.yield_to(successor));
+    }
+
+    pub(crate) fn step_down(&mut self, id: GroupId) {
+        self.change(id, Group::step_down);
+    }
+
+    pub(crate) fn send_heartbeat(&mut self, id: GroupId) {
+        self.change(id, Group::beat);
+    }
+
+    pub(crate) fn send_commits_at_once(&mut self, id: GroupId, at_once: bool) {
+        if let Some(replica) = self.replicas.get_mut(&id) {
+            replica.group.send_commits_at_once(at_once);
+        }
+    }
+
+    /// Returns false while a transfer of the leadership is under way. The next look tries again.
+    pub(crate) fn propose_change(&mut self, id: GroupId, steps: &[MembershipStep], number: AssignmentNumber) -> bool {
+        let group = &mut self.replicas.get_mut(&id).expect("the caller looked it up").group;
+        let result = group.propose_membership(steps, number);
+        match result {
+            Ok((_, index)) => {
+                info!(self.logger, "proposed a membership change"; "group" => id.0, "index" => index.0, "steps" => ?steps);
+                self.schedule.mark(id);
+            }
+            Err(error) => debug!(self.logger, "a change of members has to wait"; "group" => id.0, "reason" => %error),
+        }
+        result.is_ok()
+    }
+
+    /// A change is in force here.
+    pub(crate) fn membership_applied(&mut self, id: GroupId, change: &MembershipApplied) {
+        info!(self.logger, "the members of a group changed"; "group" => id.0, "index" => change.index.0,
+            "voters" => ?change.membership.voters.iter().map(|id| id.0).collect::<Vec<_>>(),
+            "learners" => ?change.membership.learners.iter().map(|id| id.0).collect::<Vec<_>>());
+        self.has_changes = true;
+        self.membership_changes += 1;
+    }
+
+    /// Raft entries are kept in memory for followers and apply, within a budget for all groups.
+    pub(crate) fn evict_entries(&mut self, config: &NodeConfig, beyond: usize) {
+        let cached: usize = self.replicas.values().map(|replica| replica.group.cached_bytes()).sum();
+        self.backpressure.set_entry_bytes(cached);
+        let mut excess = cached.saturating_sub(config.resources.entry_cache_bytes).max(beyond.min(cached));
+        if excess == 0 {
+            return;
+        }
+        // The largest holders first: they are the busy ones, whose followers are fed from memory anyway.
+        let mut holders: Vec<_> =
+            self.replicas.iter().map(|(id, replica)| (replica.group.cached_bytes(), *id)).collect();
+        holders.sort_unstable_by(|a, b| b.cmp(a));
+        for (_, id) in holders {
+            if excess == 0 {
+                break;
+            }
+            if let Some(replica) = self.replicas.get_mut(&id) {
+                excess = excess.saturating_sub(replica.group.evict(excess));
+            }
+        }
+    }
+
+    /// Nothing that is on the disk stays in memory.
+    #[cfg(feature = "simulation")]
+    pub fn evict_all(&mut self, id: GroupId) {
+        self.replicas.get_mut(&id).expect("the group is on this node").group.evict(usize::MAX);
+    }
+
+    /// Proposes what only a newer build understands.
+    #[cfg(feature = "simulation")]
+    pub fn propose_newer(&mut self, id: GroupId) {
+        let group = &mut self.replicas.get_mut(&id).expect("the group is on this node").group;
+        let (level, origin) = (FeatureLevel(FeatureLevel::ARTIFICIAL.0 + 1), group.replica());
+        let header = CommandHeader { kind: 200, level, origin, ..CommandHeader::default() };
+        group.propose(vec![(header.encode(), bytes::Bytes::from_static(b"newer"))]).expect("this replica leads");
+        self.schedule.mark(id);
+    }
+
+    /// Forgets all of the group's log that is applied, as if a checkpoint had been taken and nobody needed it.
+    #[cfg(feature = "simulation")]
+    pub fn compact_group(&mut self, id: GroupId) {
+        let replica = self.replicas.get_mut(&id).expect("the group is on this node");
+        let applied = replica.group.applied();
+        replica.group.compact(applied);
+    }
+}
+
+/// What an entry takes in the log.
+fn entry_bytes(entry: &RaftEntry) -> u64 {
+    (ENTRY_ITEM_BYTES + entry.context.len() + entry.data.len()) as u64
+}
+
+/// The first entry of a message that holds what clients sent.
+fn first_with_data(replica: &Replica, message: &RaftMessage) -> Option<usize> {
+    message.entries.iter().position(|entry| holds_data(replica, entry))
+}
+
+/// Whether an entry holds what clients sent. What frees room is little, and a full disk has room for it, as for changes of
+/// the group's members.
+fn holds_data(replica: &Replica, entry: &RaftEntry) -> bool {
+    let header = CommandHeader::decode(&entry.context);
+    is_command(entry)
+        && (replica.partition().is_none() || !header.is_ok_and(|header| !PartitionCommand::is_batch(header.kind)))
+}

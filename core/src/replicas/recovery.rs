@@ -1,0 +1,250 @@
+//! The changes to a Raft group that repairs need: lost entries, snapshots, quarantine and divergence.
+//!
+//! [`crate::repair`] decides on them. Invariant: a group is suspended while its state is being replaced.
+
+use bytes::Bytes;
+use slog::{debug, error};
+
+use super::{
+    Replicas,
+    machine::{PoisonEntry, State},
+    replica::Replica,
+};
+use crate::{
+    config::NodeConfig,
+    ids::{CheckpointNumber, GroupId, LogIndex, Offset, ReplicaId, Term, WriteNumber},
+    io::Exit,
+    log::{
+        checkpoint::{GroupSection, MachineImage, Quarantine},
+        read::EntryRead,
+        record::{BatchOrigin, EntryFile, WalRecord},
+    },
+    replication::{
+        group::{Damage, Group, GroupStart, Payload, RoleChange, SnapshotOutcome, SnapshotPosition},
+        transfer::{
+            message::{Announcement, LogEnd},
+            sender::Ended,
+        },
+    },
+    rng::Stream,
+};
+
+/// Where a replica is held.
+#[derive(Clone, Debug)]
+pub(crate) struct Hold {
+    pub(crate) index: LogIndex,
+    /// The build that could not apply the entry.
+    pub(crate) build: Bytes,
+    /// It was found by the replay of this start, and no record says so yet.
+    pub(crate) found: Option<Met>,
+}
+
+/// What was found at an entry.
+#[derive(Clone, Debug)]
+pub(crate) struct Met {
+    pub(crate) poisonous: PoisonEntry,
+    /// The command was not shown to the state machine, which is as the entry before left it.
+    pub(crate) is_intact: bool,
+}
+
+impl Hold {
+    pub(crate) fn quarantine(&self) -> Quarantine {
+        Quarantine { index: self.index, build: self.build.clone() }
+    }
+}
+
+/// The machine's image that came with a transferred state.
+#[derive(Clone, Debug)]
+pub(crate) struct Transferred {
+    /// Up to here everything is in it.
+    pub(crate) index: LogIndex,
+    pub(crate) image: Bytes,
+    /// The last checkpoint that the group was added to since.
+    pub(crate) captured: Option<CheckpointNumber>,
+}
+
+impl Replicas {
+    /// Tells Raft how a snapshot transfer to a member has ended.
+    pub(crate) fn report_snapshot(&mut self, id: GroupId, to: ReplicaId, ended: Ended) {
+        self.change(id, |group| match ended {
+            Ended::Installed(position) => group.installed(to, position),
+            Ended::Failed => group.report_snapshot(to, SnapshotOutcome::Failed),
+        });
+    }
+
+    /// A read did not return the entry that was written.
+    pub(crate) fn mark_damaged(&mut self, read: &EntryRead) -> Damage {
+        if let EntryFile::Wal(file) = read.location.file {
+            self.wal.avoid(file);
+        }
+        let damage = self.replicas.get_mut(&read.group).map_or(Damage::Needless, |replica| replica.group.damaged(read));
+        if !matches!(damage, Damage::Needless) {
+            self.schedule.mark(read.group);
+        }
+        damage
+    }
+
+    /// Writes the payload of a lost entry again. Returns false if it does not match the entry.
+    pub(crate) fn repair_entry(&mut self, id: GroupId, index: LogIndex, term: Term, payload: Payload) -> bool {
+        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        let Some(record) = replica.group.repair(index, term, payload) else { return false };
+        let write = self.wal.append([record]);
+        self.has_changes = true;
+        replica.group.wrote_repair(index, write);
+        self.schedule.await_write(write, id);
+        true
+    }
+
+    /// Suspends the group and appends the record that replaces it. [`Self::switch`] follows when that is durable.
+    pub(crate) fn record_switch(
+        &mut self,
+        id: GroupId,
+        position: SnapshotPosition,
+        start: &GroupStart,
+        (state, image): (&State, &Bytes),
+    ) -> WriteNumber {
+        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        let log = replica.machine.log_image();
+        let section = GroupSection {
+            level: state.level(),
+            group: id,
+            replica: start.replica,
+            // Everything up to the record that holds this section is reflected: whoever reads it knows its place.
+            write: WriteNumber(0),
+            creation: replica.creation.encode().into(),
+            term: start.hard_state.term,
+            vote: start.hard_state.vote.unwrap_or(ReplicaId(0)),
+            commit: position.index,
+            applied: position.index,
+            truncated: position.index,
+            truncated_term: position.term,
+            history: start.log.history(position.index).encode(),
+            fetched: start.fetched,
+            membership: start.membership.encode().into(),
+            introduced: start.introduced.clone(),
+            removed: start.removed.clone(),
+            image: MachineImage::Inline(image.clone()),
+            log,
+            entries: Vec::new(),
+            quarantine: None,
+        };
+        let bytes = section.encode().slices.concat();
+        replica.suspended = true;
+        let write = self.wal.append([WalRecord::Switch { group: id, replica: start.replica, state: bytes.into() }]);
+        self.has_changes = true;
+        write
+    }
+
+    /// Replaces a suspended group and its state. `leader`: the replica that the old group followed.
+    pub(crate) fn switch(
+        &mut self,
+        config: &NodeConfig,
+        id: GroupId,
+        mut start: GroupStart,
+        state: State,
+        transferred: Transferred,
+        leader: Option<ReplicaId>,
+    ) -> Result<(), Exit> {
+        let replica = self.replicas.get_mut(&id).expect("a group that is removed is not switched any more");
+        // By now everything that the old log holds is placed and durable.
+        start.keep_behind(replica.group.log(), replica.group.commit_index());
+        let timeouts = Stream::new(config.seed, self.node, "election", id.0);
+        let mut group = Group::new(start, timeouts, &self.logger).map_err(|error| {
+            Exit::Refused(format!("the state transferred to group {id} contradicts itself: {error}"))
+        })?;
+        group.inherit_confirmation(&replica.group);
+        group.ignore_lease(replica.campaign.is_some());
+        if let Some(leader) = leader {
+            group.resume_under(leader);
+        }
+        replica.group = group;
+        replica.suspended = false;
+        replica.transferred = Some(transferred);
+        replica.machine.replace_state(state);
+        self.image_moved |= id == GroupId::METADATA;
+        if let Some(partition) = replica.machine.partition_mut() {
+            assert!(
+                partition.state.next_offset() == partition.log.applied_offset() || planted!(TransferLosesLastChunk),
+                "checked before the switch"
+            );
+            partition.log.advance_log_start(partition.state.log_start());
+        }
+        self.schedule.mark(id);
+        Ok(())
+    }
+
+    /// Suspends a replica before an entry that it cannot apply. Returns the WAL write that records this.
+    pub(crate) fn hold(&mut self, config: &NodeConfig, id: GroupId, poisonous: &PoisonEntry) -> WriteNumber {
+        let PoisonEntry { index, term, what } = poisonous;
+        let replica = self.replicas.get_mut(&id).expect("its entry was applied");
+        sometimes!(ReplicaHeld);
+        error!(self.logger, "an entry cannot be applied: its replica is quarantined until another build starts";
+            "group" => id.0, "topic" => replica.creation.topic.map(|(topic, partition)| format!("{topic}-{partition}")),
+            "index" => index.0, "term" => term.0, "what" => what, "build" => &config.build);
+        let own = replica.group.replica();
+        let build = Bytes::from(config.build.clone());
+        let record = WalRecord::Quarantine { group: id, replica: own, index: *index, build: build.clone() };
+        let write = self.wal.append([record]);
+        self.has_changes = true;
+        replica.hold = Some(Hold { index: *index, build, found: None });
+        replica.suspended = true;
+        write
+    }
+
+    /// Checkpoints wait for a held replica while it is suspended.
+    pub(crate) fn set_suspended(&mut self, id: GroupId, is_suspended: bool) {
+        self.replicas.get_mut(&id).expect("the caller looked it up").suspended = is_suspended;
+        // Its state was not read meanwhile.
+        self.image_moved |= id == GroupId::METADATA && !is_suspended;
+    }
+
+    /// Brings an entry of a held replica into memory.
+    pub(crate) fn supply(&mut self, id: GroupId, index: LogIndex, payload: Payload) {
+        let group = &mut self.replicas.get_mut(&id).expect("the caller looked it up").group;
+        group.supply(index, group.log().log_term(index), payload);
+    }
+
+    /// Pauses the replica until it is removed. Returns false if it had diverged before.
+    pub(crate) fn mark_diverged(&mut self, id: GroupId) -> bool {
+        !std::mem::replace(&mut self.replicas.get_mut(&id).expect("the caller looked it up").has_diverged, true)
+    }
+
+    /// Makes a replica that is paused for good a follower without a leader.
+    pub(crate) fn leave_group(&mut self, id: GroupId) -> Option<RoleChange> {
+        let replica = self.replicas.get_mut(&id).expect("the caller paused it");
+        replica.campaign = None;
+        replica.group.stand_down();
+        replica.group.take_role_change()
+    }
+
+    /// A member needs a state instead of entries: that starts the transfer, and nothing else.
+    pub(crate) fn offer_snapshot(&mut self, id: GroupId, to: ReplicaId) {
+        let Some(replica) = self.replicas.get_mut(&id) else { return };
+        let (log_start, end) = log_bounds(replica);
+        let data = Announcement { log_start, end }.encode();
+        if let Err(error) = replica.group.provide_snapshot(to, data) {
+            // The role changed since, or the members did: Raft asks again if it has to.
+            debug!(self.logger, "no state is announced"; "group" => id.0, "to" => to.0, "reason" => %error);
+        }
+    }
+
+    /// Records the history that transferred batches come from, before the log takes them.
+    pub(crate) fn record_fetched(&mut self, id: GroupId, origin: BatchOrigin) {
+        if let Some(record) = self.replicas.get_mut(&id).and_then(|replica| replica.group.note_fetched(origin)) {
+            self.wal.append([record]);
+        }
+    }
+}
+
+/// The end of what is applied.
+pub(crate) fn end_of(log: &crate::log::segment::PartitionLog, state: &crate::partition::PartitionState) -> LogEnd {
+    LogEnd { next_offset: state.next_offset(), bytes: log.applied_bytes() }
+}
+
+/// Where the log of a replica starts and ends. Only partitions of records have one.
+pub(crate) fn log_bounds(replica: &Replica) -> (Offset, LogEnd) {
+    replica
+        .partition()
+        .map(|partition| (partition.state.log_start(), end_of(&partition.log, &partition.state)))
+        .unwrap_or_default()
+}

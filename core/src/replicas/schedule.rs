@@ -1,0 +1,206 @@
+//! Which Raft groups the broker visits, and when.
+//!
+//! A *marked* group may have work, and is advanced in this turn. An *active* group is visited by ticks and periodic tasks.
+//! Does not decide who hibernates: each group does.
+//!
+//! Invariant: a group that is not active hibernates, has no periodic task pending, and returns when its hibernation expires.
+//! A group that is advanced for any reason returns at once. Groups are visited in the order of their ids.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Replicas, replica::Replica};
+use crate::{
+    ids::{GroupId, NodeId, WriteNumber},
+    limits::TICK,
+    time::Monotonic,
+};
+
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    marked: BTreeSet<GroupId>,
+    active: BTreeSet<GroupId>,
+    /// An entry may outlive its hibernation. It then costs one needless visit.
+    expiries: BTreeSet<(Monotonic, GroupId)>,
+    /// Groups that wait for a write of the WAL to be durable.
+    writing: BTreeMap<WriteNumber, BTreeSet<GroupId>>,
+    /// Groups that wait with apply until segments were written.
+    paused: BTreeSet<GroupId>,
+    tick_at: Monotonic,
+    ticks: u64,
+}
+
+impl Schedule {
+    /// All `groups` are marked.
+    pub(super) fn new(now: Monotonic, groups: impl Iterator<Item = GroupId>) -> Self {
+        let (active, expiries, writing, paused) = Default::default();
+        Self { marked: groups.collect(), active, expiries, writing, paused, tick_at: now + TICK, ticks: 0 }
+    }
+
+    pub(super) fn mark(&mut self, group: GroupId) {
+        self.marked.insert(group);
+    }
+
+    pub(super) fn unmark(&mut self, group: GroupId) {
+        self.marked.remove(&group);
+    }
+
+    pub(crate) fn has_marked(&self) -> bool {
+        !self.marked.is_empty()
+    }
+
+    /// Takes out the marked group with the lowest id.
+    pub(super) fn next_marked(&mut self) -> Option<GroupId> {
+        self.marked.pop_first()
+    }
+
+    pub(super) fn await_write(&mut self, write: WriteNumber, group: GroupId) {
+        self.writing.entry(write).or_default().insert(group);
+    }
+
+    /// Takes out the groups that wait for `durable` or an earlier write.
+    pub(super) fn take_durable(&mut self, durable: WriteNumber) -> impl Iterator<Item = GroupId> + use<> {
+        let later = self.writing.split_off(&WriteNumber(durable.0 + 1));
+        std::mem::replace(&mut self.writing, later).into_values().flatten()
+    }
+
+    /// The group has committed entries that it may not apply yet. [`Self::resume_apply`] marks it.
+    pub(super) fn pause_apply(&mut self, group: GroupId) {
+        self.paused.insert(group);
+    }
+
+    pub(super) fn resume_apply(&mut self) {
+        self.marked.append(&mut self.paused);
+    }
+
+    /// Whether a tick is due. If so, groups whose hibernation has expired become active.
+    pub(super) fn tick(&mut self, now: Monotonic) -> bool {
+        if now < self.tick_at {
+            return false;
+        }
+        // A node that was paused ticks once, not for all the time it missed: it cannot know what it missed.
+        self.tick_at = now + TICK;
+        self.ticks += 1;
+        while let Some(&(_, group)) = self.expiries.first().filter(|(at, _)| *at <= now) {
+            self.expiries.pop_first();
+            self.active.insert(group);
+        }
+        true
+    }
+
+    pub(crate) fn ticks(&self) -> u64 {
+        self.ticks
+    }
+
+    pub(crate) fn has_ticked_at(&self, now: Monotonic) -> bool {
+        self.tick_at == now + TICK
+    }
+
+    /// In the past if a group is marked.
+    pub(crate) fn next_deadline(&self) -> Monotonic {
+        if self.has_marked() { Monotonic(0) } else { self.tick_at }
+    }
+
+    pub(super) fn activate(&mut self, group: GroupId) {
+        self.active.insert(group);
+    }
+
+    /// Marks the groups for which `visit` returns `true`.
+    pub(super) fn visit_active(
+        &mut self,
+        replicas: &mut BTreeMap<GroupId, Replica>,
+        mut visit: impl FnMut(&GroupId, &mut Replica) -> bool,
+    ) {
+        for id in &self.active {
+            if replicas.get_mut(id).is_some_and(|replica| visit(id, replica)) {
+                self.marked.insert(*id);
+            }
+        }
+    }
+}
+
+impl Replicas {
+    /// Follows the periodic tasks, so that they have seen the last state of each group that leaves.
+    pub(crate) fn deactivate_hibernating(&mut self, has_tasks: impl Fn(GroupId, &Replica) -> bool) {
+        let Schedule { active, expiries, .. } = &mut self.schedule;
+        active.retain(|id| {
+            let Some(replica) = self.replicas.get(id) else { return false };
+            let Some(until) = replica.group.hibernates_until() else { return true };
+            let has_tasks = replica.is_paused()
+                || !replica.queue.is_empty()
+                || replica.group.is_leader() != replica.is_serving()
+                || has_tasks(*id, replica);
+            if !has_tasks {
+                expiries.insert((until, *id));
+            }
+            has_tasks
+        });
+        #[cfg(feature = "simulation")]
+        for (id, replica) in self.replicas.iter().take(100) {
+            let is_visited =
+                self.schedule.active.contains(id) || self.schedule.marked.contains(id) || replica.is_paused();
+            assert!(is_visited || replica.group.hibernates_until().is_some(), "group {id} is awake and gets no ticks");
+        }
+    }
+
+    /// The node went down or came up, perhaps as a new process that knows of no agreement to hibernate.
+    pub(crate) fn wake_groups_of(&mut self, node: NodeId) {
+        for (id, replica) in &mut self.replicas {
+            let is_follower = || replica.group.is_leader() && replica.places.ranked().any(|(_, at)| at == node);
+            if replica.leader_node() == Some(node) || is_follower() {
+                replica.group.wake();
+                self.schedule.activate(*id);
+            }
+        }
+    }
+
+    /// The replicas that do not hibernate.
+    pub(crate) fn active(&self) -> impl Iterator<Item = (&GroupId, &Replica)> {
+        self.schedule.active.iter().filter_map(|id| self.replicas.get_key_value(id))
+    }
+
+    pub(crate) fn next_marked(&mut self) -> Option<GroupId> {
+        self.schedule.next_marked()
+    }
+
+    pub(crate) fn resume_apply(&mut self) {
+        self.schedule.resume_apply();
+    }
+
+    /// Whether the replica leads, or other owners may not have been told yet that it does not. For assertions.
+    pub(crate) fn may_lead(&self, id: GroupId) -> bool {
+        self.replicas
+            .get(&id)
+            .is_some_and(|it| it.group.is_leader() || it.suspended || self.schedule.marked.contains(&id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_was_paused_ticks_once() {
+        let mut schedule = Schedule::new(Monotonic(0), std::iter::empty());
+        let late = Monotonic(0) + 100 * TICK;
+        assert!(schedule.tick(late) && !schedule.tick(late));
+        assert_eq!((schedule.ticks(), schedule.next_deadline()), (1, late + TICK));
+    }
+
+    #[test]
+    fn a_group_hears_of_a_durable_write_only_if_it_is_its_own_or_a_later_one() {
+        let mut schedule = Schedule::new(Monotonic(0), std::iter::empty());
+        (1..=3).for_each(|number| schedule.await_write(WriteNumber(number), GroupId(number)));
+        assert!(schedule.take_durable(WriteNumber(2)).eq([GroupId(1), GroupId(2)]));
+        assert_eq!(schedule.take_durable(WriteNumber(2)).next(), None);
+        assert!(schedule.take_durable(WriteNumber(9)).eq([GroupId(3)]));
+    }
+
+    #[test]
+    fn a_paused_group_asks_for_no_turn_until_apply_resumes() {
+        let mut schedule = Schedule::new(Monotonic(0), std::iter::empty());
+        schedule.pause_apply(GroupId(4));
+        assert_eq!(schedule.next_deadline(), Monotonic(0) + TICK);
+        schedule.resume_apply();
+        assert_eq!((schedule.next_deadline(), schedule.next_marked()), (Monotonic(0), Some(GroupId(4))));
+    }
+}

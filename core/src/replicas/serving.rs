@@ -1,0 +1,253 @@
+//! What a leader does for requests: it prepares to serve, queues proposals and confirms reads.
+//!
+//! Invariant: a leader serves only after it has applied an entry of its own term.
+
+use bytes::Bytes;
+use kauri_protocol::error::ErrorCode;
+
+use super::{
+    Replicas,
+    machine::Machine,
+    proposals::Proposal,
+    replica::{ProposalOrigin, Replica},
+};
+use crate::{
+    command::{CommandHeader, StateMachine, WaiterToken},
+    coordinator::batch,
+    ids::{GroupId, ImageVersion, Offset, ProducerId, RequestId, Term, Waiter},
+    metadata::{MetadataCommand, MetadataImage, commands::FormCluster, state::MetadataIntent},
+    network::Network,
+    partition::PartitionCommand,
+    process::Process,
+    replication::group::{ReadError, ReadToken},
+    time::{Now, Wall},
+    waits::{Event, Waits},
+};
+
+impl Replicas {
+    /// A new leader serves once its own first entry, and so everything before it, is applied. Returns whether it begins now.
+    pub(crate) fn try_serve(
+        &mut self,
+        image: &MetadataImage,
+        network: &Network,
+        process: &Process,
+        now: Now,
+        id: GroupId,
+    ) -> bool {
+        let Some(replica) = self.replicas.get(&id) else { return false };
+        let has_applied = replica.group.applied_is_current_term() || planted!(ServesBeforeFirstEntry);
+        if !replica.group.is_leader()
+            || replica.is_serving()
+            || !has_applied
+            || !self.prepare_leader(image, network, process, now, id)
+        {
+            return false;
+        }
+        // It asks the coordinator before it adds to a transaction that is open already.
+        let open = self.participant(id).map(|state| state.all_open()).unwrap_or_default();
+        let replica = self.replicas.get_mut(&id).expect("it is led here");
+        replica.inherited_transactions = open.iter().map(|open| open.producer.id).collect();
+        replica.served_term = Some(replica.group.term());
+        self.schedule.mark(id);
+        true
+    }
+
+    /// The coordinator has confirmed the producer's open transaction, or it has none.
+    pub(crate) fn forget_inherited(&mut self, group: GroupId, producer: ProducerId) {
+        self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer);
+    }
+
+    /// What a new leader has to have in its log before it serves. `false`: something was proposed, ask again when it
+    /// is applied.
+    fn prepare_leader(
+        &mut self,
+        image: &MetadataImage,
+        network: &Network,
+        process: &Process,
+        now: Now,
+        id: GroupId,
+    ) -> bool {
+        let Some(replica) = self.replicas.get_mut(&id) else { return false };
+        match &replica.machine {
+            Machine::Metadata(state) => {
+                let Some(cluster) = process.identity().cluster else { return false };
+                let Some(intent) = state.on_leader().pop() else { return true };
+                let command = match intent {
+                    MetadataIntent::FormCluster => {
+                        MetadataCommand::FormCluster(FormCluster { cluster, members: replica.creation.members.clone() })
+                    }
+                };
+                if replica.configured.is_none() {
+                    replica.configured = Some(ImageVersion(0));
+                    self.propose_first(network, now, id, command.kind(), command.encode());
+                }
+                false
+            }
+            // The metadata needs none: after a full stop, nodes register before they serve.
+            Machine::Coordinator(_) | Machine::Partition(_) if replica.group.needs_distinct_entry() => {
+                if replica.group.applied() == replica.group.last_index() {
+                    // Commands without an effect, which a full disk takes too.
+                    let nothing = PartitionCommand::ExpireProducers { before: Wall(i64::MIN) };
+                    let (kind, data) = match replica.partition() {
+                        Some(_) => (nothing.kind(), nothing.into_data()),
+                        None => (batch::ENTRY_KIND, Bytes::new()),
+                    };
+                    self.propose_first(network, now, id, kind, data);
+                }
+                false
+            }
+            Machine::Coordinator(_) => true,
+            // Its configuration goes into the log ahead of the first batch.
+            Machine::Partition(_) => image.topic_of_group(id).is_some(),
+        }
+    }
+
+    /// Proposes a command ahead of everything that waits for the group to serve.
+    fn propose_first(&mut self, network: &Network, now: Now, id: GroupId, kind: u8, data: Bytes) {
+        let stamp = network.wall(now);
+        let Some(replica) = self.replicas.get_mut(&id) else { return };
+        let header = CommandHeader {
+            kind,
+            level: replica.machine.level(),
+            origin: replica.group.replica(),
+            token: WaiterToken::NONE,
+            stamp,
+            correction: None,
+            transaction: None,
+        };
+        if replica.group.propose(vec![(header.encode(), data)]).is_err() {
+            // Leadership is being handed over, or much is not applied yet: the next tick asks again, not this turn.
+            replica.configured = None;
+            return;
+        }
+        self.schedule.mark(id);
+    }
+
+    /// Queues a command for a group that this node leads.
+    pub(crate) fn queue_proposal(&mut self, network: &Network, group: GroupId, proposal: Proposal) {
+        self.replicas.get_mut(&group).expect("the caller found it to lead").queue.push(proposal);
+        self.report_proposed(network, group);
+        self.schedule.mark(group);
+    }
+
+    pub(crate) fn propose_to_partition(
+        &mut self,
+        network: &Network,
+        id: GroupId,
+        command: PartitionCommand,
+        owner: ProposalOrigin,
+    ) {
+        self.queue_proposal(network, id, Proposal::new(command.kind(), command.into_data(), owner));
+    }
+
+    /// Queues a command of the metadata group, which this node leads.
+    pub(crate) fn propose_metadata(&mut self, command: MetadataCommand, owner: ProposalOrigin) {
+        let replica = self.replicas.get_mut(&GroupId::METADATA).expect("the caller found it to lead");
+        replica.queue.push(Proposal::new(command.kind(), command.encode(), owner));
+        self.schedule.mark(GroupId::METADATA);
+    }
+
+    /// For tests/cluster.
+    #[cfg(feature = "simulation")]
+    pub fn propose_in_test(&mut self, command: MetadataCommand) {
+        self.propose_metadata(command, ProposalOrigin::Nobody);
+    }
+
+    /// To be called when a group's queue, its log or its role may have changed.
+    pub(crate) fn report_proposed(&mut self, network: &Network, group: GroupId) {
+        // What nobody else has room for is no reason to keep other partitions waiting.
+        let counted = self.replicas.get(&group).filter(|replica| self.majority_has_room(network, replica));
+        let bytes = counted.map_or(0, Replica::proposed_bytes);
+        self.proposed_bytes.report(group, bytes);
+    }
+
+    /// Takes back what was not proposed of a request that is answered: its client may send as much again, and what
+    /// waits for a group that does not move must not grow with every attempt.
+    pub(crate) fn withdraw(&mut self, request: RequestId) {
+        for (group, replica) in self.replicas.iter_mut().filter(|(_, replica)| !replica.queue.is_empty()) {
+            replica.queue.retain(|proposal| match proposal.owner {
+                ProposalOrigin::Produce(waiter) => waiter.request != request,
+                ProposalOrigin::Nobody
+                | ProposalOrigin::Call(_)
+                | ProposalOrigin::Liveness(_)
+                | ProposalOrigin::Forwarded { .. }
+                | ProposalOrigin::Marker { .. }
+                | ProposalOrigin::Coordinator(_) => true,
+            });
+            self.proposed_bytes.report(*group, replica.proposed_bytes());
+        }
+    }
+
+    /// A client is gone. What it sent is written all the same, unless too much waits already.
+    pub(crate) fn withdraw_if_crowded(&mut self, request: RequestId) {
+        if !self.proposed_bytes.has_room() {
+            self.withdraw(request);
+        }
+    }
+
+    /// Whoever waits for this very command: same token, same term.
+    pub(crate) fn take_origin(&mut self, id: GroupId, token: WaiterToken, term: Term) -> Option<ProposalOrigin> {
+        let replica = self.replicas.get_mut(&id)?;
+        let proposed = replica.proposed.get(&token).filter(|proposed| proposed.term == term)?;
+        let owner = proposed.owner;
+        replica.proposed.remove(&token);
+        Some(owner)
+    }
+
+    /// Asks a majority whether this node still leads; the waiter gets the high watermark of then or later.
+    pub(crate) fn confirm(&mut self, waits: &mut Waits, group: GroupId, waiter: Waiter) -> Result<(), ErrorCode> {
+        let replica = self.replicas.get(&group).ok_or(ErrorCode::NotLeaderOrFollower)?;
+        if planted!(StaleLeaderAnswers)
+            && let Some(partition) = replica.partition()
+        {
+            let result = Ok(partition.state.next_offset());
+            waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });
+            return Ok(());
+        }
+        if planted!(StaleCoordinatorAnswers) && replica.machine.coordinator().is_some() {
+            waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result: Ok(Offset(0)) });
+            return Ok(());
+        }
+        let token = self.read_index(group).map_err(|error| match error {
+            ReadError::NotLeader { .. } => ErrorCode::NotLeaderOrFollower,
+            ReadError::Busy => ErrorCode::OffsetNotAvailable,
+        })?;
+        self.replicas.get_mut(&group).expect("it was just found").confirming.insert(token, waiter);
+        Ok(())
+    }
+
+    /// Asks a majority to confirm the leader. The group's output names the token when it has, or has not.
+    pub(crate) fn read_index(&mut self, id: GroupId) -> Result<ReadToken, ReadError> {
+        self.last_read_token += 1;
+        let token = ReadToken(self.last_read_token);
+        self.replicas.get_mut(&id).expect("the caller looked it up").group.read_index(token)?;
+        self.schedule.mark(id);
+        Ok(token)
+    }
+
+    pub(crate) fn finish_confirmation(&mut self, waits: &mut Waits, id: GroupId, token: ReadToken, is_confirmed: bool) {
+        let Some(replica) = self.replicas.get_mut(&id) else { return };
+        let Some(waiter) = replica.confirming.remove(&token) else { return };
+        // Consumer groups have no offsets of their own: that they are as of now is all there is to say.
+        let end = replica.partition().map_or_else(Offset::default, |partition| partition.state.next_offset());
+        let result = if is_confirmed { Ok(end) } else { Err(ErrorCode::NotLeaderOrFollower) };
+        waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });
+    }
+
+    pub(crate) fn fail_confirmations(&mut self, waits: &mut Waits, id: GroupId, error: ErrorCode) {
+        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        for Waiter { request, part } in std::mem::take(&mut replica.confirming).into_values() {
+            waits.notify(request, Event::Confirmed { part, result: Err(error) });
+        }
+    }
+
+    /// See [`Replica::take_failed`].
+    pub(crate) fn take_failed_proposals(&mut self, id: GroupId) -> Vec<(ProposalOrigin, bool)> {
+        self.replicas.get_mut(&id).map(Replica::take_failed).unwrap_or_default()
+    }
+
+    /// See [`Replica::take_all`].
+    pub(crate) fn take_all_proposals(&mut self, id: GroupId) -> Vec<(ProposalOrigin, bool)> {
+        self.replicas.get_mut(&id).map(Replica::take_all).unwrap_or_default()
+    }
+}

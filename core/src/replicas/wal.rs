@@ -1,0 +1,162 @@
+//! The write-ahead log of all groups: its completions, and the parts of it that checkpoints replace.
+//!
+//! Invariant: only [`Replicas`] appends to the WAL or releases its files.
+
+use std::collections::BTreeMap;
+
+use slog::{debug, warn};
+
+use super::{Replicas, recovery::Hold};
+use crate::{
+    ids::{CheckpointNumber, FileSequence, GroupId, Offset, OperationId, ReplicaId, WriteNumber},
+    io::{DiskError, DiskOutput, Effects, Exit, OperationIds, Urgency},
+    log::{
+        checkpoint::{CheckpointDone, GroupSection, MachineImage, PlacedEntry},
+        record::{EntryFile, WalEvent, WalRecord},
+    },
+    replication::group::SectionParts,
+    time::Now,
+};
+
+impl Replicas {
+    /// Returns the newest write that became durable, and whether the WAL became full.
+    pub(crate) fn take_wal_events(&mut self, now: Now) -> (Option<WriteNumber>, bool) {
+        let (mut durable, mut became_full) = (None, false);
+        for event in self.wal_events.drain(..) {
+            match event {
+                WalEvent::Placed { group, index, term, location } => {
+                    if let Some(replica) = self.replicas.get_mut(&group) {
+                        replica.group.placed(index, term, location);
+                    }
+                }
+                WalEvent::Durable(write) => durable = Some(write),
+                WalEvent::Full => {
+                    warn!(self.logger, "the disk is full: produce requests are refused until there is room");
+                    sometimes!(DiskFull);
+                    self.backpressure.wal_became_full(now.monotonic);
+                    became_full = true;
+                }
+                WalEvent::Room => self.backpressure.wal_has_room(),
+            }
+        }
+        if let Some(write) = durable {
+            for id in self.schedule.take_durable(write) {
+                self.change(id, |group| group.durable(write));
+            }
+        }
+        (durable, became_full)
+    }
+
+    /// Returns `None` if the operation is not the WAL's, and otherwise whether a turn has to follow.
+    pub(crate) fn on_wal_result(
+        &mut self,
+        now: Now,
+        operation: OperationId,
+        result: &Result<DiskOutput, DiskError>,
+    ) -> Result<Option<Urgency>, Exit> {
+        let awaits_sync = result.is_ok() && self.wal.awaits_sync_of(operation);
+        let is_own = self.wal.handle(now, operation, result, &mut self.wal_events)?;
+        Ok(is_own.then_some(if awaits_sync && self.wal_events.is_empty() { Urgency::CanWait } else { Urgency::Now }))
+    }
+
+    pub(crate) fn write_wal(&mut self, ids: &mut OperationIds, now: Now, effects: &mut Effects) {
+        self.wal.poll(now, effects, ids, &mut self.wal_events);
+    }
+
+    /// Appends the commit indexes that the WAL lacks. Called periodically.
+    pub(crate) fn record_commits(&mut self) {
+        self.schedule.visit_active(&mut self.replicas, |_, replica| {
+            if !replica.is_paused()
+                && let Some(record) = replica.group.commit_record()
+            {
+                self.wal.append([record]);
+            }
+            false
+        });
+    }
+
+    /// Appends where a partition's log begins. `None`: its replica is gone.
+    pub(crate) fn record_trim(
+        &mut self,
+        group: GroupId,
+        before: Offset,
+        position: u64,
+    ) -> Option<(ReplicaId, WriteNumber)> {
+        let known = self.replicas.get_mut(&group)?;
+        let replica = known.group.replica();
+        let trim = WalRecord::Trim { group, replica, before, position };
+        // The state that replaces a suspended one says itself what is committed: its log may end before that.
+        let commit = if known.suspended { None } else { known.group.commit_record() };
+        let commit = commit.filter(|_| !planted!(TrimWithoutCommit));
+        Some((replica, self.wal.append(commit.into_iter().chain([trim]))))
+    }
+
+    pub(crate) fn has_changes(&self) -> bool {
+        self.has_changes
+    }
+
+    pub(crate) fn on_checkpoint_begun(&mut self) {
+        self.has_changes = false;
+    }
+
+    /// The group's section of a checkpoint.
+    pub(crate) fn capture_section(
+        &mut self,
+        id: GroupId,
+        checkpoint: CheckpointNumber,
+        image: MachineImage,
+    ) -> GroupSection {
+        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        if let Some(transferred) = &mut replica.transferred {
+            transferred.captured = Some(checkpoint);
+        }
+        let log = replica.machine.log_image();
+        let log = log.filter(|_| !planted!(CheckpointWithoutNextOffset));
+        let quarantine = replica.hold.as_ref().map(Hold::quarantine);
+        let parts = SectionParts {
+            level: replica.machine.level(),
+            creation: replica.creation.encode().into(),
+            image,
+            log,
+            quarantine,
+        };
+        let mut section = replica.group.section(self.wal.last_sealed(), parts);
+        if planted!(CheckpointWithoutMembership) {
+            section.membership = crate::replication::group::Membership::default().encode().into();
+        }
+        section
+    }
+
+    pub(crate) fn append_checkpoint(&mut self, done: &CheckpointDone) -> WriteNumber {
+        self.wal.append([WalRecord::CheckpointDone { checkpoint: done.encode() }])
+    }
+
+    pub(crate) fn on_checkpoint_done(&mut self, number: CheckpointNumber) {
+        for replica in self.replicas.values_mut() {
+            replica.transferred.take_if(|transferred| transferred.captured == Some(number));
+        }
+    }
+
+    /// Releases the WAL before `wal`. Unapplied entries in released files are read from the newest checkpoint from now on,
+    /// which has `carried`.
+    pub(crate) fn release_files(
+        &mut self,
+        wal: FileSequence,
+        carried: &BTreeMap<GroupId, Vec<PlacedEntry>>,
+        is_released: impl Fn(EntryFile) -> bool,
+    ) {
+        for (id, replica) in &mut self.replicas {
+            let group = &mut replica.group;
+            for entry in carried.get(id).into_iter().flatten() {
+                if entry.index > group.applied() && group.file_of(entry.index).is_some_and(&is_released) {
+                    group.placed(entry.index, entry.term, entry.location);
+                }
+            }
+            group.release(&is_released);
+        }
+        if wal > self.wal.oldest_file() {
+            debug!(self.logger, "the write-ahead log is released"; "before" => wal.0);
+            self.wal.release_before(wal);
+        }
+    }
+}

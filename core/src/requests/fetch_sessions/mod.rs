@@ -1,0 +1,559 @@
+//! Incremental fetch sessions (KIP-227): a consumer of many partitions sends only what changes, and is told only what
+//! changed.
+//!
+//! Invariant: a session's epoch advances by one with each request, so that a lost or repeated request is noticed; the
+//! number of sessions, of partitions in them and of bytes in their names is bounded, and the session unused for longest gives
+//! way. Losing a
+//! session is always safe: the client starts another with a full request.
+
+pub(super) mod topic;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        FetchRequest,
+        fetch::{FetchPartition, FetchPartitionData},
+        leader::LeaderIdAndEpoch,
+    },
+};
+
+use self::topic::TopicKey;
+use crate::{
+    ids::{GroupId, PartitionIndex},
+    metadata::MetadataImage,
+    resources::Resources,
+    rng::Stream,
+    time::Monotonic,
+};
+
+/// Request wants no session, or ends the one it names.
+const NO_SESSION: i32 = -1;
+/// Request starts a session.
+const FIRST: i32 = 0;
+
+/// A session unused for this long may be evicted in favour of a new one, as in Kafka.
+const EVICTABLE_AFTER: std::time::Duration = std::time::Duration::from_secs(120);
+
+/// Of the topic names in a full cache. A response that names every partition of a session holds them.
+const MEAN_NAME_BYTES_MAX: usize = 83;
+
+/// Which part of a topic a target is.
+pub(crate) type Place = (TopicKey, i32);
+
+/// High watermark, last stable offset and log start offset.
+type Ends = (i64, i64, i64);
+
+/// Why nothing can be read of a partition, and who leads it, as far as the client is told.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Failure {
+    pub(crate) error: ErrorCode,
+    pub(crate) leader: LeaderIdAndEpoch,
+}
+
+impl Failure {
+    pub(crate) fn of(answer: &FetchPartitionData) -> Option<Self> {
+        answer.error_code.is_error().then(|| Self { error: answer.error_code, leader: answer.current_leader.clone() })
+    }
+}
+
+/// One partition to fetch from.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    pub(crate) place: Place,
+    pub(crate) offset: i64,
+    pub(crate) leader_epoch: i32,
+    pub(crate) bytes_max: i32,
+    /// What the client knows already, and asks again.
+    pub(crate) told: Option<Failure>,
+}
+
+impl Target {
+    /// The partition, as this node knows it.
+    pub(crate) fn group(&self, image: &MetadataImage) -> Result<GroupId, ErrorCode> {
+        let partition = self.place.0.find(image)?.partition(PartitionIndex(self.place.1));
+        partition.map(|partition| partition.group).ok_or(ErrorCode::UnknownTopicOrPartition)
+    }
+}
+
+/// What a request turned into.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Session {
+    /// The answer names every partition and no session.
+    None,
+    /// The answer names every partition and the new session.
+    Created(i32),
+    /// The answer names what changed.
+    Incremental(i32),
+}
+
+/// The sessions of all consumers of a node.
+#[derive(Debug)]
+pub(crate) struct FetchSessions {
+    sessions: BTreeMap<i32, State>,
+    /// Of the newest session. The first number of a process is drawn: a consumer that did not notice a restart goes on
+    /// with its session, and if somebody else had a session of that number by now, it would get what comes behind the
+    /// other's position, and miss what lies before.
+    last_id: i32,
+    size: Size,
+    size_max: Size,
+    sessions_max: usize,
+    /// No session can be evicted before this time, so a full cache is not searched for every request.
+    none_idle_until: Monotonic,
+}
+
+/// What sessions hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Size {
+    partitions: usize,
+    /// Of the topics' names, once for each partition.
+    name_bytes: usize,
+}
+
+impl Size {
+    fn of(targets: &[Target]) -> Self {
+        let name_bytes = targets.iter().map(|target| target.place.0.bytes()).sum();
+        Self { partitions: targets.len(), name_bytes }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.partitions += other.partitions;
+        self.name_bytes += other.name_bytes;
+    }
+
+    fn take_away(&mut self, other: Self) {
+        self.partitions -= other.partitions;
+        self.name_bytes -= other.name_bytes;
+    }
+
+    fn exceeds(self, max: Self) -> bool {
+        self.partitions > max.partitions || self.name_bytes > max.name_bytes
+    }
+}
+
+#[derive(Debug)]
+struct State {
+    /// The user that created it, if it had logged in.
+    owner: Option<Arc<str>>,
+    /// Requests of versions that name topics in another way do not fit.
+    names_ids: bool,
+    next_epoch: i32,
+    /// A request of the session has no response yet.
+    is_busy: bool,
+    used: Monotonic,
+    targets: BTreeMap<Place, Known>,
+    /// Partitions in the order in which they are read; those that gave records go to the end, for fairness.
+    order: BTreeMap<u64, Place>,
+    next_order: u64,
+    size: Size,
+}
+
+#[derive(Debug)]
+struct Known {
+    order: u64,
+    offset: i64,
+    leader_epoch: i32,
+    bytes_max: i32,
+    /// What the client was told last; `None` before the first answer.
+    told: Option<Ends>,
+    failure: Option<Failure>,
+}
+
+impl FetchSessions {
+    pub(crate) fn new(resources: &Resources, random: &mut Stream) -> Self {
+        let last_id = i32::try_from(random.below(1 << 31)).expect("31 bits");
+        let last_id = if planted!(FetchSessionsFromOne) { 0 } else { last_id };
+        let partitions = resources.fetch_session_partitions;
+        Self {
+            sessions: BTreeMap::new(),
+            last_id,
+            size: Size::default(),
+            size_max: Size { partitions, name_bytes: partitions * MEAN_NAME_BYTES_MAX },
+            sessions_max: resources.fetch_sessions,
+            none_idle_until: Monotonic::default(),
+        }
+    }
+
+    /// Resolves a request into the partitions to read and the kind of answer. Ids can be guessed, so the session of another user
+    /// does not exist for this one.
+    pub(crate) fn open_as(
+        &mut self,
+        user: Option<&Arc<str>>,
+        now: Monotonic,
+        version: i16,
+        request: &mut FetchRequest,
+    ) -> Result<(Session, Vec<Target>), ErrorCode> {
+        if self.sessions.get(&request.session_id).is_some_and(|state| state.owner.as_ref() != user) {
+            request.session_id = 0;
+        }
+        // A client sends the next epoch only after a response. Each waiting request holds a copy of the session's partitions.
+        let is_early = |state: &State| state.is_busy && state.next_epoch == request.session_epoch;
+        if self.sessions.get(&request.session_id).is_some_and(is_early) {
+            return Err(ErrorCode::InvalidFetchSessionEpoch);
+        }
+        let opened = self.open(now, version, request)?;
+        self.set_busy(opened.0, true);
+        if let Session::Created(id) = opened.0 {
+            self.sessions.get_mut(&id).expect("it was just created").owner = user.cloned();
+        }
+        Ok(opened)
+    }
+
+    /// The request that [`FetchSessions::open_as`] accepted gets its response.
+    pub(crate) fn respond(&mut self, session: Session) {
+        self.set_busy(session, false);
+    }
+
+    fn set_busy(&mut self, session: Session, is_busy: bool) {
+        if let Session::Created(id) | Session::Incremental(id) = session
+            && let Some(state) = self.sessions.get_mut(&id)
+        {
+            state.is_busy = is_busy;
+        }
+    }
+
+    fn open(
+        &mut self,
+        now: Monotonic,
+        version: i16,
+        request: &mut FetchRequest,
+    ) -> Result<(Session, Vec<Target>), ErrorCode> {
+        let topics = std::mem::take(&mut request.topics);
+        let in_session = request.session_epoch != NO_SESSION;
+        let named = topics.into_iter().flat_map(move |topic| {
+            // A session outlives the frame that its partitions were named in.
+            let name = TopicKey::new(version, topic.topic, topic.topic_id);
+            let name = if in_session { name.detached() } else { name };
+            topic.partitions.into_iter().map(move |partition| target(name.clone(), &partition))
+        });
+        if matches!(request.session_epoch, NO_SESSION | FIRST) {
+            self.remove(request.session_id);
+            let targets: Vec<Target> = named.collect();
+            if request.session_epoch == NO_SESSION || !self.make_room(now, Size::of(&targets)) {
+                return Ok((Session::None, targets));
+            }
+            return Ok((Session::Created(self.create(now, version, &targets)), targets));
+        }
+        let id = request.session_id;
+        let state = self.sessions.get_mut(&id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
+        if request.session_epoch != state.next_epoch {
+            return Err(ErrorCode::InvalidFetchSessionEpoch);
+        }
+        if state.names_ids != TopicKey::is_id(version) {
+            return Err(ErrorCode::FetchSessionTopicIdError);
+        }
+        state.next_epoch = state.next_epoch.checked_add(1).unwrap_or(1);
+        state.used = now;
+        let before = state.size;
+        for target in named {
+            state.put(target);
+        }
+        for topic in std::mem::take(&mut request.forgotten_topics_data) {
+            let name = TopicKey::new(version, topic.topic, topic.topic_id);
+            for index in topic.partitions {
+                state.forget(&(name.clone(), index));
+            }
+        }
+        self.size.take_away(before);
+        self.size.add(state.size);
+        if self.size.exceeds(self.size_max) {
+            self.remove(id);
+            return Err(ErrorCode::FetchSessionIdNotFound);
+        }
+        let state = &self.sessions[&id];
+        let targets = state.order.values().map(|place| {
+            let known = &state.targets[place];
+            Target {
+                place: place.clone(),
+                offset: known.offset,
+                leader_epoch: known.leader_epoch,
+                bytes_max: known.bytes_max,
+                told: known.failure.clone(),
+            }
+        });
+        Ok((Session::Incremental(id), targets.collect()))
+    }
+
+    /// Whether an incremental answer must name the partition. Remembers what it is told.
+    pub(crate) fn tell(
+        &mut self,
+        session: Session,
+        place: &Place,
+        failure: Option<Failure>,
+        has_records: bool,
+        ends: Ends,
+    ) -> bool {
+        let (id, incremental) = match session {
+            Session::None => return true,
+            Session::Created(id) => (id, false),
+            Session::Incremental(id) => (id, true),
+        };
+        // The session may have been evicted, or the partition forgotten by a later request, while this one waited.
+        let Some(state) = self.sessions.get_mut(&id) else { return true };
+        let Some(known) = state.targets.get_mut(place) else { return true };
+        let changed = known.told != Some(ends);
+        known.told = Some(ends);
+        let has_failed = failure.is_some();
+        known.failure = failure;
+        if has_records {
+            state.order.remove(&known.order);
+            known.order = state.next_order;
+            state.order.insert(state.next_order, place.clone());
+            state.next_order += 1;
+        }
+        !incremental || has_failed || has_records || changed
+    }
+
+    fn create(&mut self, now: Monotonic, version: i16, targets: &[Target]) -> i32 {
+        let mut id = self.last_id;
+        loop {
+            // Positive, and not one that is in use.
+            id = id.checked_add(1).unwrap_or(1);
+            if !self.sessions.contains_key(&id) {
+                break;
+            }
+        }
+        self.last_id = id;
+        let mut state = State {
+            owner: None,
+            names_ids: TopicKey::is_id(version),
+            next_epoch: 1,
+            is_busy: false,
+            used: now,
+            targets: BTreeMap::new(),
+            order: BTreeMap::new(),
+            next_order: 0,
+            size: Size::default(),
+        };
+        for target in targets {
+            state.put(target.clone());
+        }
+        self.size.add(state.size);
+        self.sessions.insert(id, state);
+        id
+    }
+
+    fn remove(&mut self, id: i32) {
+        if let Some(state) = self.sessions.remove(&id) {
+            self.size.take_away(state.size);
+        }
+    }
+
+    /// Whether a session of this size may be created; evicts those that were not used for long if it takes that.
+    fn make_room(&mut self, now: Monotonic, size: Size) -> bool {
+        loop {
+            let mut with_it = self.size;
+            with_it.add(size);
+            if self.sessions.len() < self.sessions_max && !with_it.exceeds(self.size_max) {
+                return true;
+            }
+            if now < self.none_idle_until {
+                return false;
+            }
+            match self.sessions.iter().min_by_key(|(_, state)| state.used) {
+                Some((&oldest, state)) if now.since(state.used) >= EVICTABLE_AFTER => self.remove(oldest),
+                Some((_, state)) => self.none_idle_until = state.used + EVICTABLE_AFTER,
+                None => return false,
+            }
+        }
+    }
+}
+
+impl State {
+    fn put(&mut self, target: Target) {
+        let order = self.next_order;
+        let known = self.targets.entry(target.place.clone()).or_insert_with(|| {
+            self.next_order += 1;
+            self.size.add(Size { partitions: 1, name_bytes: target.place.0.bytes() });
+            self.order.insert(order, target.place);
+            Known { order, offset: 0, leader_epoch: -1, bytes_max: 0, told: None, failure: None }
+        });
+        if (known.offset, known.leader_epoch) != (target.offset, target.leader_epoch) {
+            // The client has made something of what it was told, and asks anew.
+            known.failure = None;
+        }
+        known.offset = target.offset;
+        known.leader_epoch = target.leader_epoch;
+        known.bytes_max = target.bytes_max;
+    }
+
+    fn forget(&mut self, place: &Place) {
+        if let Some(known) = self.targets.remove(place) {
+            self.order.remove(&known.order);
+            self.size.take_away(Size { partitions: 1, name_bytes: place.0.bytes() });
+        }
+    }
+}
+
+fn target(topic: TopicKey, partition: &FetchPartition) -> Target {
+    Target {
+        place: (topic, partition.partition),
+        offset: partition.fetch_offset,
+        leader_epoch: partition.current_leader_epoch,
+        bytes_max: partition.partition_max_bytes,
+        told: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kauri_protocol::{
+        messages::fetch::{FetchTopic, ForgottenTopic},
+        wire::{Str, Uuid},
+    };
+
+    use super::*;
+    use crate::ids::{NodeId, TopicId};
+
+    const NOW: Monotonic = Monotonic(1);
+    const NAMES: i16 = 12;
+    const IDS: i16 = 13;
+
+    fn request(session_id: i32, session_epoch: i32, partitions: &[(i32, i64)]) -> FetchRequest {
+        let partitions: Vec<_> = partitions
+            .iter()
+            .map(|&(partition, fetch_offset)| FetchPartition { partition, fetch_offset, ..Default::default() })
+            .collect();
+        let topics = if partitions.is_empty() {
+            vec![]
+        } else {
+            vec![FetchTopic { topic: Str::from("t"), topic_id: Uuid([7; 16]), partitions }]
+        };
+        FetchRequest { session_id, session_epoch, topics, ..Default::default() }
+    }
+
+    /// Those of a process that has just started.
+    fn started(seed: u64) -> FetchSessions {
+        FetchSessions::new(&Resources::REFERENCE, &mut Stream::new(seed, NodeId(1), "fetch sessions", 1))
+    }
+
+    fn sessions() -> FetchSessions {
+        started(1)
+    }
+
+    fn offsets(targets: &[Target]) -> Vec<(i32, i64)> {
+        targets.iter().map(|target| (target.place.1, target.offset)).collect()
+    }
+
+    #[test]
+    fn a_session_remembers_its_partitions_and_tells_only_changes() {
+        let mut sessions = sessions();
+        let (session, targets) = sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5), (1, 6)])).unwrap();
+        let Session::Created(id) = session else { panic!("a session was asked for: {session:?}") };
+        assert_eq!(offsets(&targets), [(0, 5), (1, 6)]);
+        let place = |index| (TopicKey::Name(Str::from("t")), index);
+        assert!(sessions.tell(session, &place(0), None, false, (5, 5, 0)), "the first answer is full");
+        assert!(sessions.tell(session, &place(1), None, false, (6, 6, 0)));
+
+        let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 1, &[(0, 7)])).unwrap();
+        assert_eq!(session, Session::Incremental(id));
+        assert_eq!(offsets(&targets), [(0, 7), (1, 6)]);
+        assert!(sessions.tell(session, &place(0), None, true, (7, 7, 0)), "records are news");
+        assert!(!sessions.tell(session, &place(1), None, false, (6, 6, 0)), "nothing changed");
+
+        let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 2, &[])).unwrap();
+        assert_eq!(offsets(&targets), [(1, 6), (0, 7)], "what gave records goes to the end");
+        assert!(sessions.tell(session, &place(1), None, false, (9, 9, 0)), "a moved high watermark is told");
+    }
+
+    #[test]
+    fn a_lost_or_repeated_request_is_noticed() {
+        let mut sessions = sessions();
+        let Ok((Session::Created(id), _)) = sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5)])) else { panic!() };
+        assert!(sessions.open(NOW, NAMES, &mut request(id, 1, &[])).is_ok());
+        assert_eq!(
+            sessions.open(NOW, NAMES, &mut request(id, 1, &[])).unwrap_err(),
+            ErrorCode::InvalidFetchSessionEpoch
+        );
+        assert_eq!(
+            sessions.open(NOW, NAMES, &mut request(id + 1, 1, &[])).unwrap_err(),
+            ErrorCode::FetchSessionIdNotFound
+        );
+    }
+
+    /// Seed 1570: the session of one consumer had the number that another one's had had before the node started again, and
+    /// that one missed a record.
+    #[test]
+    fn a_session_from_before_a_restart_is_nobodys() {
+        let Ok((Session::Created(before), _)) = started(1).open(NOW, NAMES, &mut request(0, 0, &[(0, 42)])) else {
+            panic!()
+        };
+        let mut sessions = started(2);
+        for _ in 0..100 {
+            assert!(sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 43)])).is_ok());
+        }
+        let error = sessions.open(NOW, NAMES, &mut request(before, 1, &[])).unwrap_err();
+        assert_eq!(error, ErrorCode::FetchSessionIdNotFound);
+    }
+
+    #[test]
+    fn a_session_names_topics_in_one_way() {
+        let mut sessions = sessions();
+        let Ok((Session::Created(id), targets)) = sessions.open(NOW, IDS, &mut request(0, 0, &[(0, 5)])) else {
+            panic!()
+        };
+        assert_eq!(targets[0].place, (TopicKey::Id(TopicId(Uuid([7; 16]))), 0));
+        let error = sessions.open(NOW, NAMES, &mut request(id, 1, &[])).unwrap_err();
+        assert_eq!(error, ErrorCode::FetchSessionTopicIdError);
+    }
+
+    #[test]
+    fn forgotten_partitions_and_closed_sessions_are_gone() {
+        let mut sessions = sessions();
+        let Ok((Session::Created(id), _)) = sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5), (1, 5)])) else {
+            panic!()
+        };
+        let mut forget = request(id, 1, &[]);
+        forget.forgotten_topics_data =
+            vec![ForgottenTopic { topic: Str::from("t"), partitions: vec![0], ..Default::default() }];
+        let (_, targets) = sessions.open(NOW, NAMES, &mut forget).unwrap();
+        assert_eq!(offsets(&targets), [(1, 5)]);
+        let (session, _) = sessions.open(NOW, NAMES, &mut request(id, NO_SESSION, &[(0, 5)])).unwrap();
+        assert_eq!(session, Session::None);
+        assert_eq!(sessions.sessions.len(), 0);
+        assert_eq!(sessions.size, Size::default());
+    }
+
+    #[test]
+    fn sessions_are_bounded_and_the_idle_give_way() {
+        let mut sessions = sessions();
+        for _ in 0..sessions.sessions_max {
+            assert!(matches!(sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5)])), Ok((Session::Created(_), _))));
+        }
+        assert!(matches!(sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5)])), Ok((Session::None, _))));
+        let later = NOW + EVICTABLE_AFTER;
+        assert!(matches!(sessions.open(later, NAMES, &mut request(0, 0, &[(0, 5)])), Ok((Session::Created(_), _))));
+        assert_eq!(sessions.sessions.len(), sessions.sessions_max);
+    }
+
+    /// Nobody has topics with such names, but a session remembers whatever it is told, and every answer names it.
+    #[test]
+    fn names_in_sessions_are_bounded() {
+        let mut sessions = sessions();
+        let long = |session_id, session_epoch, topic: usize| {
+            let mut request = request(session_id, session_epoch, &[(0, 5)]);
+            request.topics[0].topic = Str::from(format!("{topic}{}", "x".repeat(1 << 20)).as_str());
+            request
+        };
+        let Ok((Session::Created(id), _)) = sessions.open(NOW, NAMES, &mut long(0, 0, 0)) else { panic!() };
+        let mut epoch = 1;
+        let error = loop {
+            match sessions.open(NOW, NAMES, &mut long(id, epoch, epoch as usize)) {
+                Ok(_) => epoch += 1,
+                Err(error) => break error,
+            }
+            assert!(epoch <= 16, "16 MiB are enough");
+        };
+        assert_eq!(error, ErrorCode::FetchSessionIdNotFound);
+        assert_eq!(sessions.size, Size::default(), "it is gone, and the client begins another one");
+        for topic in 0..20 {
+            sessions.open(NOW, NAMES, &mut long(0, 0, topic)).unwrap();
+        }
+        assert!(sessions.size.name_bytes <= 16 << 20);
+        let full = sessions.sessions.len();
+        let later = NOW + EVICTABLE_AFTER;
+        assert!(matches!(sessions.open(later, NAMES, &mut long(0, 0, 30)), Ok((Session::Created(_), _))));
+        assert_eq!(sessions.sessions.len(), full, "one that was idle for long gave way");
+    }
+}

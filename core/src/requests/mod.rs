@@ -1,0 +1,69 @@
+//! What a node keeps for its clients between requests: logins, quotas, fetch sessions, redirects and memory budgets.
+//!
+//! These owners do not call each other, and nothing in them is durable. Handlers borrow them from the broker.
+
+mod decompression_budget;
+mod fetch_sessions;
+mod follower_fetch;
+mod response_budget;
+mod security;
+mod stranded_consumers;
+mod unsupported_requests;
+
+use std::time::Duration;
+
+use slog::{Logger, info, warn};
+
+use self::unsupported_requests::UnsupportedRequests;
+pub(crate) use self::{
+    decompression_budget::DecompressionBudget,
+    fetch_sessions::{Failure, FetchSessions, Session, Target, topic::TopicKey},
+    follower_fetch::{FollowerFetch, Position, Route},
+    response_budget::{ResponseBudget, Room},
+    security::{Security, audit::Outcome, producer_tags::Holder},
+};
+use crate::{
+    config::NodeConfig,
+    ids::ConnectionId,
+    session::{CloseReason, Crowd},
+};
+
+/// Logs closed connections, and adds up the cost of the request that is being handled.
+#[derive(Debug, Default)]
+pub(crate) struct Clients {
+    unsupported_requests: UnsupportedRequests,
+    work: Duration,
+}
+
+impl Clients {
+    /// A connection was closed by us.
+    pub(crate) fn client_closed(&mut self, logger: &Logger, connection: ConnectionId, reason: CloseReason) {
+        if matches!(reason, CloseReason::NotServing | CloseReason::NotLoggedIn) {
+            // Clients come back until somebody serves them, and the audit log has the failed logins.
+            return;
+        }
+        if let CloseReason::UnsupportedRequest { key, version, from } = reason
+            && self.unsupported_requests.warn(logger, key, version, from)
+        {
+            return;
+        }
+        info!(logger, "a client's connection is closed"; "connection" => connection.0, "reason" => %reason);
+    }
+
+    /// Connections were closed because there are too many.
+    pub(crate) fn clients_crowded(&self, config: &NodeConfig, logger: &Logger, crowd: &Crowd) {
+        warn!(logger, "clients have too many connections: some were closed"; "closed" => crowd.closed,
+            "connections" => crowd.connections, "most_from" => %crowd.address, "from_there" => crowd.of_address,
+            "max_connections" => config.resources.connections,
+            "max_connections_per_address" => config.connections_per_address.get());
+    }
+
+    /// The request that is being handled takes about so much of the thread.
+    pub(crate) fn add_work(&mut self, time: Duration) {
+        self.work += time;
+    }
+
+    pub(crate) fn take_work(&mut self) -> Duration {
+        std::mem::take(&mut self.work)
+    }
+}

@@ -1,0 +1,83 @@
+//! Requests that wait until the other nodes serve a version of the image, so that a revocation holds when its command returns.
+//!
+//! Invariant: a request passes only when each other node has reported the version or cannot be reached. A node that restarts
+//! does not go back: with security on, it serves nothing before it has registered.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{ImageVersion, NodeId, RequestId},
+};
+
+const VERSION: u8 = 1;
+
+#[derive(Debug, Default)]
+pub(super) struct Barrier {
+    waiting: BTreeMap<RequestId, ImageVersion>,
+    /// What other nodes have reported.
+    reached: BTreeMap<NodeId, ImageVersion>,
+    /// What other nodes wait for.
+    wanted: BTreeMap<NodeId, ImageVersion>,
+}
+
+impl Barrier {
+    pub(super) fn wait(&mut self, request: RequestId, version: ImageVersion) {
+        self.waiting.insert(request, version);
+    }
+
+    pub(super) fn forget(&mut self, request: RequestId) {
+        self.waiting.remove(&request);
+    }
+
+    /// What other nodes have to be asked, if any request waits.
+    pub(super) fn request(&self) -> Option<Bytes> {
+        self.waiting.values().max().map(|version| encode(false, *version))
+    }
+
+    pub(super) fn receive(&mut self, from: NodeId, bytes: &[u8]) -> Result<(), CodecError> {
+        let mut decoder = Decoder::new(bytes);
+        decoder.version("an image version message", VERSION)?;
+        let (is_response, version) = (decoder.bool()?, ImageVersion(decoder.u64()?));
+        decoder.finish()?;
+        let known = if is_response { &mut self.reached } else { &mut self.wanted }.entry(from).or_default();
+        *known = version.max(*known);
+        Ok(())
+    }
+
+    /// For the nodes that wait for this image.
+    pub(super) fn responses(&mut self, image: ImageVersion) -> Vec<(NodeId, Bytes)> {
+        let served = self.wanted.iter().filter(|(_, wanted)| **wanted <= image);
+        let responses = served.map(|(node, _)| (*node, encode(true, image))).collect();
+        self.wanted.retain(|_, wanted| *wanted > image);
+        responses
+    }
+
+    /// The requests that pass, each with the nodes that have not reported. `others`: each node, and whether it can be reached.
+    pub(super) fn take_passed(
+        &mut self,
+        others: impl Iterator<Item = (NodeId, bool)> + Clone,
+    ) -> Vec<(RequestId, Vec<NodeId>)> {
+        let mut passed = Vec::new();
+        self.waiting.retain(|request, version| {
+            let behind =
+                others.clone().filter(|(node, _)| self.reached.get(node).is_none_or(|reached| reached < version));
+            if planted!(RevocationAcknowledgedEarly) {
+                passed.push((*request, Vec::new()));
+                return false;
+            }
+            let waits = behind.clone().any(|(_, is_up)| is_up);
+            passed.extend((!waits).then(|| (*request, behind.map(|(node, _)| node).collect())));
+            waits
+        });
+        passed
+    }
+}
+
+fn encode(is_response: bool, version: ImageVersion) -> Bytes {
+    let mut out = vec![VERSION, is_response.into()];
+    out.put_u64(version.0);
+    out.into()
+}

@@ -1,0 +1,91 @@
+//! Token buckets for the quotas of this node's clients.
+//!
+//! A bucket holds [`BURST`] of its rate. A request may overdraw it, and the next one waits until the debt is paid.
+//! Invariant: there are at most [`BUCKETS_MAX`] buckets of client ids, and a bucket is dropped only when it is full or its rate changes.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::Security;
+use crate::{
+    cluster::Cluster,
+    codec,
+    metadata::security::{Name, Quota, QuotaKey},
+    session::Client,
+    time::Monotonic,
+};
+
+const BURST: Duration = Duration::from_secs(10);
+/// What one request may cost. It keeps the sums finite under absurd quotas.
+const COST_MAX: Duration = Duration::from_secs(86_400);
+/// One percent of a second.
+const PERCENT_NANOS: f64 = 1e7;
+/// Beyond them, the new client ids of a user share one bucket.
+const BUCKETS_MAX: usize = 100_000;
+
+/// Hashes of the user and the client id, as far as the quota counts by them. A client id may be long.
+type Bucket = (QuotaKey, Option<u64>, Option<u64>);
+
+#[derive(Debug, Default)]
+pub(super) struct Throttles {
+    /// When each bucket is full again at this rate. With another rate it starts full.
+    full_at: BTreeMap<Bucket, (Monotonic, Quota)>,
+    sweep_at: Monotonic,
+}
+
+impl Security {
+    /// The rate per second that applies to a client.
+    pub(crate) fn quota(&self, cluster: &Cluster, client: &Client, key: QuotaKey) -> Option<f64> {
+        self.bucket(cluster, client, key).map(|(_, quota)| quota.per_second())
+    }
+
+    /// When the client's debt is paid, if it has one.
+    pub(crate) fn in_debt_until(
+        &self,
+        cluster: &Cluster,
+        now: Monotonic,
+        client: &Client,
+        key: QuotaKey,
+    ) -> Option<Monotonic> {
+        let (bucket, quota) = self.bucket(cluster, client, key)?;
+        let (full_at, rate) = *self.throttles.full_at.get(&bucket)?;
+        (rate == quota && full_at > now + BURST).then(|| full_at - BURST)
+    }
+
+    /// Takes bytes, partitions, connections or nanoseconds from the client's bucket.
+    /// Returns `throttle_time_ms` for the response (KIP-219).
+    pub(crate) fn charge(
+        &mut self,
+        cluster: &Cluster,
+        now: Monotonic,
+        client: &Client,
+        key: QuotaKey,
+        amount: usize,
+    ) -> i32 {
+        let Some((bucket, quota)) = self.bucket(cluster, client, key) else { return 0 };
+        let Throttles { full_at, sweep_at } = &mut self.throttles;
+        if *sweep_at <= now {
+            *sweep_at = now + BURST;
+            full_at.retain(|_, (at, _)| *at > now);
+        }
+        let rate = quota.per_second() * if key == QuotaKey::RequestTime { PERCENT_NANOS } else { 1.0 };
+        let cost = Duration::from_secs_f64((amount as f64 / rate).min(COST_MAX.as_secs_f64()));
+        let before = full_at.get(&bucket).filter(|(_, rate)| *rate == quota).map_or(now, |(at, _)| now.max(*at));
+        let at = before + cost;
+        full_at.insert(bucket, (at, quota));
+        i32::try_from(at.since(now + BURST).as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
+    }
+
+    fn bucket(&self, cluster: &Cluster, client: &Client, key: QuotaKey) -> Option<(Bucket, Quota)> {
+        let quotas = cluster.image().security().quotas();
+        let part = |name: &Name, own: &str| (*name != Name::Any).then(|| codec::hash(own.as_bytes()));
+        let (quota, bucket) = if key == QuotaKey::Connections {
+            (quotas.of_address(client.address)?, (key, None, part(&Name::Default, &client.address.to_string())))
+        } else {
+            let (entity, quota) = quotas.find(key, client.user(), &client.id)?;
+            (quota, (key, part(&entity.user, client.user()), part(&entity.client, &client.id)))
+        };
+        let full_at = &self.throttles.full_at;
+        let has_room = full_at.len() < BUCKETS_MAX || full_at.contains_key(&bucket);
+        Some((if has_room { bucket } else { (key, part(&Name::Default, client.user()), None) }, quota))
+    }
+}

@@ -1,0 +1,81 @@
+//! Brings consumers back from a follower whose node is down.
+//!
+//! Such a follower cannot send them back, and franz-go leaves it only when the partition has a new leader epoch. So a leader
+//! that has redirected consumers there hands its leadership over. Owns the redirects of the current terms. Invariant: a
+//! partition without a redirect to that node keeps its leader. Does not help a partition that has no other voter left.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::follower_fetch::FollowerFetch;
+use crate::{
+    cluster::Cluster,
+    config::NodeConfig,
+    ids::{GroupId, NodeId, Term},
+    network::Network,
+    replicas::{Replicas, TRANSFERS_MAX, can_take_over},
+    time::{Monotonic, Now},
+};
+
+/// A transfer that fails stops producers for an election timeout, so the next one waits this long.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// By the follower's node, so that nodes that are up cost no time for each partition.
+#[derive(Debug, Default)]
+pub(super) struct Redirects(BTreeMap<NodeId, BTreeMap<GroupId, Redirect>>);
+
+/// It holds for the whole term, because a paused consumer stays with its follower without any fetch.
+#[derive(Debug)]
+struct Redirect {
+    term: Term,
+    transfer_from: Monotonic,
+}
+
+impl Redirects {
+    pub(super) fn record(&mut self, group: GroupId, term: Term, follower: NodeId) {
+        self.0.entry(follower).or_default().insert(group, Redirect { term, transfer_from: Monotonic::default() });
+    }
+
+    /// Forgets the redirects of terms that have ended.
+    pub(super) fn sweep(&mut self, is_current: impl Fn(GroupId, Term) -> bool) {
+        self.0.retain(|_, groups| {
+            groups.retain(|group, redirect| is_current(*group, redirect.term));
+            !groups.is_empty()
+        });
+    }
+}
+
+impl FollowerFetch {
+    /// Called periodically.
+    pub(crate) fn recall_stranded(
+        &mut self,
+        config: &NodeConfig,
+        network: &Network,
+        replicas: &mut Replicas,
+        cluster: &Cluster,
+        now: Now,
+    ) {
+        let (unfit, mut transfers) = (cluster.unfit_leaders(replicas), 0);
+        let down = self.redirected.0.iter_mut().filter(|(node, _)| !cluster.image().is_live(**node));
+        for (id, redirect) in down.flat_map(|(_, groups)| groups) {
+            let Some(replica) = replicas.get(id) else { continue };
+            if replica.group.term() != redirect.term || now.monotonic < redirect.transfer_from {
+                continue;
+            }
+            let successor = replica.places.ranked().find(|&(member, node)| {
+                node != config.node
+                    && replica.group.membership().voters.contains(&member)
+                    && replica.group.progress_of(member).is_some_and(|progress| {
+                        progress.recently_active && can_take_over(network, &unfit, replica, node, &progress)
+                    })
+            });
+            let Some((successor, _)) = successor.filter(|_| !replica.is_paused()) else { continue };
+            sometimes!(ConsumersRecalled);
+            assert!(replicas.transfer_leader(*id, successor), "this replica leads, and the successor is another voter");
+            redirect.transfer_from = now.monotonic + RETRY_AFTER;
+            transfers += 1;
+            if transfers == TRANSFERS_MAX {
+                return;
+            }
+        }
+    }
+}

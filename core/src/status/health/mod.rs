@@ -1,0 +1,51 @@
+//! What a node tells operators about its health: [`readiness`] for rollouts, and [`reports`] for `kauri doctor`.
+//!
+//! Invariant: both are computed when they are requested, and the broker decides nothing by them.
+
+pub(super) mod readiness;
+pub(super) mod reports;
+
+use crate::{
+    ids::{AssignmentNumber, GroupId, NodeId, ReplicaId},
+    metadata::{MetadataImage, Node, Partition, Replica},
+};
+
+/// The replicas that the metadata names for a partition or for the metadata group.
+pub(super) struct Assignment {
+    group: GroupId,
+    number: AssignmentNumber,
+    replicas: Vec<Replica>,
+    /// The nodes whose replicas must vote now. A move may be filling the others, or may have dropped them.
+    required: Vec<NodeId>,
+}
+
+impl Assignment {
+    fn of_metadata(image: &MetadataImage) -> Self {
+        let replica = |node: &Node| Replica { id: node.metadata_replica, node: node.id, directory: node.directory };
+        Self {
+            group: GroupId::METADATA,
+            number: image.metadata_assignment(),
+            replicas: image.nodes().map(replica).collect(),
+            required: image.nodes().filter(|node| node.voter).map(|node| node.id).collect(),
+        }
+    }
+
+    fn of_partition(partition: &Partition) -> Self {
+        Self {
+            group: partition.group,
+            number: partition.assignment,
+            replicas: partition.all_replicas().copied().collect(),
+            required: if partition.moving.is_some() { Vec::new() } else { partition.nodes() },
+        }
+    }
+
+    fn replica(&self, id: ReplicaId) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.id == id)
+    }
+
+    /// Whether a voter is gone with its data directory. Replica ids and assignments come from one counter, so a higher id
+    /// only shows that the image is old.
+    fn is_lost(&self, voter: ReplicaId) -> bool {
+        voter.0 < self.number.0 && self.replica(voter).is_none()
+    }
+}

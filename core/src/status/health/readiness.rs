@@ -1,0 +1,169 @@
+//! Decides whether a rollout may go on from this node to the next one.
+//!
+//! Invariant: a node becomes ready only when each group that needs its vote can count on it. So while all nodes are ready,
+//! any one of them can stop or lose its disk. No node waits for the readiness of another, so a cold start cannot deadlock.
+
+use std::cell::Cell;
+
+use super::Assignment;
+use crate::{
+    broker::Broker,
+    cluster::Admission,
+    ids::{GroupId, NodeId},
+    metadata::NodeIntent,
+    replicas::{Replica, is_quorum},
+};
+
+/// Why a node is not ready.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    #[error("the node is starting; a new cluster forms when all its nodes run, and the log names the missing ones")]
+    Starting,
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("the node does not reach the controller: a majority of the voters must run")]
+    NoController,
+    #[error("the disk is full, so the replicas on this node take no records")]
+    DiskFull,
+    #[error("node {0} is down and its replicas are still being replaced: `kauri balance` shows the progress")]
+    Replacing(NodeId),
+    #[error(
+        "{count} partitions are not in sync yet, such as {example}: run `kauri doctor` if the number does not fall"
+    )]
+    NotInSync { count: usize, example: String },
+}
+
+impl NotReady {
+    /// Whether clients can use the node all the same.
+    pub fn serves_clients(&self) -> bool {
+        !matches!(self, Self::Starting | Self::Stopping | Self::NoController)
+    }
+}
+
+/// What one group means for this node's readiness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    /// Its leader counts the replica as an in-sync voter, or does not need it.
+    Confirmed,
+    /// It has no majority because other nodes are down. Those are the ones that are not ready.
+    Stopped,
+    /// An election, a creation or a membership change is under way.
+    Unconfirmed,
+    Behind,
+}
+
+/// See the module head.
+#[derive(Debug, Default)]
+pub(crate) struct Readiness {
+    /// All groups were confirmed at one check, and no later check has failed. The node then stays ready while a group is
+    /// unconfirmed: otherwise each election and each new topic would make all nodes unready.
+    is_confirmed: Cell<bool>,
+}
+
+impl Readiness {
+    /// Visits every partition of the cluster.
+    pub(crate) fn check(&self, broker: &Broker) -> Result<(), NotReady> {
+        let (was_confirmed, image) = (self.is_confirmed.take(), broker.cluster.image());
+        check_node(broker)?;
+        // This directory may stand in for a lost disk or machine whose replicas move to other nodes.
+        let may_be_successor =
+            !was_confirmed && broker.cluster.joining().admission(&broker.config) != Admission::Formation;
+        let mut leaving = image.nodes().filter(|node| may_be_successor && node.intent == NodeIntent::Leaving);
+        if let Some(node) = leaving.find(|node| !broker.network.is_up(node.id)) {
+            return Err(NotReady::Replacing(node.id));
+        }
+        let partitions = image.partitions().filter(|it| it.is_on(broker.config.node) || it.moving.is_some());
+        let (mut waiting, mut has_stopped) = (Vec::new(), false);
+        for assignment in partitions.map(Assignment::of_partition).chain([Assignment::of_metadata(image)]) {
+            match standing(broker, &assignment, may_be_successor) {
+                Standing::Confirmed => {}
+                Standing::Stopped => has_stopped = true,
+                Standing::Unconfirmed if was_confirmed => {}
+                Standing::Unconfirmed | Standing::Behind => waiting.push(assignment.group),
+            }
+        }
+        if let Some(group) = waiting.first() {
+            let name = image.topic_of_group(*group).map(|(topic, index)| format!("{}-{index}", topic.name));
+            // The probe needs no login, and ACLs protect the names of topics.
+            let example = name.filter(|_| broker.config.security.is_none()).unwrap_or_else(|| format!("group {group}"));
+            return Err(NotReady::NotInSync { count: waiting.len(), example });
+        }
+        self.is_confirmed.set(was_confirmed || !has_stopped);
+        Ok(())
+    }
+}
+
+fn check_node(broker: &Broker) -> Result<(), NotReady> {
+    if broker.process.is_stopping() {
+        Err(NotReady::Stopping)
+    } else if !broker.takes_requests() {
+        Err(NotReady::Starting)
+    } else if !broker.cluster.controller_client().is_registered()
+        || !broker.cluster.is_served(&broker.network, &broker.replicas, GroupId::METADATA)
+        || !broker.cluster.image().is_live(broker.config.node)
+    {
+        Err(NotReady::NoController)
+    } else if broker.replicas.has_full_disk() {
+        Err(NotReady::DiskFull)
+    } else {
+        Ok(())
+    }
+}
+
+fn standing(broker: &Broker, assignment: &Assignment, may_be_successor: bool) -> Standing {
+    let (id, node) = (assignment.group, broker.config.node);
+    let own = assignment.replicas.iter().find(|replica| replica.node == node).map(|replica| replica.id);
+    let replica = broker.replicas.get(&id).filter(|replica| Some(replica.group.replica()) == own);
+    let voter = replica.filter(|replica| replica.group.membership().is_voter(replica.group.replica()));
+    let leader = broker.cluster.leaders().leader(id).filter(|leader| broker.network.is_up(leader.node));
+    let is_required = assignment.required.contains(&node);
+    let is_announced = leader.zip(own).is_some_and(|(leader, own)| leader.voters.contains(&own));
+
+    if !is_required && !is_announced {
+        match leader {
+            Some(leader) if may_be_successor && leader.voters.iter().any(|voter| assignment.is_lost(*voter)) => {
+                return Standing::Unconfirmed;
+            }
+            Some(_) => return Standing::Confirmed,
+            None if own.is_none() && !may_be_successor => return Standing::Confirmed,
+            None => {}
+        }
+    }
+    let Some(voter) = voter else {
+        let is_being_created =
+            broker.cluster.image().partition_of_group(id).is_some_and(|partition| !partition.has_moved());
+        return if is_required && !is_announced && !is_being_created {
+            Standing::Behind
+        } else {
+            Standing::Unconfirmed
+        };
+    };
+    if voter.is_paused() || voter.group.is_faulty() || broker.repair.is_receiving(id) {
+        return Standing::Behind;
+    }
+    let group = &voter.group;
+    match leader.filter(|leader| leader.term >= group.term()) {
+        None if lacks_nodes(broker, voter) => Standing::Stopped,
+        Some(leader) if is_announced && !group.membership().is_joint() => {
+            if !leader.in_sync.contains(&node) {
+                Standing::Behind
+            } else if leader.term == group.term()
+                && group.commit_is_current_term()
+                && (group.is_leader() || group.is_history_confirmed())
+            {
+                Standing::Confirmed
+            } else {
+                // A new leader assumes that replicas are in sync. Only an entry of its term proves it.
+                Standing::Unconfirmed
+            }
+        }
+        Some(_) | None => Standing::Unconfirmed,
+    }
+}
+
+/// Whether so many voters are down that the group cannot elect a leader. A node that has just started may not be connected
+/// yet, so the controller has to agree.
+fn lacks_nodes(broker: &Broker, replica: &Replica) -> bool {
+    let may_run = |node| broker.cluster.image().is_live(node) || broker.network.is_up(node);
+    !is_quorum(replica.group.membership(), |voter| replica.node_of(voter).is_none_or(may_run))
+}

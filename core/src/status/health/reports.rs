@@ -1,0 +1,85 @@
+//! Describes the replicas on this node and the voters of their groups.
+//!
+//! Invariant: voters come from the group's own log. The metadata has only the target of a move or a refill.
+
+use kauri_protocol::messages::{
+    DescribeReplicasResponse,
+    describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport},
+};
+
+use super::Assignment;
+use crate::{
+    broker::Broker,
+    ids::{GroupId, LeaderEpoch, MachineKind, ReplicaId},
+    io::{Directory, GivenUp},
+    repair::partition_of,
+    replicas::in_sync,
+    time::Now,
+};
+
+/// `only`: the name of a topic.
+pub(crate) fn describe_replicas(broker: &Broker, now: Now, only: Option<&str>) -> DescribeReplicasResponse {
+    let mut replicas =
+        Vec::from_iter(report(broker, now, (METADATA_TOPIC, 0), &Assignment::of_metadata(broker.cluster.image())));
+    for topic in broker.cluster.image().topics().filter(|topic| only.is_none_or(|name| name == topic.name.as_str())) {
+        for (partition, index) in
+            topic.partitions.iter().zip(0..).filter(|(it, _)| broker.replicas.contains_key(&it.group))
+        {
+            replicas.extend(report(broker, now, (topic.name.as_str(), index), &Assignment::of_partition(partition)));
+        }
+    }
+    let given_up = broker.repair.divergences().given_up().map(|given_up| given_up_report(broker, given_up));
+    let given_up =
+        given_up.filter(|it| only.is_none() || [only, Some(METADATA_TOPIC)].contains(&it.topic.as_deref())).collect();
+    DescribeReplicasResponse { is_disk_full: broker.replicas.has_full_disk(), replicas, given_up, ..Default::default() }
+}
+
+fn given_up_report(broker: &Broker, given_up: &GivenUp) -> GivenUpReport {
+    let (topic, partition_index, has_records) = match partition_of(broker.cluster.image(), given_up) {
+        Some((topic, index)) => (Some(topic.name.as_str()), index.0, topic.machine == MachineKind::PARTITION),
+        None if given_up.group == GroupId::METADATA => (Some(METADATA_TOPIC), 0, false),
+        None => (None, -1, true),
+    };
+    GivenUpReport {
+        topic: topic.map(Into::into),
+        partition_index,
+        has_records,
+        first_offset: i64::try_from(given_up.from).unwrap_or(i64::MAX),
+        end_offset: i64::try_from(given_up.to).unwrap_or(i64::MAX),
+        path: format!("{}/{}-{}", Directory::Diverged.path(), given_up.group, given_up.replica).into(),
+    }
+}
+
+fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &Assignment) -> Option<ReplicaReport> {
+    let replica = broker.replicas.get(&assignment.group)?;
+    let (group, peers) = (&replica.group, &broker.network);
+    let in_sync = in_sync(peers, replica, now);
+    let voter = |id: &ReplicaId| {
+        let Some(named) = assignment.replica(*id) else {
+            return VoterReport { node_id: -1, is_lost: assignment.is_lost(*id), ..Default::default() };
+        };
+        let is_up = peers.is_up_with(named.node, named.directory);
+        VoterReport {
+            node_id: named.node.0,
+            is_up,
+            is_in_sync: is_up && in_sync.contains(&named.node),
+            // Without a controller, the metadata never learns of the new directory.
+            is_lost: !is_up && peers.is_up(named.node),
+        }
+    };
+    Some(ReplicaReport {
+        topic: topic.into(),
+        partition_index: index,
+        leader_id: replica.leader_node().filter(|node| peers.is_up(*node)).map_or(-1, |node| node.0),
+        leader_epoch: LeaderEpoch::from_term(group.term()).0,
+        applied_index: i64::try_from(group.applied().0).unwrap_or(i64::MAX),
+        has_unapplied: group.applied() < group.last_index(),
+        is_leader: replica.is_serving(),
+        is_held: replica.hold.is_some(),
+        has_lost_entry: group.is_faulty() && broker.repair.repairs().lost().any(|lost| lost == assignment.group),
+        has_conflict: group.has_unresolved_conflict(),
+        required_node_ids: assignment.required.iter().map(|node| node.0).collect(),
+        voters: group.membership().voters.iter().map(voter).collect(),
+        outgoing_voters: group.membership().voters_outgoing.iter().map(voter).collect(),
+    })
+}

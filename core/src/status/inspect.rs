@@ -1,0 +1,217 @@
+//! A running node seen from the inside: for the simulator's checks, metrics and tools. Never for decisions.
+
+use crate::{
+    broker::Broker,
+    controller::LoadInspection,
+    ids::{
+        BootNumber, CheckpointNumber, DirectoryId, FeatureLevel, GroupId, LogIndex, NodeId, Offset, PartitionIndex,
+        ReplicaId, Term, TopicId,
+    },
+    log::segment::Content,
+    replication::group::{Membership, Role},
+    storage::{RepairCounts, ScrubCounts},
+};
+
+/// One node.
+#[derive(Clone, Debug)]
+pub struct Inspection {
+    pub node: NodeId,
+    pub boot: BootNumber,
+    pub directory: DirectoryId,
+    pub groups: Vec<GroupInspection>,
+    /// Groups that get ticks. The others hibernate.
+    pub active_groups: usize,
+    /// Payload bytes of Raft entries in memory.
+    pub entry_bytes: usize,
+    /// Bytes of applied batches in memory.
+    pub tail_bytes: usize,
+    /// Bytes of commands that groups led here have queued, or proposed and not applied.
+    pub proposed_bytes: usize,
+    /// Bytes that wait for the WAL.
+    pub wal_queued_bytes: usize,
+    /// Replicas that fetch a state which they missed, and how many did so since the start.
+    pub receiving: usize,
+    pub received: u64,
+    /// Entries whose payload was lost on this node's disk and replaced by another replica's, since the start.
+    pub repaired: u64,
+    /// Groups that stand still because no replica holds an entry any more, as far as this node knows.
+    pub lost: Vec<GroupId>,
+    /// Replicas that were given up because their history differed.
+    pub given_up: Vec<crate::io::GivenUp>,
+    /// Groups that have stopped because no majority shares a history.
+    pub conflicting: Vec<GroupId>,
+    /// Groups with damage that is not repaired yet, and what was found and repaired since the start.
+    pub damaged: usize,
+    /// Segments whose files were gone when the process started: only a disk that lost them explains that.
+    pub missing_segments: usize,
+    pub repairs: RepairCounts,
+    pub scrub: ScrubCounts,
+    /// The newest checkpoint that counts.
+    pub checkpoint: Option<CheckpointNumber>,
+    pub outstanding: Outstanding,
+    /// What nodes have reported to the balancer on this one. Empty at [`Depth::Shallow`].
+    pub loads: Vec<LoadInspection>,
+}
+
+/// Counts since the start. They are cheap to read, and tell when a closer look shows something new.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PlacementCounts {
+    /// Membership changes that replicas on this node have applied.
+    pub memberships: u64,
+    /// Commands that the balancer on this node has proposed to move partitions.
+    pub plans: u64,
+    /// The level at which the node writes.
+    pub level: FeatureLevel,
+}
+
+/// How much waits for something, by what remembers it. All zero on a node that nobody asks anything.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outstanding {
+    /// Requests of clients that are started and not answered.
+    pub requests: usize,
+    /// Requests that a partition wakes.
+    pub watched: usize,
+    /// Requests with a time limit.
+    pub deadlines: usize,
+    /// Calls to the metadata group.
+    pub calls: usize,
+    /// Commands that are queued or proposed and that somebody waits for.
+    pub commands: usize,
+    /// Confirmations of leadership, and of the metadata.
+    pub confirmations: usize,
+    /// Reads from the disk.
+    pub reads: usize,
+    /// Requests that wait for producer ids.
+    pub producer_ids: usize,
+    /// Requests of members that wait for their groups.
+    pub members: usize,
+}
+
+/// How closely to look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Depth {
+    /// Positions and roles: cheap enough for every turn.
+    Shallow,
+    /// All memberships and the load reports as well.
+    Placement,
+    /// Hashes of states and contents as well, which read all of them.
+    Deep,
+}
+
+/// One replica of it.
+#[derive(Clone, Debug)]
+pub struct GroupInspection {
+    pub group: GroupId,
+    pub replica: ReplicaId,
+    pub topic: Option<(TopicId, PartitionIndex)>,
+    pub role: Role,
+    pub term: Term,
+    pub leader: Option<ReplicaId>,
+    /// Who belongs to the group as of `applied`. At [`Depth::Shallow`] only of a leader.
+    pub membership: Option<Membership>,
+    /// A change of members is proposed and not in force, or joint.
+    pub changing: bool,
+    /// A leader that has applied its own first entry.
+    pub serving: bool,
+    pub commit: LogIndex,
+    pub applied: LogIndex,
+    pub last: LogIndex,
+    /// The first entry that was lost on this disk and is not repaired yet.
+    pub faulty: Option<LogIndex>,
+    /// The entry before which the replica is held, because this build cannot apply it.
+    pub held: Option<LogIndex>,
+    /// Equal on replicas that applied the same entries. Only if looked at deeply.
+    pub state_hash: Option<u64>,
+    pub log_start: Offset,
+    pub next_offset: Offset,
+    /// Everything before is compacted on this replica.
+    pub compacted_until: Offset,
+    /// Equal on replicas with the same next offset. Only if looked at deeply.
+    pub content: Option<Content>,
+}
+
+pub(crate) fn placement_counts(broker: &Broker) -> PlacementCounts {
+    PlacementCounts {
+        level: broker.process.identity().level,
+        plans: broker.controller.plans(),
+        memberships: broker.replicas.membership_changes(),
+    }
+}
+
+/// `requests`: how many are started and not answered.
+pub(crate) fn inspect(broker: &Broker, depth: Depth, requests: usize) -> Inspection {
+    let groups = broker.replicas.iter().map(|(id, replica)| {
+        let group = &replica.group;
+        let is_rebuilding = replica.is_rebuilding();
+        let deep = depth == Depth::Deep;
+        let of_state = deep && !is_rebuilding;
+        let state_hash = of_state.then(|| crate::codec::hash(&replica.machine.image()));
+        let (log_start, next_offset, content) = match replica.partition() {
+            None => (Offset(0), Offset(0), None),
+            Some(partition) => (
+                partition.state.log_start(),
+                if is_rebuilding { partition.log.applied_offset() } else { partition.state.next_offset() },
+                deep.then(|| partition.log.content()),
+            ),
+        };
+        GroupInspection {
+            group: *id,
+            replica: group.replica(),
+            topic: replica.creation.topic,
+            role: group.role(),
+            term: group.term(),
+            leader: group.leader(),
+            membership: (depth != Depth::Shallow || group.is_leader()).then(|| group.membership().clone()),
+            changing: group.is_changing(),
+            serving: replica.is_serving(),
+            commit: group.commit_index(),
+            applied: group.applied(),
+            last: group.last_index(),
+            faulty: group.first_faulty(),
+            held: replica.hold.as_ref().map(|hold| hold.index),
+            state_hash,
+            log_start,
+            next_offset,
+            compacted_until: replica.partition().map_or(Offset(0), |partition| partition.log.compacted_until()),
+            content,
+        }
+    });
+    let partitions = || broker.replicas.values().filter_map(|replica| replica.partition());
+    let (calls, metadata_reads, producer_ids) = broker.cluster.controller_client().outstanding();
+    Inspection {
+        node: broker.config.node,
+        boot: broker.process.identity().boot,
+        directory: broker.process.identity().directory,
+        loads: if depth == Depth::Shallow { Vec::new() } else { broker.controller.inspect_loads() },
+        groups: groups.collect(),
+        active_groups: broker.replicas.active().count(),
+        entry_bytes: broker.replicas.values().map(|replica| replica.group.cached_bytes()).sum(),
+        tail_bytes: partitions().map(|partition| partition.log.memory_bytes()).sum(),
+        proposed_bytes: broker.replicas.proposed_bytes().total(),
+        wal_queued_bytes: broker.replicas.wal().queued_bytes(),
+        receiving: broker.repair.receiving(),
+        received: broker.repair.states_received(),
+        repaired: broker.repair.repairs().repaired,
+        lost: broker.repair.repairs().lost().collect(),
+        given_up: broker.repair.divergences().given_up().copied().collect(),
+        conflicting: broker.repair.divergences().stopped().collect(),
+        damaged: broker.storage.damaged_replicas(&broker.replicas),
+        missing_segments: partitions().map(|partition| partition.log.missing_segments()).sum(),
+        repairs: broker.storage.counts().repairs,
+        scrub: broker.storage.counts().scrub,
+        checkpoint: broker.storage.checkpoints().newest(),
+        outstanding: Outstanding {
+            requests,
+            watched: broker.waits.watching(),
+            deadlines: broker.waits.with_deadline(),
+            calls,
+            commands: broker.replicas.values().map(|replica| replica.queue.len() + replica.proposed.len()).sum(),
+            confirmations: broker.replicas.values().map(|replica| replica.confirming.len()).sum::<usize>()
+                + metadata_reads
+                + broker.controller.open_reads(),
+            reads: broker.storage.counts().open_reads,
+            producer_ids,
+            members: broker.coordinators.runtime().waiting(),
+        },
+    }
+}

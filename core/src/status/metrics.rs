@@ -1,0 +1,307 @@
+//! Collects the metrics of a node: see [`crate::metrics`]. A counter lives in the part that counts it.
+//!
+//! Only the leader reports a partition, and only the coordinator reports a consumer group, so that sums over all nodes count
+//! nothing twice.
+
+use std::borrow::Cow;
+
+use crate::{
+    broker::Broker,
+    coordinator::{
+        group::{classic::ClassicGroup, state::GroupsState},
+        transaction::TransactionsState,
+    },
+    limits::{GROUP_LABEL_BYTES_MAX, GROUP_SAMPLES_MAX},
+    metrics::{
+        Family,
+        Kind::{Counter, Gauge, Histogram},
+    },
+    replicas::{Replica, in_sync},
+    storage::compaction_backlog,
+    time::Now,
+};
+
+pub(crate) fn measure(broker: &Broker, now: Now, families: &mut Vec<Family>) {
+    measure_partitions(broker, now, families);
+    measure_replicas(broker, families);
+    measure_groups(broker, families);
+    measure_transactions(broker, now, families);
+    measure_storage(broker, now, families);
+    broker.controller.measure_moves(&broker.config, &broker.network, &broker.replicas, &broker.cluster, now, families);
+    measure_move_budgets(broker, families);
+    let mut up = Family::new(Gauge, "kauri_peer_up", "1 if this node reaches that other member of the cluster.");
+    for node in broker.cluster.image().nodes().filter(|node| node.id != broker.config.node) {
+        let is_up = broker.network.is_up_with(node.id, node.directory);
+        up.add([("peer", node.id.to_string().into())], f64::from(u8::from(is_up)));
+    }
+    families.push(up);
+    broker.follower_fetch.measure(families);
+    broker.repair.divergences().measure(broker.cluster.image(), families);
+    families.push(broker.security.audit().measure());
+}
+
+fn measure_partitions(broker: &Broker, now: Now, families: &mut Vec<Family>) {
+    let mut start =
+        Family::new(Gauge, "kauri_partition_start_offset", "Offset of the first record, told by the leader.");
+    let mut end =
+        Family::new(Gauge, "kauri_partition_end_offset", "Offset behind the last record, told by the leader.");
+    let mut stable = Family::new(
+        Gauge,
+        "kauri_partition_last_stable_offset",
+        "First offset of the oldest open transaction, for partitions that have one.",
+    );
+    let (mut led, mut under_replicated) = (0, 0);
+    for (id, replica) in broker.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
+        led += 1;
+        // After `kauri recover` a group has fewer voters than its replication factor.
+        let factor = broker.cluster.image().partition_of_group(*id).map_or(0, |partition| {
+            partition.replicas.len().min(partition.moving.as_ref().map_or(usize::MAX, |moving| moving.from.len()))
+        });
+        let wanted = replica.group.membership().voters.len().max(factor);
+        under_replicated += usize::from(in_sync(&broker.network, replica, now).len() < wanted);
+        let (Some(partition), Some((topic, index))) = (replica.partition(), broker.cluster.image().topic_of_group(*id))
+        else {
+            continue;
+        };
+        let labels = || [("topic", Cow::Owned(topic.name.to_string())), ("partition", index.to_string().into())];
+        start.add(labels(), partition.state.log_start().0 as f64);
+        end.add(labels(), partition.state.next_offset().0 as f64);
+        if partition.state.last_stable_offset() < partition.state.next_offset() {
+            stable.add(labels(), partition.state.last_stable_offset().0 as f64);
+        }
+    }
+    families.extend([
+        start,
+        end,
+        stable,
+        gauge("kauri_led_partitions", "Partitions that this node leads.", led),
+        gauge(
+            "kauri_under_replicated_partitions",
+            "Partitions led here of which some replica is down or far behind.",
+            under_replicated,
+        ),
+        gauge(
+            "kauri_leaderless_partitions",
+            "Partitions with a replica here whose leader this node does not know, or does not reach.",
+            broker
+                .replicas
+                .keys()
+                .filter(|id| !broker.cluster.is_served(&broker.network, &broker.replicas, **id))
+                .count(),
+        ),
+    ]);
+}
+
+fn measure_replicas(broker: &Broker, families: &mut Vec<Family>) {
+    families.extend([
+        gauge("kauri_replicas", "Replicas on this node.", broker.replicas.len()),
+        gauge("kauri_active_replicas", "Replicas that do not hibernate.", broker.replicas.active().count()),
+        gauge("kauri_filling_replicas", "Replicas that fetch what they missed.", broker.repair.receiving()),
+        gauge(
+            "kauri_held_replicas",
+            "Replicas that stand still because this build cannot apply an entry.",
+            broker.replicas.values().filter(|replica| replica.hold.is_some()).count(),
+        ),
+        gauge(
+            "kauri_damaged_replicas",
+            "Replicas with damage to be repaired.",
+            broker.storage.damaged_replicas(&broker.replicas),
+        ),
+        gauge(
+            "kauri_lost_partitions",
+            "Partitions that stand still because no replica holds an entry any more.",
+            broker.repair.repairs().lost().count(),
+        ),
+        counter(
+            "kauri_elections_won_total",
+            "Times that a replica of this node became the leader.",
+            broker.replicas.campaigns().won(),
+        ),
+        counter(
+            "kauri_compactions_total",
+            "Times that a replica of this node was compacted, or copied what another one had compacted.",
+            broker.storage.counts().compactions,
+        ),
+        counter(
+            "kauri_move_verified_bytes_total",
+            "Bytes that this node has read before moves dropped other replicas.",
+            broker.storage.counts().verified_bytes,
+        ),
+        counter(
+            "kauri_repaired_total",
+            "Entries and chunks of segments that were damaged and replaced by those of other nodes.",
+            broker.repair.repairs().repaired + broker.storage.counts().repairs.repaired,
+        ),
+    ]);
+}
+
+fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
+    let mut members = Family::new(Gauge, "kauri_group_members", "Members of a consumer group.");
+    let mut rebalances =
+        Family::new(Counter, "kauri_group_rebalances_total", "Generations that a consumer group has had.");
+    let mut offsets = Family::new(
+        Gauge,
+        "kauri_group_committed_offset",
+        "What a consumer group has committed; kauri_partition_end_offset minus this is its lag.",
+    );
+    // Names are whatever clients call their groups, and stay for a week. Those that run come first.
+    let has_members = |(_, group): &(_, &ClassicGroup)| !group.members().is_empty();
+    let (running, others): (Vec<_>, Vec<_>) = broker
+        .coordinators
+        .led_coordinators::<GroupsState>(&broker.replicas)
+        .flat_map(|groups| groups.iter())
+        .partition(has_members);
+    let (mut told, mut untold) = (0, 0);
+    for (name, group) in running.into_iter().chain(others) {
+        let samples = 2 + group.offsets().iter().count();
+        if told + samples > GROUP_SAMPLES_MAX || name.as_str().len() > GROUP_LABEL_BYTES_MAX {
+            untold += 1;
+            continue;
+        }
+        told += samples;
+        let label = || [("group", Cow::Owned(name.as_str().to_owned()))];
+        members.add(label(), group.members().len() as f64);
+        rebalances.add(label(), f64::from(group.generation()));
+        add_offsets(broker, &mut offsets, name.as_str(), group);
+    }
+    families.extend([
+            members,
+            rebalances,
+            offsets,
+            Family::single(
+                Gauge,
+                "kauri_groups_left_out",
+                "Groups that are coordinated here and not told of one by one, because they are too many or their names too long.",
+                f64::from(untold),
+            ),
+        ]);
+}
+
+fn measure_transactions(broker: &Broker, now: Now, families: &mut Vec<Family>) {
+    let all =
+        broker.coordinators.led_coordinators::<TransactionsState>(&broker.replicas).flat_map(|state| state.iter());
+    let starts: Vec<i64> = all.filter(|(_, it)| it.phase.is_running()).map(|(_, it)| it.started.0).collect();
+    let oldest = starts.iter().min().map_or(0, |start| broker.network.wall(now).0.saturating_sub(*start).max(0));
+    let (committed, aborted) = broker.coordinators.transactions().completed();
+    families.extend([
+        gauge("kauri_open_transactions", "Transactions coordinated here that are not complete.", starts.len()),
+        Family::single(Gauge, "kauri_oldest_transaction_seconds", "Age of the oldest of them.", oldest as f64 / 1e3),
+        counter(
+            "kauri_committed_transactions_total",
+            "Commits that this node completed as their coordinator.",
+            committed,
+        ),
+        counter("kauri_aborted_transactions_total", "Aborts that this node completed as their coordinator.", aborted),
+    ]);
+}
+
+fn add_offsets(broker: &Broker, offsets: &mut Family, name: &str, group: &ClassicGroup) {
+    let there = group
+        .offsets()
+        .iter()
+        .filter(|(topic, partition, it)| it.is_current(broker.cluster.image(), topic, *partition));
+    for (topic, partition, committed) in there {
+        let labels = [
+            ("group", Cow::Owned(name.to_owned())),
+            ("topic", Cow::Owned(topic.to_owned())),
+            ("partition", partition.to_string().into()),
+        ];
+        offsets.add(labels, committed.position.offset.0 as f64);
+    }
+}
+
+fn measure_storage(broker: &Broker, now: Now, families: &mut Vec<Family>) {
+    let logs = broker.replicas.values().filter_map(Replica::partition).map(|partition| &partition.log);
+    families.extend([
+        gauge(
+            "kauri_compaction_backlog_bytes",
+            "Bytes of segments on this node that are due for compaction and not compacted yet.",
+            compaction_backlog(&broker.replicas, broker.cluster.image(), broker.network.wall(now)),
+        ),
+        gauge(
+            "kauri_segment_index_bytes",
+            "Memory that the indexes and checksums of segments take.",
+            logs.map(|log| log.index_bytes()).sum::<usize>(),
+        ),
+        counter(
+            "kauri_scrubbed_bytes_total",
+            "Bytes that the scrubber has read to find damage.",
+            broker.storage.counts().scrub.bytes,
+        ),
+    ]);
+    let mut writes = Family::new(
+        Histogram,
+        "kauri_wal_write_seconds",
+        "Time from the first record of a write to the write-ahead log until it is synced.",
+    );
+    writes.add_times([], broker.replicas.wal().times());
+    let mut memory = Family::new(Gauge, "kauri_memory_bytes", "Memory that has a budget, by what it holds.");
+    let partitions = broker.replicas.values().filter_map(|replica| replica.partition());
+    let uses = [
+        ("entries", broker.replicas.values().map(|replica| replica.group.cached_bytes()).sum()),
+        ("records not in segments yet", partitions.map(|partition| partition.log.memory_bytes()).sum()),
+        ("proposals", broker.replicas.proposed_bytes().total()),
+        ("write-ahead log", broker.replicas.wal().queued_bytes()),
+    ];
+    for (holds, bytes) in uses {
+        let bytes: usize = bytes;
+        memory.add([("holds", holds.into())], bytes as f64);
+    }
+    families.extend([
+        writes,
+        Family::single(
+            Gauge,
+            "kauri_wal_fill_ratio",
+            "How much of the write-ahead log's budget is in use; producers are slowed down from 0.7 on.",
+            f64::from(broker.replicas.wal().fill().0) / 1000.0,
+        ),
+        gauge(
+            "kauri_wal_disk_bytes",
+            "What the files of the write-ahead log take.",
+            broker.replicas.wal().disk_bytes(),
+        ),
+        Family::single(
+            Gauge,
+            "kauri_disk_full",
+            "1 while nothing can be written for want of room.",
+            f64::from(u8::from(broker.replicas.has_full_disk())),
+        ),
+        memory,
+    ]);
+    if let Some(space) = broker.storage.disk_space() {
+        families.extend([
+            gauge("kauri_disk_size_bytes", "Size of the data directory's file system.", space.total_bytes),
+            gauge("kauri_disk_free_bytes", "Space on it that this node can still use.", space.free_bytes),
+        ]);
+    }
+    if let Some(offset) = broker.network.median_clock_offset(now) {
+        families.push(Family::single(
+            Gauge,
+            "kauri_clock_offset_seconds",
+            "How far the median of all nodes' clocks is ahead of this node's.",
+            offset as f64 / 1000.0,
+        ));
+    }
+}
+
+fn measure_move_budgets(broker: &Broker, families: &mut Vec<Family>) {
+    let budget = &broker.storage.moves().fetching;
+    let rate = budget.rate();
+    families.extend([
+        counter("kauri_moved_bytes_total", "Bytes that this node has fetched for moves.", budget.total_bytes),
+        counter(
+            "kauri_move_served_bytes_total",
+            "Bytes that this node has sent for moves.",
+            broker.storage.moves().serving.total_bytes,
+        ),
+        gauge("kauri_move_budget_bytes", "Bytes per second that this node may fetch for moves.", rate),
+    ]);
+}
+
+fn gauge(name: &'static str, help: &'static str, count: impl TryInto<u64>) -> Family {
+    Family::single(Gauge, name, help, count.try_into().map_or(f64::NAN, |count| count as f64))
+}
+
+fn counter(name: &'static str, help: &'static str, count: u64) -> Family {
+    Family::single(Counter, name, help, count as f64)
+}

@@ -1,0 +1,24 @@
+//! Reports on a running node, for operators, tools and the simulator's checks.
+//!
+//! Invariant: they only read the owners, and the node decides nothing by them.
+
+mod awaited_markers;
+mod health;
+mod inspect;
+mod metrics;
+
+pub use self::{
+    awaited_markers::AwaitedMarker,
+    health::readiness::NotReady,
+    inspect::{Depth, GroupInspection, Inspection, Outstanding, PlacementCounts},
+};
+pub(crate) use self::{
+    awaited_markers::awaited_markers,
+    health::{readiness::Readiness, reports::describe_replicas},
+    inspect::{inspect, placement_counts},
+    metrics::measure,
+};
+pub use crate::{
+    controller::LoadInspection,
+    storage::{RepairCounts, ScrubCounts},
+};

@@ -1,0 +1,657 @@
+//! When checkpoints are taken, what goes into them, and what can be deleted once they are done.
+//!
+//! A checkpoint is due when the WAL has grown by a part of its budget, when some time has passed and anything changed,
+//! after start-up, and before a clean shutdown. Applied batches are written to segments first, to keep the checkpoint
+//! small, for at most [`FLUSH_MAX`]. Groups are added in the order of their ids, a bounded number of bytes per turn,
+//! each as it is at that moment.
+//!
+//! Invariants: a checkpoint counts once the record that names it is durable, which is appended when everything it names
+//! is on disk. Then the oldest of three goes, and the WAL before the older remaining one; nothing that a log still
+//! refers to goes with them. A checkpoint that finds no room is given up and tried again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use slog::{Logger, debug, info, warn};
+
+use super::{Host, Storage};
+use crate::{
+    config::NodeConfig,
+    ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, OperationId, ReplicaId, WriteNumber},
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName},
+    limits::{CHECKPOINT_GROWTH_BYTES, CHECKPOINT_GROWTH_INTERVAL, CHECKPOINTS_KEPT, IMAGE_INLINE_BYTES_MAX},
+    log::{
+        checkpoint::{CheckpointDone, ImageFile, MachineImage, PlacedEntry, Reader, WalPosition, Writer, WrittenFile},
+        record::{EntryFile, EntryLocation},
+        segment::{ScrubPosition, fewest_to_write},
+        wal::WalKey,
+    },
+    replicas::{Replicas, encode_image},
+    replication::group::GroupStart,
+    time::{Monotonic, Now},
+};
+
+/// How long segments are waited for before a checkpoint is taken.
+const FLUSH_MAX: Duration = Duration::from_secs(5);
+/// The same for the last one of a process: it carries the rest.
+const LAST_FLUSH_MAX: Duration = Duration::from_millis(500);
+/// After a checkpoint that found no room.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Members that are behind are looked at this often while they keep something from going.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
+/// The share of the WAL's budget, in thousandths, that may be kept for members that are behind, although no recovery
+/// needs it.
+const KEPT_FOR_MEMBERS: u32 = 500;
+/// Files before the current one that are kept for members while no node is down.
+const FILES_KEPT_WHILE_ALL_UP: u64 = 4;
+/// Beyond this share members that need so much get the state instead.
+const KEPT_FOR_LAGGING_MEMBERS: u32 = 700;
+
+/// What start-up found.
+#[derive(Debug)]
+pub(crate) struct CheckpointStart {
+    pub(crate) key: WalKey,
+    pub(crate) scrub: ScrubPosition,
+    /// Oldest first.
+    pub(crate) kept: Vec<Kept>,
+    pub(crate) next: CheckpointNumber,
+    /// Images on disk; those that no kept checkpoint names will go.
+    pub(crate) images: Vec<FileName>,
+    /// Checkpoints that are not kept; entries may still lie in them.
+    pub(crate) held: BTreeSet<CheckpointNumber>,
+}
+
+/// A checkpoint that recovery can start from.
+#[derive(Debug)]
+pub(crate) struct Kept {
+    pub(crate) number: CheckpointNumber,
+    pub(crate) from: WalPosition,
+    /// What its record says; `None` if that was not read.
+    pub(crate) done: Option<CheckpointDone>,
+    /// The images it names, and the index whose state they hold; `None` if that was not read.
+    pub(crate) images: Option<BTreeMap<GroupId, (LogIndex, ImageFile)>>,
+    /// Entries that were not applied when it was taken.
+    pub(crate) entries: BTreeMap<GroupId, Vec<PlacedEntry>>,
+    /// Files that hold others of that kind, which were not in memory then.
+    pub(crate) needs: BTreeSet<EntryFile>,
+}
+
+/// See the module head.
+#[derive(Debug)]
+pub(crate) struct Checkpoints {
+    key: WalKey,
+    /// What the next one records of the scrubber.
+    pub(crate) scrub: ScrubPosition,
+    kept: Vec<Kept>,
+    next: CheckpointNumber,
+    stage: Stage,
+    /// One is wanted whatever has changed.
+    wanted: bool,
+    /// The first one of this start was taken, or given up.
+    has_begun: bool,
+    /// The scrubber has come far since the last one began.
+    pub(super) changed: bool,
+    /// When and where in the WAL the last one began.
+    last_at: Monotonic,
+    last_position: u64,
+    retry_at: Monotonic,
+    /// Until then nothing more can go than what went already.
+    release_at: Monotonic,
+    /// Segments that are to be written before the next one.
+    pub(super) flush: VecDeque<GroupId>,
+    /// Images that were on disk at the start.
+    found_images: Vec<FileName>,
+    /// Checkpoints that were on disk at the start and are not kept: they go when no entry lies in them any more.
+    held: BTreeSet<CheckpointNumber>,
+    /// Files that are no longer needed.
+    useless: Vec<FileName>,
+    removals: BTreeMap<OperationId, FileName>,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Idle,
+    Flushing {
+        until: Monotonic,
+        carried_max: u64,
+    },
+    Capturing(Capture),
+    /// Everything was added.
+    Writing(Capture),
+    /// The record that names it is under way.
+    Recording {
+        capture: Capture,
+        write: WriteNumber,
+    },
+}
+
+#[derive(Debug)]
+struct Capture {
+    writer: Writer,
+    /// Groups up to this one were added.
+    reached: Option<GroupId>,
+    entries: BTreeMap<GroupId, Vec<PlacedEntry>>,
+    images: BTreeMap<GroupId, (LogIndex, ImageFile)>,
+    needs: BTreeSet<EntryFile>,
+    /// Replicas that were removed, as far as anyone needs to know, when it began and since.
+    gone: BTreeSet<(GroupId, ReplicaId)>,
+}
+
+impl Checkpoints {
+    pub(super) fn new(now: Monotonic, start: CheckpointStart) -> Self {
+        let CheckpointStart { key, scrub, kept, next, images, held } = start;
+        Self {
+            key,
+            scrub,
+            kept,
+            next,
+            stage: Stage::Idle,
+            wanted: true,
+            has_begun: false,
+            changed: true,
+            last_at: now,
+            last_position: 0,
+            retry_at: now,
+            release_at: now,
+            flush: VecDeque::new(),
+            found_images: images,
+            held,
+            useless: Vec::new(),
+            removals: BTreeMap::new(),
+        }
+    }
+
+    /// The newest one that counts.
+    pub(crate) fn newest(&self) -> Option<CheckpointNumber> {
+        self.kept.last().map(|kept| kept.number)
+    }
+
+    /// A file of the newest one is damaged: another one is taken, and none names that file again.
+    pub(super) fn replace(&mut self, damaged: FileName) {
+        self.wanted = true;
+        for (group, (index, image)) in self.kept.iter_mut().flat_map(|kept| kept.images.iter_mut().flatten()) {
+            if damaged == (FileName::Image { group: *group, checkpoint: image.checkpoint }) {
+                // It holds the state of no index any more.
+                *index = LogIndex(0);
+            }
+        }
+    }
+
+    /// Files with entries that the next one names and does not hold.
+    fn needs_under_way(&self) -> impl Iterator<Item = &EntryFile> {
+        let capture = match &self.stage {
+            _ if planted!(CheckpointLosesOlderOne) => None,
+            Stage::Capturing(capture) | Stage::Writing(capture) | Stage::Recording { capture, .. } => Some(capture),
+            Stage::Idle | Stage::Flushing { .. } => None,
+        };
+        capture.into_iter().flat_map(|capture| &capture.needs)
+    }
+
+    /// Reads the newest one.
+    pub(crate) fn reader_of_newest(&self) -> Option<Reader> {
+        self.newest().map(|number| Reader::new(self.key, number))
+    }
+
+    /// Everything that belongs to the newest one, itself first; nothing if its record was not read.
+    pub(super) fn files_of_newest(&self) -> VecDeque<WrittenFile> {
+        let Some(kept) = self.kept.last() else { return VecDeque::new() };
+        let images = kept.images.iter().flatten().map(|(group, (_, image))| image.written(self.key, *group));
+        kept.done.iter().flat_map(|done| std::iter::once(done.written())).chain(images).collect()
+    }
+
+    /// Clients are served only after the first one of a start: a start that came so far gives back what it takes.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.has_begun
+    }
+
+    pub(super) fn replica_removed(&mut self, group: GroupId, replica: ReplicaId) {
+        match &mut self.stage {
+            Stage::Capturing(capture) => drop(capture.gone.insert((group, replica))),
+            Stage::Idle | Stage::Flushing { .. } | Stage::Writing(_) | Stage::Recording { .. } => {}
+        }
+    }
+}
+
+/// For each group, the index of a snapshot that a member is fetching. The member needs the entries after it.
+type Snapshots<'a> = &'a BTreeMap<GroupId, LogIndex>;
+
+impl Storage {
+    /// One is taken next, whatever has changed.
+    pub fn checkpoint_soon(&mut self) {
+        self.checkpoints.wanted = true;
+    }
+
+    /// Asks for the checkpoint that this process ends with, unless one is under way or nothing changed since the newest.
+    pub(crate) fn begin_last_checkpoint(&mut self, replicas: &Replicas, now: Now) -> CheckpointNumber {
+        let checkpoints = &mut self.checkpoints;
+        let begun = CheckpointNumber(checkpoints.next.0 - 1);
+        match &mut checkpoints.stage {
+            Stage::Idle if !checkpoints.wanted && !checkpoints.changed && !replicas.has_changes() => begun,
+            Stage::Capturing(_) | Stage::Writing(_) | Stage::Recording { .. } => begun,
+            Stage::Idle => {
+                checkpoints.wanted = true;
+                checkpoints.next
+            }
+            Stage::Flushing { until, .. } => {
+                *until = (*until).min(now.monotonic + LAST_FLUSH_MAX);
+                checkpoints.next
+            }
+        }
+    }
+
+    pub(crate) fn checkpoint_deadline(&self, config: &NodeConfig, replicas: &Replicas) -> Option<Monotonic> {
+        let checkpoints = &self.checkpoints;
+        match &checkpoints.stage {
+            Stage::Flushing { until, .. } => Some(*until),
+            Stage::Idle if checkpoints.wanted => Some(checkpoints.retry_at),
+            Stage::Idle if checkpoints.changed || replicas.has_changes() => {
+                Some((checkpoints.last_at + config.checkpoint_interval).max(checkpoints.retry_at))
+            }
+            Stage::Idle | Stage::Capturing(_) | Stage::Writing(_) | Stage::Recording { .. } => None,
+        }
+    }
+
+    /// Called once a turn, before the WAL's next write.
+    pub(crate) fn advance_checkpoint(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        sent: Snapshots<'_>,
+        effects: &mut Effects,
+    ) {
+        loop {
+            let stage = std::mem::replace(&mut self.checkpoints.stage, Stage::Idle);
+            let (stage, goes_on) = match stage {
+                Stage::Idle if self.is_checkpoint_due(host, now) => {
+                    let carried_max = self.carried_max(host, now);
+                    let flush_max = if host.process.is_stopping() { LAST_FLUSH_MAX } else { FLUSH_MAX };
+                    (Stage::Flushing { until: now.monotonic + flush_max, carried_max }, true)
+                }
+                Stage::Idle => (Stage::Idle, false),
+                Stage::Flushing { until, carried_max } => {
+                    if now.monotonic < until && self.wants_flush(carried_max) {
+                        (Stage::Flushing { until, carried_max }, false)
+                    } else {
+                        (Stage::Capturing(self.begin_checkpoint(host, now)), true)
+                    }
+                }
+                Stage::Capturing(capture) => self.capture(host, now, capture, effects),
+                Stage::Writing(capture) => self.record_checkpoint(host, now, capture, effects),
+                Stage::Recording { capture, write } if host.replicas.wal().durable() >= write => {
+                    self.checkpoint_done(host, now, capture);
+                    (Stage::Idle, true)
+                }
+                Stage::Recording { capture, write } => (Stage::Recording { capture, write }, false),
+            };
+            self.checkpoints.stage = stage;
+            if !goes_on {
+                break;
+            }
+        }
+        self.release_logs(host, now, sent);
+        let checkpoints = &mut self.checkpoints;
+        for file in checkpoints.useless.drain(..) {
+            let id = host.ids.next_id();
+            checkpoints.removals.insert(id, file);
+            effects.disk.push(DiskOperation { id, action: DiskAction::Remove { file } });
+        }
+    }
+
+    /// False if the operation belongs to no checkpoint.
+    pub(super) fn finish_checkpoint_operation(
+        &mut self,
+        operation: OperationId,
+        result: &Result<DiskOutput, DiskError>,
+    ) -> Result<bool, Exit> {
+        if let Some(file) = self.checkpoints.removals.remove(&operation) {
+            let failed =
+                |error: &DiskError| Exit::DiskFailed { operation: "removal", file: file.path(), error: *error };
+            return result.as_ref().map(|_| true).map_err(failed);
+        }
+        match &mut self.checkpoints.stage {
+            Stage::Capturing(capture) | Stage::Writing(capture) => capture.writer.handle(operation, result),
+            Stage::Idle | Stage::Flushing { .. } | Stage::Recording { .. } => Ok(false),
+        }
+    }
+
+    fn is_checkpoint_due(&self, host: &Host<'_>, now: Now) -> bool {
+        let checkpoints = &self.checkpoints;
+        if now.monotonic < checkpoints.retry_at {
+            return false;
+        }
+        let grown = host.replicas.wal().position().saturating_sub(checkpoints.last_position);
+        let waited = now.monotonic.since(checkpoints.last_at);
+        let is_time = grown >= host.config.checkpoint_after_bytes()
+            || waited >= host.config.checkpoint_interval
+            || grown >= CHECKPOINT_GROWTH_BYTES && waited >= CHECKPOINT_GROWTH_INTERVAL;
+        checkpoints.wanted
+            || ((checkpoints.changed || host.replicas.has_changes()) && is_time)
+            || self.would_free_wal(host.replicas, now)
+    }
+
+    /// The WAL has little room left, and another checkpoint lets files of it go: large writes may fill files before it
+    /// has grown by what is due, and nothing grows in a WAL that is full.
+    fn would_free_wal(&self, replicas: &Replicas, now: Now) -> bool {
+        if !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_MEMBERS {
+            return false;
+        }
+        let kept = &self.checkpoints.kept;
+        let Some(first) = kept.len().checked_sub(CHECKPOINTS_KEPT) else { return true };
+        kept[first].from.file < replicas.wal().current_file()
+            || now.monotonic >= self.checkpoints.release_at && self.has_outlived_needs(replicas, &kept[first..])
+    }
+
+    /// Checkpoints that will stay keep files of the WAL for entries that are applied by now: another one does not.
+    fn has_outlived_needs(&self, replicas: &Replicas, remaining: &[Kept]) -> bool {
+        let is_wal = |file: &&EntryFile| matches!(file, EntryFile::Wal(_));
+        let mut needs: BTreeSet<EntryFile> =
+            remaining.iter().flat_map(|kept| kept.needs.iter().filter(is_wal)).copied().collect();
+        let mut replicas = replicas.values();
+        while !needs.is_empty()
+            && let Some(replica) = replicas.next()
+        {
+            for file in replica.group.files_from(replica.group.applied().next()) {
+                needs.remove(&file);
+            }
+        }
+        !needs.is_empty()
+    }
+
+    /// Whether more is carried in memory than a checkpoint should hold; says which segments shall be written.
+    fn wants_flush(&mut self, carried_max: u64) -> bool {
+        let excess = self.writer.scheduler.unsynced().saturating_sub(carried_max);
+        let flush = &mut self.checkpoints.flush;
+        if excess == 0 {
+            flush.clear();
+        } else if flush.is_empty() && self.writer.scheduler.writing() == 0 {
+            // What was chosen before is written, and others got more meanwhile.
+            flush.extend(fewest_to_write(self.writer.scheduler.unsynced_each(), excess));
+        }
+        excess > 0
+    }
+
+    /// What a checkpoint may carry that is due now. One that is taken because time has passed may carry all that waits
+    /// in memory: that costs less than many syncs. One that the growth of the WAL asks for adds no more than a part of
+    /// what was written since the last one.
+    fn carried_max(&self, host: &Host<'_>, now: Now) -> u64 {
+        let checkpoints = &self.checkpoints;
+        // Clients wait for the first one of a start, and what it carries is in memory already.
+        if !checkpoints.has_begun {
+            return u64::MAX;
+        }
+        let is_time = now.monotonic.since(checkpoints.last_at) >= host.config.checkpoint_interval;
+        if checkpoints.wanted || is_time {
+            return host.config.checkpoint_tail_bytes;
+        }
+        let grown = host.replicas.wal().position().saturating_sub(checkpoints.last_position);
+        (grown / 4).clamp(host.config.checkpoint_tail_bytes / 4, host.config.checkpoint_tail_bytes)
+    }
+
+    fn begin_checkpoint(&mut self, host: &mut Host<'_>, now: Now) -> Capture {
+        let from = WalPosition {
+            file: host.replicas.wal().current_file(),
+            write: WriteNumber(host.replicas.wal().last_sealed().0 + 1),
+        };
+        let position = host.replicas.wal().position();
+        let checkpoints = &mut self.checkpoints;
+        let number = checkpoints.next;
+        checkpoints.next = CheckpointNumber(number.0 + 1);
+        checkpoints.flush.clear();
+        checkpoints.wanted = false;
+        checkpoints.changed = false;
+        host.replicas.on_checkpoint_begun();
+        checkpoints.last_at = now.monotonic;
+        checkpoints.last_position = position;
+        debug!(host.logger, "a checkpoint begins"; "number" => number.0, "from" => from.write.0);
+        Capture {
+            writer: Writer::new(checkpoints.key, number, from, checkpoints.scrub),
+            reached: None,
+            entries: BTreeMap::new(),
+            images: BTreeMap::new(),
+            needs: BTreeSet::new(),
+            gone: host.replicas.destroyed().clone(),
+        }
+    }
+
+    /// Adds groups as long as the disk keeps up.
+    fn capture(&mut self, host: &mut Host<'_>, now: Now, mut capture: Capture, effects: &mut Effects) -> (Stage, bool) {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let mut is_whole = false;
+        while capture.writer.has_room() {
+            let from = capture.reached.map_or(Unbounded, Excluded);
+            let Some(id) = host.replicas.range((from, Unbounded)).next().map(|(id, _)| *id) else {
+                is_whole = true;
+                break;
+            };
+            // Its record may be in writes that this checkpoint counts as reflected: it is added when it is the new one.
+            if host.replicas[&id].suspended {
+                break;
+            }
+            self.capture_group(host.replicas, id, &mut capture);
+            capture.reached = Some(id);
+        }
+        if is_whole {
+            let destroyed = host.replicas.destroyed().union(&capture.gone).copied().collect();
+            capture.writer.close(destroyed);
+            return (Stage::Writing(capture), true);
+        }
+        capture.writer.poll(effects, host.ids);
+        if capture.writer.is_abandoned() {
+            return (self.checkpoint_without_room(host.logger, now), false);
+        }
+        (Stage::Capturing(capture), false)
+    }
+
+    fn capture_group(&mut self, replicas: &mut Replicas, id: GroupId, capture: &mut Capture) {
+        let kept = &self.checkpoints.kept;
+        let images = |back: usize| kept.len().checked_sub(back).and_then(|place| kept[place].images.as_ref()?.get(&id));
+        let replica = &replicas[&id];
+        let applied = replica.group.applied();
+        // Not the file of the newest one: of two checkpoints that are kept, one is whole when an image of the other is
+        // damaged.
+        let known = images(CHECKPOINTS_KEPT).filter(|(index, file)| {
+            *index == applied && images(1).is_none_or(|(_, newest)| newest.checkpoint != file.checkpoint)
+        });
+        let image = match known {
+            // The state is the one that the file holds.
+            Some((_, file)) => MachineImage::File(*file),
+            None => {
+                let bytes = encode_image(&replica.machine);
+                if bytes.len() > IMAGE_INLINE_BYTES_MAX {
+                    MachineImage::File(capture.writer.add_image(id, bytes))
+                } else {
+                    MachineImage::Inline(bytes)
+                }
+            }
+        };
+        if let MachineImage::File(file) = image {
+            capture.images.insert(id, (applied, file));
+        }
+        if let Some(partition) = replicas.partition_mut(id) {
+            self.trims.trim(&mut partition.log);
+        }
+        let section = replicas.capture_section(id, capture.writer.number(), image);
+        capture.needs.extend(GroupStart::files_needed(&section));
+        let entries = capture.writer.add(&section);
+        if !entries.is_empty() {
+            capture.entries.insert(id, entries);
+        }
+    }
+
+    fn record_checkpoint(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        mut capture: Capture,
+        effects: &mut Effects,
+    ) -> (Stage, bool) {
+        capture.writer.poll(effects, host.ids);
+        if capture.writer.is_abandoned() {
+            return (self.checkpoint_without_room(host.logger, now), false);
+        }
+        let Some(done) = capture.writer.done() else { return (Stage::Writing(capture), false) };
+        let write = host.replicas.append_checkpoint(&done);
+        (Stage::Recording { capture, write }, false)
+    }
+
+    fn checkpoint_without_room(&mut self, logger: &Logger, now: Now) -> Stage {
+        warn!(logger, "there is no room for a checkpoint: it will be tried again");
+        let checkpoints = &mut self.checkpoints;
+        checkpoints.retry_at = now.monotonic + RETRY_AFTER;
+        checkpoints.wanted = true;
+        checkpoints.has_begun = true;
+        Stage::Idle
+    }
+
+    /// The record is durable: from now on recovery starts here.
+    fn checkpoint_done(&mut self, host: &mut Host<'_>, now: Now, capture: Capture) {
+        let Capture { writer, entries, images, needs, .. } = capture;
+        let (number, from, done) = (writer.number(), writer.from(), writer.done());
+        info!(host.logger, "a checkpoint is done"; "number" => number.0, "groups" => host.replicas.len(), "from" => from.write.0);
+        host.replicas.on_checkpoint_done(number);
+        let checkpoints = &mut self.checkpoints;
+        checkpoints.has_begun = true;
+        checkpoints.release_at = now.monotonic;
+        checkpoints.kept.push(Kept { number, from, done, images: Some(images), entries, needs });
+        // Only the newest one says where entries that are not applied lie.
+        let older = checkpoints.kept.len() - 1;
+        checkpoints.kept[..older].iter_mut().for_each(|kept| kept.entries.clear());
+    }
+
+    /// Lets go what neither a kept checkpoint nor a log needs: the oldest of three checkpoints, and WAL files.
+    fn release_logs(&mut self, host: &mut Host<'_>, now: Now, sent: Snapshots<'_>) {
+        let kept = &self.checkpoints.kept;
+        if kept.len() < CHECKPOINTS_KEPT {
+            return;
+        }
+        let first = kept.len() - CHECKPOINTS_KEPT;
+        // Files that are let go are used again, for which a full disk has room.
+        let is_full = host.replicas.backpressure().is_wal_full() || host.replicas.wal().fill().0 > KEPT_FOR_MEMBERS;
+        let unwanted =
+            if is_full { host.replicas.wal().current_file() } else { self.oldest_wal_file_for_members(host) };
+        let mut wal = unwanted.min(kept[first].from.file).max(host.replicas.wal().oldest_file());
+        if planted!(WalReleasedUnderTail) {
+            wal = host.replicas.wal().current_file();
+        }
+        let mut checkpoint = kept[first].number;
+        let is_due = now.monotonic >= self.checkpoints.release_at;
+        let nothing_goes = first == 0 && wal <= host.replicas.wal().oldest_file() && self.checkpoints.held.is_empty();
+        if !is_due || nothing_goes {
+            return;
+        }
+        self.checkpoints.release_at = now.monotonic + RELEASE_INTERVAL;
+        for file in self.pinned_files(host.replicas, sent, wal, checkpoint) {
+            match file {
+                EntryFile::Wal(sequence) => wal = wal.min(sequence),
+                EntryFile::Checkpoint(number) => checkpoint = checkpoint.min(number),
+            }
+        }
+        let newest = self.checkpoints.kept.last().expect("two are kept");
+        host.replicas.release_files(wal, &newest.entries, |file| is_released(file, wal, checkpoint));
+        let checkpoints = &mut self.checkpoints;
+        let dropped = checkpoints.kept.iter().position(|kept| kept.number >= checkpoint).unwrap_or(0).min(first);
+        if dropped > 0 {
+            let useless = checkpoints.kept.drain(..dropped).map(|kept| FileName::Checkpoint(kept.number));
+            checkpoints.useless.extend(useless);
+            self.forget_images();
+        }
+        let Checkpoints { held, useless, .. } = &mut self.checkpoints;
+        let still_held = held.split_off(&checkpoint);
+        useless.extend(std::mem::replace(held, still_held).into_iter().map(FileName::Checkpoint));
+    }
+
+    /// While all nodes are up, the ring stays short: a new file must first be filled with zeros, and a used one need not.
+    /// Leaders pin what their lagging members need in any case.
+    fn oldest_wal_file_for_members(&self, host: &Host<'_>) -> FileSequence {
+        if host.network.others().all(|node| host.network.is_up(node)) {
+            FileSequence(host.replicas.wal().current_file().0.saturating_sub(FILES_KEPT_WHILE_ALL_UP))
+        } else {
+            host.replicas.wal().oldest_file()
+        }
+    }
+
+    /// Files before these bounds that something still refers to and cannot do without.
+    fn pinned_files(
+        &self,
+        replicas: &Replicas,
+        sent: Snapshots<'_>,
+        wal: FileSequence,
+        checkpoint: CheckpointNumber,
+    ) -> BTreeSet<EntryFile> {
+        let is_released = |file: &EntryFile| is_released(*file, wal, checkpoint);
+        let mut pinned: BTreeSet<EntryFile> = self.reads().entry_files().filter(is_released).collect();
+        // What a kept checkpoint names may be behind what is applied by now: a start from it needs it all the same.
+        let kept = &self.checkpoints.kept;
+        let remaining = &kept[kept.len().saturating_sub(CHECKPOINTS_KEPT)..];
+        pinned.extend(remaining.iter().flat_map(|kept| &kept.needs).copied().filter(is_released));
+        // So does a start from the one that is under way, whatever groups have applied since it came by.
+        pinned.extend(self.checkpoints.needs_under_way().copied().filter(is_released));
+        let keeps_for_members =
+            !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_LAGGING_MEMBERS;
+        let newest = self.checkpoints.kept.last().expect("two are kept");
+        for (id, replica) in replicas.iter() {
+            let group = &replica.group;
+            let wanted = sent.get(id).copied().map(LogIndex::next).into_iter().chain(group.first_needed_by_members());
+            if keeps_for_members && let Some(first) = wanted.min() {
+                pinned.extend(group.files_from(first).into_iter().filter(is_released));
+            }
+            // What is not applied was taken into the newest checkpoint, unless it was not in memory then.
+            let unapplied = group.files_from(group.applied().next());
+            if unapplied.iter().any(is_released) {
+                let inline = newest.entries.get(id).map_or(&[][..], Vec::as_slice);
+                let known: BTreeMap<LogIndex, EntryLocation> =
+                    inline.iter().map(|entry| (entry.index, entry.location)).collect();
+                let missing = (group.applied().0 + 1..=group.log().last_log_index().0)
+                    .map(LogIndex)
+                    .filter(|index| !known.contains_key(index))
+                    .filter_map(|index| group.file_of(index));
+                pinned.extend(missing.filter(is_released));
+            }
+        }
+        if planted!(WalReleasedUnderTail) {
+            pinned.clear();
+        }
+        pinned
+    }
+
+    /// Images that no kept checkpoint names go.
+    fn forget_images(&mut self) {
+        let Checkpoints { kept, found_images, useless, .. } = &mut self.checkpoints;
+        if kept.iter().any(|kept| kept.images.is_none()) {
+            return;
+        }
+        let named: BTreeSet<FileName> = kept
+            .iter()
+            .flat_map(|kept| kept.images.iter().flatten())
+            .map(|(group, (_, file))| FileName::Image { group: *group, checkpoint: file.checkpoint })
+            .collect();
+        let (keep, go) = std::mem::take(found_images).into_iter().partition(|image| named.contains(image));
+        *found_images = keep;
+        let go: Vec<FileName> = go;
+        useless.extend(go);
+        // Those that were written since are found among the next ones.
+        for image in named {
+            if !found_images.contains(&image) {
+                found_images.push(image);
+            }
+        }
+    }
+
+    pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
+        let Checkpoints { kept, next, .. } = &self.checkpoints;
+        let numbers = kept.iter().map(|kept| kept.number).chain([*next]);
+        assert!(numbers.is_sorted_by(|older, newer| older < newer), "checkpoints are out of order");
+        let has_wal = kept.last().is_none_or(|newest| replicas.wal().oldest_file() <= newest.from.file);
+        assert!(has_wal || planted!(WalReleasedUnderTail), "the WAL after the newest checkpoint is released");
+        assert!(!self.segments_full || replicas.has_full_disk(), "leaders do not know that the disk is full");
+    }
+}
+
+fn is_released(file: EntryFile, wal: FileSequence, checkpoint: CheckpointNumber) -> bool {
+    match file {
+        EntryFile::Wal(sequence) => sequence < wal,
+        EntryFile::Checkpoint(number) => number < checkpoint,
+    }
+}

@@ -1,0 +1,382 @@
+//! Copies what others have compacted to replicas that lack it: those that were away for so long that the segments they
+//! miss are gone everywhere, and those whose disk lost it.
+//!
+//! Invariant: a copy is taken whole or not at all, from whoever has everything before the offset at which the segments here
+//! begin. A replica that lacks something says so to readers, and does not switch to a transferred state before it has it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use slog::{info, warn};
+
+use super::{Host, Storage};
+use crate::{
+    ids::{GroupId, NodeId, Offset, ReplicaId},
+    io::{DiskError, DiskOutput},
+    limits::{
+        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_PAUSE, TRANSFER_READS_MAX,
+        TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_TIMEOUT, TRANSFERS_MAX,
+    },
+    log::segment::{Offer, PartPlan},
+    network::{Decoded, PeerMessage},
+    replicas::is_moving,
+    replication::{
+        compacted::{Ask, PeerRequest, PeerResponse, Reply},
+        transfer::throttle::Throttle,
+    },
+    time::{Monotonic, Now, earliest},
+};
+
+/// Then another member is asked.
+const UNANSWERED_MAX: u32 = 10;
+
+#[derive(Debug, Default)]
+pub(super) struct CompactedCopies {
+    /// Replicas that lack something, as was just found.
+    wanted: BTreeSet<GroupId>,
+    /// Of these at most [`TRANSFERS_MAX`] come in; the others look for somebody who has what they lack.
+    copies: BTreeMap<GroupId, Copy>,
+    last_number: u64,
+    /// Answers to be sent.
+    answers: Vec<(NodeId, PeerResponse)>,
+    /// Reads from the disk for answers.
+    reads: usize,
+    /// Copies that ended since the start.
+    pub(super) done: u64,
+}
+
+#[derive(Debug)]
+struct Copy {
+    /// Whom it comes from, and what that one has.
+    source: Option<(ReplicaId, Offer)>,
+    asked: Option<Asked>,
+    /// Members that could not help in this round.
+    tried: BTreeSet<ReplicaId>,
+    /// Questions to the source that were not answered in time, one after the other.
+    unanswered: u32,
+    /// Nothing is asked before.
+    ask_at: Monotonic,
+    /// The same, while the budget of moves is spent. It is set anew in every turn, because the throttle may change.
+    throttled_until: Monotonic,
+    /// Paces a copy that restores redundancy.
+    throttle: Throttle,
+    /// What came is on its way to the disk: nothing is to be done before something else happens.
+    waits: bool,
+    pause: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    replica: ReplicaId,
+    number: u64,
+    until: Monotonic,
+}
+
+impl Copy {
+    fn new(now: Monotonic) -> Self {
+        let (source, asked, tried, throttle) = Default::default();
+        Self {
+            source,
+            asked,
+            tried,
+            throttle,
+            unanswered: 0,
+            ask_at: now,
+            throttled_until: now,
+            waits: false,
+            pause: SEGMENT_REPAIR_PAUSE_MIN,
+        }
+    }
+
+    /// Whoever was asked does not help.
+    fn pass_on(&mut self) {
+        let asked = self.asked.take().map(|asked| asked.replica);
+        let source = self.source.take().map(|(replica, _)| replica);
+        self.tried.extend(asked.into_iter().chain(source));
+    }
+}
+
+impl CompactedCopies {
+    /// The group's log lacks something.
+    pub(super) fn want(&mut self, group: GroupId) {
+        if !self.copies.contains_key(&group) {
+            self.wanted.insert(group);
+        }
+    }
+
+    /// An operation of its files is over.
+    pub(super) fn wake(&mut self, group: GroupId) {
+        if let Some(copy) = self.copies.get_mut(&group) {
+            copy.waits = false;
+        }
+    }
+
+    /// The group is gone from this node.
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.wanted.remove(&group);
+        self.copies.remove(&group);
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        let deadline = |copy: &Copy| match copy.asked {
+            Some(asked) => Some(asked.until),
+            None => (!copy.waits).then_some(copy.ask_at.max(copy.throttled_until)),
+        };
+        self.copies.values().map(deadline).fold(None, earliest)
+    }
+}
+
+impl Storage {
+    pub(super) fn advance_compacted_copies(&mut self, host: &mut Host<'_>, now: Now) {
+        for (node, answer) in std::mem::take(&mut self.compacted_copies.answers) {
+            // If it gets lost, it is asked for again.
+            host.network.try_send_parts(now, node, PeerMessage::CompactedResponse, answer.encode());
+        }
+        for group in std::mem::take(&mut self.compacted_copies.wanted) {
+            self.compacted_copies.copies.insert(group, Copy::new(now.monotonic));
+        }
+        let groups: Vec<GroupId> = self.compacted_copies.copies.keys().copied().collect();
+        for group in groups {
+            self.advance_copy(host, now, group);
+        }
+    }
+
+    fn advance_copy(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
+        let copies = self.compacted_copies.copies.len();
+        let copy = self.compacted_copies.copies.get_mut(&group).expect("its key was just listed");
+        copy.throttled_until = Monotonic(0);
+        if let Some(late) = copy.asked.take_if(|asked| now.monotonic >= asked.until) {
+            copy.unanswered += 1;
+            // What came so far is worth some patience.
+            if copy.source.is_none() || copy.unanswered > UNANSWERED_MAX {
+                copy.tried.insert(late.replica);
+                copy.source = None;
+            }
+        }
+        if copy.asked.is_some() || now.monotonic < copy.ask_at {
+            return;
+        }
+        let is_move = host.replicas.get(&group).is_some_and(|own| is_moving(host.image, own, own.group.replica()));
+        let partition = host.replicas.partition_mut(group);
+        let Some((log, before)) = partition.and_then(|partition| {
+            let before = partition.log.lacks_before()?;
+            Some((&mut partition.log, before))
+        }) else {
+            return self.end_copy(host, group);
+        };
+        let ask = match copy.source {
+            Some((source, offer)) if log.is_compacting() => {
+                // Otherwise it waits for the disk.
+                copy.waits = log.copied().is_none();
+                let Some(place) = log.copied() else { return };
+                let budget = &self.moves.fetching;
+                if is_move && budget.ready_at() > now.monotonic {
+                    copy.throttled_until = budget.ready_at();
+                    return;
+                }
+                let bytes_max =
+                    if is_move { budget.response_bytes(copies) } else { TRANSFER_RESPONSE_BYTES_MAX } as u32;
+                Some((source, Ask::Bytes { file: offer.number, place, bytes_max }))
+            }
+            // The file came to nothing: there may have been no room for it.
+            Some(_) => {
+                copy.source = None;
+                copy.ask_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
+                return;
+            }
+            None if log.is_compacting() => {
+                copy.waits = true;
+                log.abandon_compaction();
+                return self.writer.scheduler.wake(group);
+            }
+            None => None,
+        };
+        match ask {
+            Some((to, ask)) => {
+                if !self.ask_for_compacted(host, now, group, to, ask) {
+                    self.compacted_copies.copies.get_mut(&group).expect("looked at above").pass_on();
+                }
+            }
+            None => self.look_for_source(host, now, group, before),
+        }
+    }
+
+    /// Asks the next member whether it has what is lacking: first the leader, which has what is newest.
+    fn look_for_source(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, before: Offset) {
+        let replica = &host.replicas[&group];
+        let (own, leader) = (replica.group.replica(), replica.group.leader());
+        // A replica that joins knows of no members yet.
+        let members: BTreeSet<ReplicaId> = replica.group.membership().members().into_iter().chain(leader).collect();
+        let tried = self.compacted_copies.copies[&group].tried.clone();
+        let mut others: Vec<ReplicaId> =
+            members.into_iter().filter(|member| *member != own && !tried.contains(member)).collect();
+        others.sort_by_key(|member| (Some(*member) != leader, *member < own, *member));
+        for to in others {
+            if self.ask_for_compacted(host, now, group, to, Ask::Before(before)) {
+                return;
+            }
+        }
+        // Nobody can help just now. What is here and was damaged may have been misread.
+        let copy = self.compacted_copies.copies.get_mut(&group).expect("looked at above");
+        copy.tried.clear();
+        copy.ask_at = now.monotonic + copy.pause;
+        copy.pause = (copy.pause * 2).min(SEGMENT_REPAIR_PAUSE_MAX);
+        let partition = host.replicas.partition_mut(group);
+        partition.expect("looked at above").log.forget_compacted_damage();
+    }
+
+    fn ask_for_compacted(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, to: ReplicaId, ask: Ask) -> bool {
+        let replica = &host.replicas[&group];
+        self.compacted_copies.last_number += 1;
+        let number = self.compacted_copies.last_number;
+        let question = PeerRequest { group, from: replica.group.replica(), to, number, ask };
+        let node = replica.node_of(to);
+        let copy = self.compacted_copies.copies.get_mut(&group).expect("the caller looked it up");
+        if host.network.try_request(now, node, PeerMessage::CompactedRequest, question.encode()) {
+            copy.asked = Some(Asked { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });
+            return true;
+        }
+        copy.tried.insert(to);
+        false
+    }
+
+    pub(crate) fn on_copy_response(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
+        let answer = PeerResponse::decode(bytes)?;
+        let group = answer.group;
+        let Some(replica) = host.replicas.get(&group) else { return Ok(()) };
+        if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
+            return Ok(());
+        }
+        let is_move = is_moving(host.image, replica, answer.to);
+        let sources = self.compacted_copies.copies.values().filter(|copy| copy.source.is_some()).count();
+        let Some(copy) = self.compacted_copies.copies.get_mut(&group) else { return Ok(()) };
+        let is_answer = |asked: &mut Asked| (asked.replica, asked.number) == (answer.from, answer.number);
+        let Some(partition) = host.replicas.partition_mut(group).filter(|_| copy.asked.take_if(is_answer).is_some())
+        else {
+            return Ok(());
+        };
+        let log = &mut partition.log;
+        copy.unanswered = 0;
+        match answer.reply {
+            Reply::Offer(_) if copy.source.is_none() && sources >= TRANSFERS_MAX => {
+                copy.ask_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MAX;
+            }
+            Reply::Busy => copy.ask_at = now.monotonic + TRANSFER_PAUSE,
+            Reply::Offer(offer) if copy.source.is_none() && log.lacks_before().is_some_and(|b| offer.until >= b) => {
+                if !log.is_compacting() {
+                    log.begin_copy(offer);
+                    copy.source = Some((answer.from, offer));
+                }
+            }
+            Reply::Deleted if copy.source.is_none() => {
+                if let Some(before) = log.lacks_before() {
+                    log.known_gone_before(before);
+                }
+                copy.ask_at = now.monotonic + TRANSFER_PAUSE;
+            }
+            Reply::Bytes(bytes) if copy.source.is_some() => {
+                if is_move {
+                    self.moves.fetching.spend(now.monotonic, bytes.len());
+                } else {
+                    let left =
+                        copy.source.zip(log.copied()).map_or(0, |((_, offer), place)| offer.file_bytes() - place);
+                    copy.throttle.fetched(now.monotonic, bytes.len(), left);
+                    copy.ask_at = copy.throttle.ready_at();
+                }
+                if log.copy(bytes).is_err() {
+                    warn!(host.logger, "a copied file does not match the offer"; "group" => group.0,
+                        "from" => from.0);
+                    copy.pass_on();
+                }
+            }
+            Reply::Offer(_) | Reply::Deleted | Reply::Bytes(_) | Reply::Unavailable => {
+                copy.tried.insert(answer.from);
+                copy.source = None;
+            }
+        }
+        self.writer.scheduler.wake(group);
+        Ok(())
+    }
+
+    /// The replica has everything now, or does not need it any more.
+    fn end_copy(&mut self, host: &mut Host<'_>, group: GroupId) {
+        let copy = self.compacted_copies.copies.remove(&group);
+        let partition = host.replicas.partition_mut(group);
+        let Some((source, offer)) = copy.and_then(|copy| copy.source) else { return };
+        let Some(log) = partition.map(|partition| &mut partition.log) else { return };
+        if log.is_compacting() {
+            log.abandon_compaction();
+            return self.writer.scheduler.wake(group);
+        }
+        sometimes!(CompactedCopied);
+        info!(host.logger, "copied a compacted file from another replica"; "group" => group.0, "from" => source.0,
+            "bytes" => offer.file_bytes());
+        self.compacted_copies.done += 1;
+        self.compactions.reset_pause(group);
+    }
+
+    pub(crate) fn on_copy_request(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
+        let question = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
+        if replica.node_of(question.from) != Some(from)
+            || question.to != replica.group.replica()
+            || !replica.group.membership().contains(question.from)
+        {
+            return Ok(());
+        }
+        let is_move = is_moving(host.image, replica, question.from);
+        let budget = &mut self.moves.serving;
+        let Some(partition) = host.replicas.partition_mut(question.group) else { return Ok(()) };
+        let reply = match question.ask {
+            Ask::Before(before) => match partition.log.offer(before) {
+                _ if partition.state.log_start() >= before => Reply::Deleted,
+                Some(offer) if partition.log.lacks_before().is_none() => Reply::Offer(offer),
+                Some(_) | None => Reply::Unavailable,
+            },
+            Ask::Bytes { .. } if self.compacted_copies.reads >= TRANSFER_READS_MAX => Reply::Busy,
+            Ask::Bytes { .. } if is_move && budget.refuses(now.monotonic) => Reply::Busy,
+            Ask::Bytes { file, place, bytes_max } => {
+                let most = if is_move { budget.response_bytes(1) } else { TRANSFER_RESPONSE_BYTES_MAX };
+                match partition.log.plan_offered(now.monotonic, file, place, most.min(bytes_max as usize)) {
+                    Some(plan) => {
+                        if is_move {
+                            budget.spend(now.monotonic, plan.bytes());
+                        }
+                        self.compacted_copies.reads += 1;
+                        self.start_part_read(host, from, question, plan);
+                        return Ok(());
+                    }
+                    None => Reply::Unavailable,
+                }
+            }
+        };
+        self.answer_compacted_question(from, &question, reply);
+        Ok(())
+    }
+
+    /// A read for another replica is over.
+    pub(super) fn part_read_ended(
+        &mut self,
+        host: &mut Host<'_>,
+        node: NodeId,
+        question: &PeerRequest,
+        plan: PartPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) {
+        self.compacted_copies.reads -= 1;
+        let partition = host.replicas.partition_mut(question.group);
+        let Some(partition) = partition else {
+            return self.removals.read_ended(question.group, |removal| removal.part_ended(plan));
+        };
+        let bytes = partition.log.complete_offered(plan, result);
+        self.writer.scheduler.wake(question.group);
+        self.answer_compacted_question(node, question, bytes.map_or(Reply::Unavailable, Reply::Bytes));
+    }
+
+    fn answer_compacted_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        self.compacted_copies.answers.push((node, question.respond(reply)));
+    }
+}

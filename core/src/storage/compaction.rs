@@ -1,0 +1,368 @@
+//! Compacts the partitions of topics that keep the newest record of each key.
+//!
+//! The leader of a partition decides how far by a command, and each replica then runs a pass over its own log. Partitions
+//! get a thread in the order in which they became due. The computation runs in jobs, so it delays no request.
+//!
+//! Invariant: nothing goes but what the command allows, and a leader decides the next one only when it has done the last.
+//! A replica copies what it lacks instead of compacting it: see [`super::compacted_copies`].
+
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+
+use slog::{debug, info, warn};
+
+use super::{Host, Storage, StorageEvent, work_queue::WorkQueue};
+use crate::{
+    config::NodeConfig,
+    ids::{GroupId, Offset, OperationId},
+    io::{DiskError, DiskOutput, Effects, Job, JobOutput},
+    log::segment::{Compaction, Dirt, PassResult, PassSettings, PassStep, PassWork, ReadPlan, ReadResult},
+    metadata::{MetadataImage, TopicConfigs},
+    partition::PartitionCommand,
+    replicas::{Machine, Partition, Replica},
+    rng::Stream,
+    time::{Monotonic, Now, Wall, earliest},
+};
+
+/// Of a partition whose pass met damage or a full disk.
+const PAUSES: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
+/// An unused throttle accumulates for this long, so that the time of a step does not lower the rate.
+const CREDIT: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(super) struct Compactions {
+    threads: usize,
+    /// Bytes per second.
+    throttle: Option<u64>,
+    /// When partitions are checked next.
+    look_at: Monotonic,
+    /// Replicas that are not compacted as far as they should be, and have no pass.
+    due: WorkQueue,
+    passes: BTreeMap<GroupId, Pass>,
+    /// Not handed to the driver yet.
+    jobs: Vec<Job>,
+    /// No pass begins before this time.
+    begin_at: Monotonic,
+    /// No step begins before this time.
+    step_at: Monotonic,
+    secrets: Stream,
+    /// Passes that ended since the start.
+    pub(super) done: u64,
+}
+
+#[derive(Debug)]
+struct Pass {
+    target: Compaction,
+    /// How far the log was compacted before.
+    from: Offset,
+    began: Monotonic,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Ready,
+    Reading,
+    Computing(OperationId),
+    /// For an operation of its files.
+    Waiting,
+}
+
+impl Compactions {
+    pub(super) fn new(now: Monotonic, config: &NodeConfig, secrets: Stream) -> Self {
+        Self {
+            threads: config.resources.compaction_threads,
+            throttle: config.compaction_bytes_per_second,
+            look_at: now + config.compaction_check,
+            due: WorkQueue::default(),
+            passes: BTreeMap::new(),
+            jobs: Vec::new(),
+            begin_at: now,
+            step_at: now,
+            secrets,
+            done: 0,
+        }
+    }
+
+    pub(super) fn reconfigure(&mut self, now: Monotonic, config: &NodeConfig) {
+        self.threads = config.resources.compaction_threads;
+        self.look_at = self.look_at.min(now + config.compaction_check);
+        if self.throttle != config.compaction_bytes_per_second {
+            (self.throttle, self.step_at) = (config.compaction_bytes_per_second, now);
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        let begin = self.due.next_at().filter(|_| self.passes.len() < self.threads).map(|at| at.max(self.begin_at));
+        let step = self.passes.values().any(|pass| pass.state == State::Ready).then_some(self.step_at);
+        earliest(Some(self.look_at), earliest(begin, step))
+    }
+
+    pub(super) fn take_jobs(&mut self, effects: &mut Effects) {
+        effects.jobs.append(&mut self.jobs);
+    }
+
+    /// An operation of its files is over.
+    pub(super) fn wake(&mut self, group: GroupId) {
+        if let Some(pass) = self.passes.get_mut(&group).filter(|pass| pass.state == State::Waiting) {
+            pass.state = State::Ready;
+        }
+    }
+
+    /// A copy has replaced what passes failed at, so there is room and that damage is gone. The next pass must not wait for
+    /// minutes: only a pass finds out that later damage can be replaced in the same way.
+    pub(super) fn reset_pause(&mut self, group: GroupId) {
+        self.due.remove(group);
+        self.want(group);
+    }
+
+    /// The group is gone from this node.
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.due.remove(group);
+        self.passes.remove(&group);
+    }
+
+    fn want(&mut self, group: GroupId) {
+        if !self.passes.contains_key(&group) {
+            self.due.push(group);
+        }
+    }
+
+    fn pass(&mut self, group: GroupId) -> &mut Pass {
+        self.passes.get_mut(&group).expect("a pass is under way")
+    }
+
+    fn begin_passes(&mut self, host: &mut Host<'_>, now: Monotonic) {
+        while self.passes.len() < self.threads
+            && let Some(group) = self.due.pop(now)
+        {
+            let Some(partition) = host.replicas.partition_mut(group) else { continue };
+            let Some(target) = wanted(partition) else { continue };
+            let settings = PassSettings {
+                memory_bytes: host.config.resources.compaction_key_bytes / self.threads,
+                // The disk may have room for a shorter pass without a scratch file.
+                may_spill: !self.due.has_failed(group),
+                secret: self.secrets.bytes16(),
+            };
+            let from = partition.log.compacted_until();
+            partition.log.begin_pass(target, settings);
+            self.passes.insert(group, Pass { target, from, began: now, state: State::Ready });
+        }
+    }
+
+    fn compute(&mut self, host: &mut Host<'_>, group: GroupId, work: PassWork) {
+        let id = host.ids.next_id();
+        self.pass(group).state = State::Computing(id);
+        self.jobs.push(Job::new(id, || work.run()));
+    }
+
+    fn end_pass(&mut self, host: &Host<'_>, now: Monotonic, group: GroupId) {
+        let pass = self.passes.remove(&group).expect("a pass is under way");
+        let log = &host.replicas[&group].partition().expect("only partitions have passes").log;
+        if log.compacted_until() > pass.from {
+            self.done += 1;
+            info!(host.logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
+                "of" => pass.target.until.0, "bytes" => log.kept_bytes(), "ms" => now.since(pass.began).as_millis() as u64);
+        } else if log.log_start() < pass.target.until {
+            warn!(host.logger, "a compaction pass met damage or a full disk: it will be repeated"; "group" => group.0);
+            return self.due.push_failed(group, now, PAUSES);
+        }
+        // The pass may have stopped short of its target, or a newer command may have come.
+        self.reset_pause(group);
+    }
+}
+
+/// The partition of a pass.
+fn partition_of<'a>(host: &'a mut Host<'_>, group: GroupId) -> &'a mut Partition {
+    host.replicas.partition_mut(group).expect("a group that goes is forgotten")
+}
+
+/// Bytes of segments that are due for compaction, whether their leader has decided it yet or not.
+pub(crate) fn compaction_backlog(replicas: &BTreeMap<GroupId, Replica>, image: &MetadataImage, now: Wall) -> u64 {
+    let of_replica = |(group, replica): (&GroupId, &Replica)| {
+        let (partition, (topic, _)) = (replica.partition()?, image.topic_of_group(*group)?);
+        let next = next_compaction(&topic.configs, partition, now);
+        Some(partition.log.uncompacted_bytes(next.unwrap_or(partition.state.compactions().newest()).until))
+    };
+    replicas.iter().filter_map(of_replica).sum()
+}
+
+/// How far the log of a replica is to be compacted, if it is not and can be.
+fn wanted(partition: &Partition) -> Option<Compaction> {
+    let newest = partition.state.compactions().newest();
+    let is_due = newest.until > partition.log.compacted_until().max(partition.log.log_start());
+    let is_whole = || {
+        // A log that others have deleted the beginning of, or that is being filled, comes later.
+        partition.state.next_offset() == partition.log.next_offset()
+            && partition.log.lacks_before().is_none()
+            && !partition.log.is_compacting()
+    };
+    (is_due && is_whole()).then_some(newest)
+}
+
+impl Storage {
+    /// Looks for what is to be compacted, and goes on with what is under way.
+    pub(super) fn advance_compactions(&mut self, host: &mut Host<'_>, now: Now) {
+        if now.monotonic >= self.compactions.look_at {
+            self.compactions.look_at = now.monotonic + host.config.compaction_check;
+            self.decide_compactions(host, now);
+        }
+        let (compactions, now) = (&mut self.compactions, now.monotonic);
+        if host.process.is_stopping() {
+            compactions.step_at = now + *PAUSES.start();
+        }
+        if now >= compactions.begin_at {
+            if host.process.is_stopping() || host.replicas.has_full_disk() {
+                compactions.begin_at = now + *PAUSES.start();
+            } else {
+                compactions.begin_passes(host, now);
+            }
+        }
+        if now >= compactions.step_at {
+            let ready = compactions.passes.iter().filter(|(_, pass)| pass.state == State::Ready);
+            for group in ready.map(|(group, _)| *group).collect::<Vec<_>>() {
+                self.begin_step(host, now, group);
+            }
+        }
+    }
+
+    fn decide_compactions(&mut self, host: &mut Host<'_>, now: Now) {
+        let agreed = host.network.agreed_wall(now);
+        let mut decided = Vec::new();
+        for (id, partition) in host.replicas.partitions_mut(GroupId(0)) {
+            if partition.log.forget_offers(now.monotonic) {
+                self.writer.scheduler.wake(id);
+            }
+        }
+        for (id, replica) in host.replicas.iter() {
+            let Machine::Partition(partition) = &replica.machine else { continue };
+            if partition.log.lacks_before().is_some() {
+                self.compacted_copies.want(*id);
+            } else if wanted(partition).is_some() {
+                self.compactions.want(*id);
+            } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
+                && !partition.log.is_compacting()
+                // The command says when it was decided, and that has to be true.
+                && let Some(next) = agreed.and_then(|now| next_compaction(&topic.configs, partition, now))
+            {
+                decided.push((*id, next));
+            }
+        }
+        for (id, next) in decided {
+            debug!(host.logger, "a partition is to be compacted"; "group" => id.0, "until" => next.until.0);
+            let command = PartitionCommand::Compact(next);
+            self.events.push(StorageEvent::Propose(id, command));
+        }
+    }
+
+    /// Something was applied: perhaps that the partition is to be compacted.
+    pub(super) fn compaction_applied(&mut self, host: &mut Host<'_>, group: GroupId) {
+        let partition = host.replicas.get(&group).and_then(|replica| replica.partition());
+        if partition.is_some_and(|partition| wanted(partition).is_some()) {
+            self.compactions.want(group);
+        }
+    }
+
+    fn begin_step(&mut self, host: &mut Host<'_>, now: Monotonic, group: GroupId) {
+        let (pass, log) = (self.compactions.pass(group), &mut partition_of(host, group).log);
+        if pass.target.until <= log.log_start() {
+            // Nothing is left of what was to be compacted.
+            log.abandon_compaction();
+        }
+        match log.advance_pass() {
+            PassStep::Read(result) => self.pass_read(host, group, result),
+            PassStep::Compute(work) => self.compactions.compute(host, group, work),
+            PassStep::Waits => pass.state = State::Waiting,
+            PassStep::Over => self.compactions.end_pass(host, now, group),
+        }
+        self.writer.scheduler.wake(group);
+    }
+
+    fn pass_read(&mut self, host: &mut Host<'_>, group: GroupId, result: ReadResult) {
+        let (pass, log) = (self.compactions.pass(group), &mut partition_of(host, group).log);
+        pass.state = State::Ready;
+        let batches = match result {
+            ReadResult::Ready(batches) => batches,
+            ReadResult::Empty => Default::default(),
+            ReadResult::NeedsDisk(plan) => {
+                pass.state = State::Reading;
+                return self.start_pass_read(host, group, plan);
+            }
+            ReadResult::OutOfRange | ReadResult::Damaged => {
+                log.abandon_damaged_pass(pass.target);
+                self.damage_met(group);
+                self.compacted_copies.want(group);
+                return self.writer.scheduler.wake(group);
+            }
+        };
+        if let Some(work) = log.feed_pass(batches) {
+            self.compactions.compute(host, group, work);
+        }
+    }
+
+    /// The computation of a step has ended.
+    pub(crate) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
+        let Compactions { passes, throttle, step_at, .. } = &mut self.compactions;
+        let Some((&group, pass)) = passes.iter_mut().find(|(_, pass)| pass.state == State::Computing(job)) else {
+            return;
+        };
+        let result: PassResult = *output.downcast().expect("the job was a step of this pass");
+        if let Some(rate) = *throttle {
+            let cost = Duration::from_nanos(result.disk_bytes() as u64 * 1_000_000_000 / rate);
+            *step_at = (now.monotonic - CREDIT).max(*step_at) + cost;
+        }
+        pass.state = State::Ready;
+        partition_of(host, group).log.complete_step(result);
+        self.writer.scheduler.wake(group);
+    }
+
+    /// A read for a pass is over.
+    pub(super) fn pass_read_ended(
+        &mut self,
+        host: &mut Host<'_>,
+        group: GroupId,
+        plan: ReadPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) {
+        let Some(partition) = host.replicas.partition_mut(group) else {
+            return self.removals.read_ended(group, |removal| removal.read_ended(plan));
+        };
+        let result = match partition.log.complete_read(plan, result) {
+            Ok(result) => result,
+            Err(error) => {
+                self.damage_found(host, group, &error);
+                ReadResult::Damaged
+            }
+        };
+        // Of a replica that had the place of this one, nobody waits for it.
+        if self.compactions.passes.get(&group).is_some_and(|pass| pass.state == State::Reading) {
+            self.pass_read(host, group, result);
+        } else if let ReadResult::NeedsDisk(plan) = result
+            && let Some(partition) = host.replicas.partition_mut(group)
+        {
+            partition.log.cancel_read(plan);
+        }
+    }
+}
+
+/// What the leader of a partition decides next, if it is worth while.
+fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> Option<Compaction> {
+    if !configs.compacts() {
+        return None;
+    }
+    let ago = |milliseconds: i64| now.0.saturating_sub(milliseconds);
+    let dirt = Dirt {
+        ratio: configs.min_cleanable_dirty_ratio(),
+        settled_before: match configs.min_compaction_lag_ms() {
+            0 => None,
+            lag => Some(ago(lag)),
+        },
+        due_before: ago(configs.max_compaction_lag_ms()),
+        stable: partition.state.compactable_end(),
+    };
+    let until = partition.log.compaction_due(dirt)?;
+    let next = partition.state.compactions().next(until, Wall(ago(configs.delete_retention_ms())));
+    if planted!(TombstonesForgottenEarly) {
+        return Some(Compaction { tombstones: partition.state.compactions().newest().until, ..next });
+    }
+    (until > partition.state.compactions().newest().until).then_some(next)
+}

@@ -1,0 +1,214 @@
+//! How fast this node fetches the replicas of all moves together, or serves them. A new node has no producers that a move could
+//! slow down, so the nodes that serve it have budgets too.
+//!
+//! The rate grows while it delays moves, and halves when WAL writes that clients wait for slow down. Invariant: it never falls
+//! below a floor, so a removal ends; only an operator's limit can be lower.
+
+use std::time::Duration;
+
+use crate::{
+    config::NodeConfig,
+    limits::{
+        MOVE_RATE_FIRST, MOVE_RATE_MIN, MOVE_RESPONSES_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_RATE_MAX,
+        TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_BYTES_MIN,
+    },
+    metrics::Histogram,
+    time::Monotonic,
+};
+
+const WINDOW: Duration = Duration::from_secs(5);
+const RATE_STEP: u64 = 8 << 20;
+/// Unused budget accumulates for this long, so that the round trip of a request does not lower the rate.
+const CREDIT: Duration = Duration::from_millis(100);
+/// The rate grows if it has delayed moves for this long in a window. A node may serve moves for only a part of the time.
+const DELAY_TO_GROW: Duration = Duration::from_millis(500);
+/// WAL writes count as slow from one and a half times their usual time plus this.
+const WRITE_SLACK: Duration = Duration::from_millis(5);
+
+/// Segments and compacted files count alike.
+#[derive(Debug, Default)]
+pub(crate) struct MoveBudgets {
+    pub(crate) fetching: MoveBudget,
+    pub(crate) serving: MoveBudget,
+}
+
+impl MoveBudgets {
+    pub(super) fn configure(&mut self, config: &NodeConfig) {
+        self.fetching.set_limit(config.move_bytes_per_second);
+        self.serving.set_limit(config.move_serving_bytes_per_second);
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct MoveBudget {
+    /// Bytes per second.
+    rate: u64,
+    /// The operator's, in bytes per second.
+    limit: Option<u64>,
+    /// What was moved so far is paid for from here on.
+    paid_at: Monotonic,
+    window_start: Monotonic,
+    window_bytes: u64,
+    window_delay: Duration,
+    /// A client has waited for this node's WAL in the window.
+    has_clients: bool,
+    /// Count and time of all WAL writes at the start of the window.
+    writes: (u64, Duration),
+    /// The mean time of a WAL write in windows without moves.
+    usual_write: Duration,
+    pub(crate) total_bytes: u64,
+}
+
+impl Default for MoveBudget {
+    fn default() -> Self {
+        let (paid_at, window_start, window_bytes, window_delay, writes, usual_write, total_bytes) = Default::default();
+        Self {
+            rate: MOVE_RATE_FIRST,
+            limit: None,
+            paid_at,
+            window_start,
+            window_bytes,
+            window_delay,
+            has_clients: false,
+            writes,
+            usual_write,
+            total_bytes,
+        }
+    }
+}
+
+impl MoveBudget {
+    pub(crate) fn ready_at(&self) -> Monotonic {
+        self.paid_at
+    }
+
+    /// Whether a request is refused as busy. Its sender pauses then, so the budget may be ahead by more than that pause.
+    pub(crate) fn refuses(&self, now: Monotonic) -> bool {
+        self.paid_at > now + 2 * TRANSFER_PAUSE
+    }
+
+    /// Bytes per second.
+    pub(crate) fn rate(&self) -> u64 {
+        self.limit.map_or(self.rate, |limit| self.rate.min(limit).max(1))
+    }
+
+    /// The size of a response for each of so many moves. Together they take at most a second of the budget, because a
+    /// transfer times out if it pauses for long.
+    pub(crate) fn response_bytes(&self, moves: usize) -> usize {
+        let all = MOVE_RESPONSES_BYTES_MAX.min(usize::try_from(self.rate()).unwrap_or(usize::MAX));
+        (all / moves.max(1)).clamp(TRANSFER_RESPONSE_BYTES_MIN, TRANSFER_RESPONSE_BYTES_MAX)
+    }
+
+    pub(crate) fn spend(&mut self, now: Monotonic, bytes: usize) {
+        let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate());
+        let delayed_until = self.paid_at.max(now);
+        self.paid_at = self.paid_at.max(now - CREDIT)
+            + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX).min(1 << 56));
+        if self.limit.is_none_or(|limit| self.rate < limit) {
+            self.window_delay += self.paid_at.since(delayed_until);
+        }
+        self.window_bytes += bytes as u64;
+        self.total_bytes += bytes as u64;
+    }
+
+    /// What was moved under another limit no longer delays anything.
+    fn set_limit(&mut self, limit: Option<u64>) {
+        if self.limit != limit {
+            (self.limit, self.paid_at) = (limit, Monotonic(0));
+        }
+    }
+
+    pub(super) fn note_client_write(&mut self) {
+        self.has_clients = true;
+    }
+
+    /// Called periodically with the times of all WAL writes.
+    pub(super) fn adapt(&mut self, now: Monotonic, writes: &Histogram) {
+        if now.since(self.window_start) < WINDOW {
+            return;
+        }
+        let (count, time) = (writes.count() - self.writes.0, writes.sum() - self.writes.1);
+        let mean = u32::try_from(count).ok().and_then(|count| time.checked_div(count));
+        if self.window_bytes == 0 {
+            self.usual_write = mean.map_or(self.usual_write, |mean| (self.usual_write + mean) / 2);
+            self.rate = (self.rate / 2).max(MOVE_RATE_FIRST);
+        } else if self.has_clients && mean.is_some_and(|mean| mean > self.usual_write * 3 / 2 + WRITE_SLACK) {
+            self.rate = (self.rate / 2).max(MOVE_RATE_MIN);
+        } else if self.window_delay >= DELAY_TO_GROW {
+            self.rate = (self.rate + RATE_STEP).min(TRANSFER_RATE_MAX);
+        }
+        (self.window_start, self.window_bytes, self.writes) = (now, 0, (writes.count(), writes.sum()));
+        (self.window_delay, self.has_clients) = (Duration::ZERO, false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Fetches as much as is allowed while a WAL write takes `write`; the MiB fetched.
+    fn fetch(
+        budget: &mut MoveBudget,
+        writes: &mut Histogram,
+        seconds: u64,
+        write: Duration,
+        limit: Option<u64>,
+    ) -> u64 {
+        budget.set_limit(limit);
+        let (mut now, before) = (budget.ready_at(), budget.total_bytes);
+        let end = now + Duration::from_secs(seconds);
+        while now < end {
+            budget.spend(now, MIB as usize);
+            writes.record(write);
+            budget.note_client_write();
+            budget.adapt(now, writes);
+            now = budget.ready_at();
+        }
+        (budget.total_bytes - before) / MIB
+    }
+
+    #[test]
+    fn the_rate_grows_while_writes_are_fast_and_keeps_a_floor_when_they_are_slow() {
+        let (mut budget, mut writes) = (MoveBudget::default(), Histogram::default());
+        assert!(fetch(&mut budget, &mut writes, 120, Duration::from_millis(1), None) > 10 << 10);
+        fetch(&mut budget, &mut writes, 60, Duration::from_millis(50), None);
+        assert_eq!(fetch(&mut budget, &mut writes, 100, Duration::from_millis(50), None), 400);
+    }
+
+    /// A new node writes its WAL only at the end of each move, while its disk is busy with that move.
+    #[test]
+    fn slow_writes_that_no_client_waits_for_do_not_lower_the_rate() {
+        let (mut budget, mut writes) = (MoveBudget::default(), Histogram::default());
+        budget.note_client_write();
+        while budget.total_bytes < 10_000 * MIB {
+            let now = budget.ready_at();
+            budget.spend(now, MIB as usize);
+            writes.record(Duration::from_millis(50));
+            budget.adapt(now, &writes);
+        }
+        assert!(budget.ready_at().since(Monotonic(0)) < Duration::from_secs(120));
+    }
+
+    #[test]
+    fn round_trips_do_not_lower_the_rate_and_it_grows_no_further_than_moves_can_use() {
+        // The round trips allow 50 MiB/s. At the step of 48 MiB/s the budget delays requests too little to grow.
+        for (limit, expected) in [(Some(10 * MIB), 10), (None, 48)] {
+            let (mut budget, mut now) = (MoveBudget { limit, ..MoveBudget::default() }, Monotonic(0));
+            while now.since(Monotonic(0)) < Duration::from_secs(1000) {
+                now = now.max(budget.ready_at()) + Duration::from_millis(20);
+                budget.spend(now, MIB as usize);
+                budget.adapt(now, &Histogram::default());
+            }
+            assert_eq!((budget.total_bytes / MIB + 500) / 1000, expected);
+            assert!(budget.rate <= expected * MIB + RATE_STEP);
+        }
+    }
+
+    #[test]
+    fn the_limit_of_an_operator_holds_even_below_the_floor() {
+        let (mut budget, mut writes) = (MoveBudget::default(), Histogram::default());
+        assert_eq!(fetch(&mut budget, &mut writes, 100, Duration::from_millis(1), Some(MIB / 2)), 50);
+    }
+}

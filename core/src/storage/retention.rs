@@ -1,0 +1,139 @@
+//! When retention runs: the leader of a partition checks it periodically. The rule is in [`crate::log::segment`].
+//!
+//! Invariant: only a replicated command deletes records. It names an offset, so all replicas delete the same, and a majority of
+//! the clocks must agree that the records are old. Each replica records its new log start before it removes files, so retention
+//! frees space even on a disk that is too full for a checkpoint.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::{Host, Storage, StorageEvent};
+use crate::{
+    ids::{GroupId, Offset, ReplicaId, WriteNumber},
+    log::segment::{PartitionLog, Retention},
+    metadata::TopicConfigs,
+    partition::PartitionCommand,
+    replicas::Machine,
+    time::{Monotonic, Now, Wall},
+};
+
+/// When partitions are looked at next.
+#[derive(Debug)]
+pub(super) struct RetentionClock {
+    at: Monotonic,
+}
+
+impl RetentionClock {
+    pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
+        // Kafka's log.initial.task.delay.ms: a node that restarts often must still get to its first check.
+        Self { at: now + interval.min(Duration::from_secs(30)) }
+    }
+
+    /// A shorter interval takes effect without waiting for the end of the longer one.
+    pub(super) fn check_within(&mut self, now: Monotonic, interval: Duration) {
+        self.at = self.at.min(now + interval);
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        Some(self.at)
+    }
+}
+
+/// Where logs begin by now: files before that go when it is durable.
+#[derive(Debug, Default)]
+pub(super) struct Trims {
+    due: Vec<(GroupId, (Offset, u64))>,
+    /// In the order of their writes.
+    written: VecDeque<(WriteNumber, GroupId, ReplicaId, Offset)>,
+}
+
+impl Trims {
+    /// Lets a log go what it can.
+    pub(super) fn trim(&mut self, log: &mut PartitionLog) {
+        self.due.extend(log.trim().map(|begin| (log.group(), begin)));
+    }
+}
+
+impl Storage {
+    /// Proposes what is due for the partitions that this node leads.
+    pub(crate) fn check_retention(&mut self, host: &mut Host<'_>, now: Now) {
+        if now.monotonic < self.retention.at {
+            return;
+        }
+        self.retention.at = now.monotonic + host.config.retention_check;
+        let agreed = host.network.agreed_wall(now);
+        let agreed = if planted!(OwnClockDeletes) { Some(now.wall) } else { agreed };
+        let mut due = Vec::new();
+        for (id, replica) in host.replicas.iter() {
+            let Machine::Partition(partition) = &replica.machine else { continue };
+            if partition.log.holds_old_segments() {
+                // Somebody read them when they were to go.
+                self.writer.scheduler.touch(*id);
+            }
+            let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
+            let retention = retention(&topic.configs, agreed);
+            let untimed = retention.before.map(|before| partition.state.write_times().written_before(Wall(before)));
+            let start = partition.log.start_to_keep(retention, untimed.unwrap_or_default());
+            if start > partition.state.log_start() {
+                due.push((*id, start));
+            }
+        }
+        for (id, to) in due {
+            self.events.push(StorageEvent::Propose(id, PartitionCommand::AdvanceLogStart { to }));
+        }
+    }
+
+    /// Appends where logs begin that let go of something. What was committed goes along: a start would otherwise miss the
+    /// records and not know that they were deleted, and whoever needs its state could not have it.
+    pub(crate) fn record_trims(&mut self, host: &mut Host<'_>) {
+        for (group, (before, position)) in std::mem::take(&mut self.trims.due) {
+            let Some((replica, write)) = host.replicas.record_trim(group, before, position) else { continue };
+            self.trims.written.push_back((write, group, replica, before));
+        }
+    }
+
+    /// Has the files removed that no start will look for.
+    pub(crate) fn finish_trims(&mut self, host: &mut Host<'_>, durable: WriteNumber) {
+        while let Some(&(write, group, of, begin)) = self.trims.written.front()
+            && write <= durable
+        {
+            self.trims.written.pop_front();
+            let is_same = host.replicas.get(&group).is_some_and(|replica| replica.group.replica() == of);
+            if let Some(partition) = host.replicas.partition_mut(group).filter(|_| is_same) {
+                partition.log.begin_recorded(begin);
+                self.writer.scheduler.wake(group);
+            }
+        }
+    }
+}
+
+/// What a topic keeps at this time. Without a time that nodes agree on, nothing is too old.
+fn retention(configs: &TopicConfigs, now: Option<Wall>) -> Retention {
+    if !configs.deletes_old_records() {
+        return Retention::default();
+    }
+    let age = Some(configs.retention_ms()).filter(|age| *age >= 0);
+    Retention {
+        before: now.zip(age).map(|(now, age)| now.0.saturating_sub(age)),
+        bytes: u64::try_from(configs.retention_bytes()).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keeps(configs: &[(&str, &str)], now: Option<i64>) -> Retention {
+        retention(&TopicConfigs::new(configs.iter().copied()).unwrap(), now.map(Wall))
+    }
+
+    #[test]
+    fn a_topic_keeps_what_it_is_told_to() {
+        const WEEK: i64 = 7 * 86_400_000;
+        assert_eq!(keeps(&[], Some(WEEK + 5)), Retention { before: Some(5), bytes: None });
+        assert_eq!(keeps(&[("retention.ms", "-1")], Some(1)), Retention::default());
+        let both = [("retention.ms", "10"), ("retention.bytes", "7")];
+        assert_eq!(keeps(&both, Some(15)), Retention { before: Some(5), bytes: Some(7) });
+        assert_eq!(keeps(&both, None), Retention { before: None, bytes: Some(7) }, "nobody knows the time");
+        assert_eq!(keeps(&[("cleanup.policy", "compact"), ("retention.ms", "1")], Some(15)), Retention::default());
+    }
+}

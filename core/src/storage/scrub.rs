@@ -1,0 +1,380 @@
+//! Looking for damage before anybody meets it: a slow walk over the segments of all partitions, and the newest
+//! checkpoint with its images.
+//!
+//! One read at a time, at a rate that is configured, and slower while the node is busy. Checkpoints keep the position. What is
+//! damaged is marked and repaired ([`super::segment_repair`]); of a damaged checkpoint a new one is taken at once. A closed
+//! segment that is whole has a digest, which the other members of its group are asked to confirm. Invariant: replicas
+//! that differ although each is whole are reported, and nothing is written because of it.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use slog::{debug, error};
+
+use super::{Host, Storage};
+use crate::{
+    config::NodeConfig,
+    ids::{CheckpointNumber, GroupId, Offset, OperationId, ReplicaId},
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput},
+    limits::{
+        SCRUB_BUSY_PAUSE, SCRUB_FIRST_AFTER, SCRUB_READ_BYTES, SCRUB_WAL_QUEUED_BYTES_MAX,
+        SEGMENT_REPAIR_RESPONSE_TIMEOUT,
+    },
+    log::{
+        checkpoint::WrittenFile,
+        segment::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
+    },
+    network::PeerMessage,
+    replication::segment_repair::{Ask, PeerRequest, RangeAsk, Reply},
+    time::{Monotonic, Now},
+};
+
+/// What was read may be paid for so much later: small reads then follow each other at once.
+const DEBT_MAX: Duration = Duration::from_millis(10);
+/// A node without writes takes a checkpoint for the position once the reads of so many seconds are not recorded.
+const UNRECORDED_SECONDS_MAX: u64 = 10;
+
+/// What was looked at since the start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubCounts {
+    pub bytes: u64,
+    /// Walks over everything.
+    pub rounds: u64,
+    /// Segments that another replica has, too, and in the same state.
+    pub confirmed: u64,
+    /// Segments of which whole replicas differ.
+    pub differences: u64,
+    pub damaged_checkpoints: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Scrub {
+    /// Bytes per second; zero: nobody looks.
+    rate: u64,
+    interval: Duration,
+    stage: Stage,
+    /// What was read is paid for by then.
+    paid_at: Monotonic,
+    /// The next read begins at this time.
+    begin_at: Monotonic,
+    /// The round began where an earlier process stopped, so a whole one follows at once.
+    is_resumed: bool,
+    /// The partition that is walked, and where it ended when its walk began. It may grow faster than it is read.
+    end: Option<(GroupId, Offset)>,
+    /// Whether the next scrub read was already postponed once in favour of clients and peers.
+    has_yielded: bool,
+    /// The bytes that were read when a checkpoint was last asked for.
+    recorded_bytes: u64,
+    /// A read of a segment is under way.
+    reading: bool,
+    comparison: Option<Comparison>,
+    pub(super) counts: ScrubCounts,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// Until the next round begins.
+    Resting,
+    Segments(GroupId, ScrubCursor),
+    Checkpoint(CheckpointWalk),
+}
+
+/// A checkpoint that is read once more.
+#[derive(Debug)]
+struct CheckpointWalk {
+    number: CheckpointNumber,
+    /// What of it was not read to its end.
+    files: VecDeque<WrittenFile>,
+    /// In the first of them.
+    at: u64,
+    crc: u32,
+    operation: Option<OperationId>,
+}
+
+/// A digest that others are asked to confirm.
+#[derive(Debug)]
+struct Comparison {
+    group: GroupId,
+    digest: SegmentDigest,
+    number: u64,
+    asked: Vec<ReplicaId>,
+    answers: BTreeMap<ReplicaId, u32>,
+    until: Monotonic,
+}
+
+impl Scrub {
+    pub(super) fn new(now: Monotonic, config: &NodeConfig) -> Self {
+        let (rate, interval) = (config.scrub_bytes_per_second, config.scrub_interval);
+        Self {
+            rate,
+            interval,
+            stage: Stage::Resting,
+            paid_at: now,
+            begin_at: now + SCRUB_FIRST_AFTER.min(interval),
+            is_resumed: false,
+            end: None,
+            has_yielded: false,
+            recorded_bytes: 0,
+            reading: false,
+            comparison: None,
+            counts: ScrubCounts::default(),
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        let is_reading = match &self.stage {
+            Stage::Checkpoint(walk) => walk.operation.is_some(),
+            Stage::Resting | Stage::Segments(..) => self.reading,
+        };
+        let read = (self.rate > 0 && !is_reading).then_some(self.begin_at);
+        let comparison = self.comparison.as_ref().map(|comparison| comparison.until);
+        crate::time::earliest(read, comparison)
+    }
+
+    /// So many bytes were read.
+    fn pay(&mut self, now: Monotonic, bytes: usize) {
+        self.counts.bytes += bytes as u64;
+        let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.rate.max(1));
+        self.paid_at = self.paid_at.max(now) + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        self.begin_at = if self.paid_at.since(now) <= DEBT_MAX { now } else { self.paid_at };
+    }
+
+    fn rest(&mut self, now: Monotonic) {
+        self.counts.rounds += 1;
+        self.stage = Stage::Resting;
+        self.begin_at = now + self.interval;
+    }
+}
+
+impl Storage {
+    /// Called every turn.
+    pub(super) fn advance_scrub(&mut self, host: &mut Host<'_>, now: Now) {
+        self.judge_comparison(host, now);
+        let scrub = &self.scrub;
+        if scrub.reading || scrub.rate == 0 || now.monotonic < scrub.begin_at {
+            return;
+        }
+        // A node may be busy for weeks, so each read waits only once.
+        let is_busy = host.is_catching_up
+            || host.replicas.wal().queued_bytes() > SCRUB_WAL_QUEUED_BYTES_MAX
+            || self.tails_full
+            || self.reads.fetch_bytes() > 0;
+        self.scrub.has_yielded = host.process.is_stopping() || is_busy && !self.scrub.has_yielded;
+        if self.scrub.has_yielded {
+            self.scrub.begin_at = now.monotonic + SCRUB_BUSY_PAUSE;
+            return;
+        }
+        match std::mem::replace(&mut self.scrub.stage, Stage::Resting) {
+            Stage::Resting => {
+                let position = self.checkpoints.scrub;
+                self.scrub.is_resumed = position != ScrubPosition::default();
+                self.walk(host, now, position.group, ScrubCursor::at(position));
+            }
+            Stage::Segments(group, cursor) => self.walk(host, now, group, cursor),
+            Stage::Checkpoint(walk) => self.read_checkpoint(host, now, walk),
+        }
+    }
+
+    /// Goes on with the partition, or the next one that there is.
+    fn walk(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, mut cursor: ScrubCursor) {
+        let mut from = group;
+        loop {
+            let Some((id, partition)) = host.replicas.partitions_mut(from).next() else {
+                (self.scrub.end, self.checkpoints.scrub) = (None, ScrubPosition::default());
+                if !std::mem::take(&mut self.scrub.is_resumed) {
+                    return self.begin_checkpoint_walk(host, now);
+                }
+                return self.walk(host, now, GroupId(0), ScrubCursor::default());
+            };
+            self.scrub.end.take_if(|(of, _)| *of != id);
+            let (_, end) = *self.scrub.end.get_or_insert((id, partition.log.next_offset()));
+            if id != group {
+                cursor = ScrubCursor::default();
+            }
+            self.checkpoints.scrub = cursor.position(id);
+            if (self.scrub.counts.bytes - self.scrub.recorded_bytes) / self.scrub.rate >= UNRECORDED_SECONDS_MAX {
+                (self.scrub.recorded_bytes, self.checkpoints.changed) = (self.scrub.counts.bytes, true);
+            }
+            if !cursor.has_passed(end)
+                && let Some(plan) = partition.log.scrub(&mut cursor)
+            {
+                self.scrub.reading = true;
+                self.scrub.stage = Stage::Segments(id, cursor);
+                self.start_scrub(host, id, plan);
+                return;
+            }
+            from = GroupId(id.0 + 1);
+        }
+    }
+
+    /// A read of the walk is over.
+    pub(super) fn scrubbed(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        group: GroupId,
+        plan: ScrubPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) {
+        self.scrub.reading = false;
+        self.scrub.pay(now.monotonic, plan.bytes());
+        let partition = host.replicas.partition_mut(group);
+        let partition = partition.expect("the caller looked it up");
+        let Stage::Segments(_, cursor) = &mut self.scrub.stage else { unreachable!("a read of the walk was open") };
+        let Scrubbed { damage, digest } = partition.log.complete_scrub(cursor, plan, result);
+        if let Some(damage) = damage {
+            self.damage_found(host, group, &damage);
+        }
+        if let Some(digest) = digest {
+            self.compare(host, now, group, digest);
+        }
+    }
+
+    /// The partition is gone from this node: the walk goes on with the next one.
+    pub(super) fn scrub_of_removed(&mut self) {
+        self.scrub.reading = false;
+        if let Stage::Segments(_, cursor) = &mut self.scrub.stage {
+            *cursor = ScrubCursor::default();
+        }
+    }
+
+    /// Asks the other members of a group whether they have the same.
+    fn compare(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, digest: SegmentDigest) {
+        if self.scrub.comparison.is_some() {
+            return;
+        }
+        let replica = &host.replicas[&group];
+        let own = replica.group.replica();
+        let number = self.segment_repairs.next_number();
+        let mut asked = Vec::new();
+        for to in replica.group.membership().members().into_iter().filter(|member| *member != own) {
+            let SegmentDigest { position, bytes, .. } = digest;
+            let question =
+                PeerRequest { group, from: own, to, number, ask: RangeAsk { position, bytes, kind: Ask::Digest } };
+            let node = replica.node_of(to);
+            if node.is_some_and(|node| {
+                host.network.try_send(now, node, PeerMessage::SegmentRequest, question.encode()).is_ok()
+            }) {
+                asked.push(to);
+            }
+        }
+        if !asked.is_empty() {
+            let (answers, until) = (BTreeMap::new(), now.monotonic + SEGMENT_REPAIR_RESPONSE_TIMEOUT);
+            self.scrub.comparison = Some(Comparison { group, digest, number, asked, answers, until });
+        }
+    }
+
+    /// A member says what it has, or that it does not know.
+    pub(super) fn heard_digest(&mut self, group: GroupId, from: ReplicaId, number: u64, reply: &Reply) {
+        let comparison = self.scrub.comparison.as_mut();
+        let Some(comparison) = comparison.filter(|open| (open.group, open.number) == (group, number)) else { return };
+        if !comparison.asked.contains(&from) {
+            return;
+        }
+        comparison.asked.retain(|asked| *asked != from);
+        match reply {
+            Reply::Digest(crc) => {
+                comparison.answers.insert(from, *crc);
+            }
+            Reply::Bytes(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. } => {}
+        }
+    }
+
+    fn judge_comparison(&mut self, host: &mut Host<'_>, now: Now) {
+        let is_over = |open: &mut Comparison| open.asked.is_empty() || now.monotonic >= open.until;
+        let Some(Comparison { group, digest, answers, .. }) = self.scrub.comparison.take_if(is_over) else { return };
+        let others = || answers.iter().filter(|(_, crc)| **crc != digest.crc);
+        if others().next().is_none() {
+            self.scrub.counts.confirmed += u64::from(!answers.is_empty());
+            return;
+        }
+        self.scrub.counts.differences += 1;
+        let agree = answers.len() - others().count();
+        let verdict = match (agree, others().count()) {
+            (0, 2..) if others().all(|(_, crc)| Some(crc) == answers.values().next()) => {
+                "this replica differs from two that agree"
+            }
+            (1.., 1) => "one other replica differs from two that agree",
+            _ => "which one is wrong cannot be told",
+        };
+        let found: Vec<String> = answers.iter().map(|(replica, crc)| format!("{replica}: {crc:08x}")).collect();
+        error!(host.logger, "replicas of a segment differ although each is whole: {verdict}"; "group" => group.0,
+            "position" => digest.position, "bytes" => digest.bytes, "own" => format!("{:08x}", digest.crc),
+            "others" => found.join(", "));
+    }
+
+    fn begin_checkpoint_walk(&mut self, host: &mut Host<'_>, now: Now) {
+        match self.checkpoints.newest() {
+            Some(number) => {
+                let files = self.checkpoints.files_of_newest();
+                self.read_checkpoint(host, now, CheckpointWalk { number, files, at: 0, crc: 0, operation: None });
+            }
+            None => self.scrub.rest(now.monotonic),
+        }
+    }
+
+    fn read_checkpoint(&mut self, host: &mut Host<'_>, now: Now, walk: CheckpointWalk) {
+        if walk.operation.is_some() {
+            self.scrub.stage = Stage::Checkpoint(walk);
+            return;
+        }
+        // Once a newer one is done, this one's files may be gone.
+        let is_newest = self.checkpoints.newest() == Some(walk.number);
+        let Some(written) = walk.files.front().filter(|_| is_newest) else {
+            debug!(host.logger, "everything was looked at"; "bytes" => self.scrub.counts.bytes);
+            return self.scrub.rest(now.monotonic);
+        };
+        let length = (written.length - walk.at).min(SCRUB_READ_BYTES as u64);
+        let operation = host.ids.next_id();
+        let action = DiskAction::Read {
+            file: written.file,
+            offset: walk.at,
+            length: usize::try_from(length).expect("a read is bounded"),
+        };
+        self.reads.issue(DiskOperation { id: operation, action });
+        self.scrub.stage = Stage::Checkpoint(CheckpointWalk { operation: Some(operation), ..walk });
+    }
+
+    /// False if the operation is no read of a checkpoint.
+    pub(super) fn finish_checkpoint_read(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        operation: OperationId,
+        result: &Result<DiskOutput, DiskError>,
+    ) -> bool {
+        let Stage::Checkpoint(walk) = &mut self.scrub.stage else { return false };
+        if walk.operation.take_if(|open| *open == operation).is_none() {
+            return false;
+        }
+        let none = Bytes::new();
+        let bytes = match result {
+            Ok(DiskOutput::Read(bytes)) => bytes,
+            Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
+            Err(_) => &none,
+        };
+        walk.crc = crc32c::crc32c_append(walk.crc, bytes);
+        walk.at += bytes.len() as u64;
+        let written = *walk.files.front().expect("it is being read");
+        let is_over = walk.at >= written.length || bytes.is_empty();
+        if is_over {
+            let is_whole = walk.at == written.length && walk.crc == written.crc;
+            let number = walk.number;
+            walk.files.pop_front();
+            (walk.at, walk.crc) = (0, 0);
+            if !is_whole && self.checkpoints.newest() == Some(number) {
+                // Another one is newer by the next read, and this walk is over.
+                error!(host.logger, "the newest checkpoint is damaged: another one is taken"; "number" => number.0,
+                    "file" => written.file.path());
+                sometimes!(CheckpointDamaged);
+                self.scrub.counts.damaged_checkpoints += 1;
+                self.checkpoints.replace(written.file);
+            }
+        }
+        self.scrub.pay(now.monotonic, bytes.len());
+        true
+    }
+}

@@ -1,0 +1,672 @@
+//! Repairs damaged segments from other replicas, and serves their repair requests.
+//!
+//! A shard repairs one chunk at a time, and damaged partitions take turns.
+//! It reads the chunk again, then asks one member after another for a verified copy.
+//! If none has one, it discards deleted records at the chunk's start, or assembles the chunk from the damaged copies.
+//!
+//! Invariant: it installs only what [`PartitionLog::mend`](crate::log::segment::PartitionLog::mend) accepts, and sends
+//! unverified bytes only on request. Does not change identities, votes or positions.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use slog::{debug, error, info, warn};
+
+use super::{Host, Storage, work_queue::WorkQueue};
+use crate::{
+    config::NodeConfig,
+    ids::{GroupId, NodeId, Offset, ReplicaId},
+    limits::{
+        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_READS_MAX,
+        SEGMENT_REPAIR_RESPONSE_BYTES_MAX, SEGMENT_REPAIR_RESPONSE_TIMEOUT, SEGMENT_SALVAGE_TIMEOUT,
+    },
+    log::segment::{Care, ChunkRead, Look, Mended, ReadError, Serving, Want},
+    network::{Decoded, PeerMessage},
+    replicas::Replica,
+    replication::segment_repair::{Ask, PeerRequest, PeerResponse, RangeAsk, Reply},
+    time::{Monotonic, Now},
+};
+
+/// Memory for the intact batches of all chunks that this process cannot repair.
+const RESCUED_BYTES_MAX: usize = 64 << 20;
+/// How often one repair asks busy members again for their damaged copies.
+const BUSY_REPEATS_MAX: usize = 8;
+
+/// What was found and repaired since the start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepairCounts {
+    /// Times that damage was met.
+    pub found: u64,
+    /// Chunks that were fetched from other replicas and written again.
+    pub repaired: u64,
+    /// Entries of side files that were found out from the bytes that they are for.
+    pub rebuilt: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct SegmentRepairs {
+    /// Groups with damage that is not repaired yet, and the position at which each goes on. What cannot be repaired does not
+    /// hold up what lies behind it.
+    damaged: BTreeMap<GroupId, u64>,
+    /// The same groups.
+    queue: WorkQueue,
+    job: Option<Job>,
+    /// Nothing is begun before.
+    begin_at: Monotonic,
+    last_number: u64,
+    /// Answers to be sent.
+    answers: Vec<(NodeId, PeerResponse)>,
+    /// Reads from the disk for answers.
+    reads: usize,
+    /// Bytes that rescued batches may still take.
+    rescue_budget: usize,
+    pub(super) counts: RepairCounts,
+}
+
+#[derive(Debug)]
+struct Job {
+    group: GroupId,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// At the disk, once more.
+    Looking,
+    Fetching(Fetching),
+    /// Nobody has it as it was, and what can be read of it here is read piece by piece.
+    Salvaging(Fetching),
+    /// The repair failed. The batches around the chunk are read, to keep the intact ones.
+    Rescuing(Want),
+    /// On its way to the disk; so many chunks.
+    Mending(u64),
+}
+
+#[derive(Debug)]
+struct Fetching {
+    want: Want,
+    got: Vec<Bytes>,
+    got_bytes: usize,
+    /// Nobody has it as it was.
+    as_it_is: bool,
+    /// Members that were asked and did not help.
+    tried: BTreeSet<ReplicaId>,
+    /// Those of them that said that they have no such bytes.
+    lacking: BTreeSet<ReplicaId>,
+    /// Where the log of one of those begins that let go of them.
+    begin: Option<(Offset, u64)>,
+    /// Copies of other members among the witnesses.
+    sent: usize,
+    /// Times that a busy member was asked again.
+    repeats: usize,
+    asked: Option<Asked>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    replica: ReplicaId,
+    number: u64,
+    until: Monotonic,
+    /// It was busy, and is asked again at `until`.
+    is_busy: bool,
+}
+
+impl Fetching {
+    fn drop_received(&mut self) {
+        self.got = vec![vec![0; self.want.skipped].into()];
+        self.got_bytes = self.want.skipped;
+    }
+
+    /// The member that was asked does not help.
+    fn pass_on(&mut self) {
+        if self.as_it_is {
+            self.drop_received();
+        }
+        if let Some(asked) = self.asked.take() {
+            self.tried.insert(asked.replica);
+        }
+    }
+}
+
+impl SegmentRepairs {
+    /// What a start found to be damaged.
+    pub(super) fn new(damaged: BTreeSet<GroupId>) -> Self {
+        let found = damaged.len() as u64;
+        let mut repairs = Self {
+            rescue_budget: RESCUED_BYTES_MAX,
+            counts: RepairCounts { found, ..RepairCounts::default() },
+            ..Self::default()
+        };
+        damaged.into_iter().for_each(|group| repairs.damage_met(group));
+        repairs
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        match &self.job {
+            None => self.queue.next_at().map(|at| at.max(self.begin_at)),
+            Some(Job { stage: Stage::Fetching(fetching), .. }) => fetching.asked.map(|asked| asked.until),
+            Some(Job {
+                stage: Stage::Looking | Stage::Salvaging(_) | Stage::Rescuing(_) | Stage::Mending(_), ..
+            }) => None,
+        }
+    }
+
+    /// Somebody wanted what is known to be damaged, or may have found it so.
+    pub(super) fn damage_met(&mut self, group: GroupId) {
+        self.damaged.entry(group).or_default();
+        self.queue.push(group);
+    }
+
+    /// The group is gone from this node.
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.damaged.remove(&group);
+        self.queue.remove(group);
+        self.job.take_if(|job| job.group == group);
+    }
+
+    /// A number for the next question.
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    /// Groups with damage that is not repaired yet.
+    pub(super) fn damaged(&self) -> usize {
+        self.damaged.len()
+    }
+
+    /// Nobody could help: the group pauses, and others go on.
+    fn give_up(&mut self, now: Monotonic, group: GroupId) {
+        self.job = None;
+        self.queue.push_failed(group, now, SEGMENT_REPAIR_PAUSE_MIN..=SEGMENT_REPAIR_PAUSE_MAX);
+    }
+}
+
+/// The time that so many bytes may take.
+fn cost(config: &NodeConfig, bytes: usize) -> Duration {
+    Duration::from_nanos(bytes as u64 * 1_000_000_000 / config.resources.background_bytes_per_second)
+}
+
+impl Storage {
+    /// A read of a partition's files failed. What it was to read is marked.
+    pub(super) fn damage_found(&mut self, host: &mut Host<'_>, group: GroupId, what: &ReadError) {
+        error!(host.logger, "a segment is damaged"; "group" => group.0, "what" => %what);
+        self.segment_repairs.counts.found += 1;
+        self.damage_met(group);
+    }
+
+    /// Somebody wanted what is known to be damaged.
+    pub(super) fn damage_met(&mut self, group: GroupId) {
+        self.segment_repairs.damage_met(group);
+    }
+
+    /// Whether the group's segments have damage that is not repaired yet.
+    pub(crate) fn is_damaged(&self, group: GroupId) -> bool {
+        self.segment_repairs.damaged.contains_key(&group)
+    }
+
+    /// Replicas with damage that is not repaired yet, or without what others compacted.
+    pub(crate) fn damaged_replicas(&self, replicas: &BTreeMap<GroupId, Replica>) -> usize {
+        let lacks =
+            |replica: &Replica| replica.partition().is_some_and(|partition| partition.log.lacks_before().is_some());
+        self.segment_repairs.damaged() + replicas.values().filter(|replica| lacks(replica)).count()
+    }
+
+    pub(super) fn advance_segment_repairs(&mut self, host: &mut Host<'_>, now: Now) {
+        self.send_repair_answers(host, now);
+        match &mut self.segment_repairs.job {
+            None => {}
+            Some(Job { stage: Stage::Looking | Stage::Salvaging(_) | Stage::Rescuing(_), .. }) => return,
+            Some(Job { group, stage: Stage::Mending(chunks) }) => {
+                let (group, chunks) = (*group, *chunks);
+                let log = host.replicas[&group].partition().map(|partition| &partition.log);
+                if log.is_some_and(|log| log.is_mending()) {
+                    return;
+                }
+                if log.is_some_and(|log| log.is_mending_without_room()) {
+                    warn!(host.logger, "there is no room to repair a segment: it will be tried again"; "group" => group.0);
+                    return self.segment_repairs.give_up(now.monotonic, group);
+                }
+                sometimes!(SegmentRepaired);
+                info!(host.logger, "damage of a segment is repaired"; "group" => group.0, "chunks" => chunks);
+                self.segment_repairs.counts.repaired += chunks;
+                self.segment_repairs.job = None;
+            }
+            Some(Job { stage: Stage::Fetching(fetching), .. }) => {
+                match fetching.asked.filter(|asked| now.monotonic >= asked.until) {
+                    Some(Asked { is_busy: true, .. }) => fetching.asked = None,
+                    Some(_) => fetching.pass_on(),
+                    None => {}
+                }
+                if fetching.asked.is_none() {
+                    self.ask_next(host, now);
+                }
+                if self.segment_repairs.job.is_some() {
+                    return;
+                }
+            }
+        }
+        if now.monotonic >= self.segment_repairs.begin_at {
+            self.begin_repair(host, now.monotonic);
+        }
+    }
+
+    /// Looks at the next damage.
+    fn begin_repair(&mut self, host: &mut Host<'_>, now: Monotonic) {
+        let Some(group) = self.segment_repairs.queue.pop(now) else { return };
+        self.segment_repairs.queue.push(group);
+        let from = self.segment_repairs.damaged[&group];
+        let partition = host.replicas.partition_mut(group);
+        let Some(partition) = partition.filter(|partition| partition.log.is_damaged()) else {
+            return self.segment_repairs.forget(group);
+        };
+        match partition.log.look_again(from) {
+            Look::Chunks { plan, position, is_last } => {
+                self.segment_repairs.damaged.insert(group, if is_last { 0 } else { position });
+                self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
+                self.start_look(host, group, plan);
+            }
+            Look::Learn(plan) => {
+                self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
+                self.start_learn(host, group, plan);
+            }
+            Look::Rebuild(plan) => {
+                self.segment_repairs.begin_at =
+                    self.segment_repairs.begin_at.max(now) + cost(host.config, plan.bytes());
+                self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
+                self.start_rebuild(host, group, plan);
+            }
+            Look::Nothing => {
+                // What is known and was lost of side files is written with the next look at the logs.
+                self.writer.scheduler.wake(group);
+                self.segment_repairs.queue.push_at(group, now + SEGMENT_REPAIR_PAUSE_MIN);
+            }
+        }
+    }
+
+    /// The second look is over, or what can be read was.
+    pub(super) fn looked_again(&mut self, host: &mut Host<'_>, group: GroupId, read: &ChunkRead) {
+        let is_rescue = |job: &mut Job| job.group == group && matches!(job.stage, Stage::Rescuing(_));
+        if let Some(Job { stage: Stage::Rescuing(want), .. }) = self.segment_repairs.job.take_if(is_rescue) {
+            return self.finish_rescue(host, group, &want, read);
+        }
+        if let Some(Job { stage: Stage::Salvaging(_), .. }) =
+            self.segment_repairs.job.as_ref().filter(|job| job.group == group)
+        {
+            return self.salvaged(read);
+        }
+        let log = host.replicas[&group].partition().map(|partition| &partition.log);
+        let want = log.and_then(|log| log.want(read));
+        let Some(job) = self.segment_repairs.job.as_mut().filter(|job| job.group == group) else { return };
+        match want {
+            Some(want) => {
+                let (got, tried, lacking, begin) = Default::default();
+                let mut fetching = Fetching {
+                    want,
+                    got,
+                    got_bytes: 0,
+                    as_it_is: false,
+                    tried,
+                    lacking,
+                    begin,
+                    sent: 0,
+                    repeats: 0,
+                    asked: None,
+                };
+                fetching.drop_received();
+                job.stage = Stage::Fetching(fetching);
+            }
+            // The read had gone wrong, not the bytes.
+            None => self.segment_repairs.job = None,
+        }
+    }
+
+    /// A side file was read because it is damaged, or may be.
+    pub(super) fn learnt(&mut self, group: GroupId) {
+        self.segment_repairs.job.take_if(|job| job.group == group);
+    }
+
+    /// Some of the bytes were read from which entries of a side file are found out; their number, if that is over.
+    pub(super) fn rebuilt(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, entries: Option<usize>) {
+        if self.segment_repairs.job.take_if(|job| job.group == group).is_none() {
+            return;
+        }
+        match entries {
+            None => {}
+            Some(0) => self.segment_repairs.give_up(now.monotonic, group),
+            Some(entries) => {
+                sometimes!(ChecksumsRebuilt);
+                info!(host.logger, "rebuilt a damaged checksum file"; "group" => group.0,
+                    "entries" => entries);
+                self.segment_repairs.counts.rebuilt += entries as u64;
+                self.writer.scheduler.wake(group);
+            }
+        }
+    }
+
+    /// Asks the next member for what is still missing.
+    fn ask_next(&mut self, host: &mut Host<'_>, now: Now) {
+        let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.segment_repairs.job else { return };
+        let group = *group;
+        if fetching.want.skipped == fetching.want.bytes {
+            let partition = host.replicas.partition_mut(group);
+            return match partition.expect("only segments are repaired").log.mend(
+                &fetching.want,
+                &fetching.got[0],
+                false,
+            ) {
+                Mended::Accepted => self.mending(group),
+                Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => {
+                    self.segment_repairs.give_up(now.monotonic, group);
+                }
+            };
+        }
+        let replica = &host.replicas[&group];
+        let own = replica.group.replica();
+        let members = replica.group.membership().members();
+        // The one that leads has everything, so it is asked last: it is busy already.
+        let leader = replica.group.leader();
+        let mut candidates: Vec<ReplicaId> =
+            members.into_iter().filter(|member| *member != own && !fetching.tried.contains(member)).collect();
+        candidates.sort_by_key(|member| (Some(*member) == leader, *member < own, *member));
+        for to in candidates {
+            let number = self.segment_repairs.last_number + 1;
+            self.segment_repairs.last_number = number;
+            let question = PeerRequest {
+                group,
+                from: own,
+                to,
+                number,
+                ask: RangeAsk {
+                    position: fetching.want.position + fetching.got_bytes as u64,
+                    bytes: (fetching.want.bytes - fetching.got_bytes) as u64,
+                    kind: if fetching.as_it_is { Ask::BytesAsTheyAre } else { Ask::Bytes },
+                },
+            };
+            let node = replica.node_of(to);
+            let sent = host.network.try_request(now, node, PeerMessage::SegmentRequest, question.encode());
+            if sent {
+                let patience =
+                    if fetching.as_it_is { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_RESPONSE_TIMEOUT };
+                let until = now.monotonic + patience;
+                fetching.asked = Some(Asked { replica: to, number: question.number, until, is_busy: false });
+                return;
+            }
+            fetching.tried.insert(to);
+        }
+        let log = &replica.partition().expect("only segments are repaired").log;
+        let may_discard = !fetching.as_it_is && !fetching.want.discards() && fetching.sent == 0;
+        if may_discard && log.skip_deleted(&mut fetching.want, fetching.begin) {
+            debug!(host.logger, "discarding deleted records at the start of a damaged chunk"; "group" => group.0,
+                "position" => fetching.want.position, "bytes" => fetching.want.skipped);
+            fetching.drop_received();
+            fetching.tried.clear();
+            fetching.lacking.clear();
+            return self.ask_next(host, now);
+        }
+        let offsets = log.offsets_of(&fetching.want);
+        if !fetching.as_it_is && !fetching.want.discards() && fetching.want.witnesses.is_empty() {
+            debug!(host.logger, "no replica has what is lost of a segment as it was"; "group" => group.0,
+                "position" => fetching.want.position);
+            fetching.as_it_is = true;
+            fetching.tried.clear();
+            fetching.drop_received();
+            return if fetching.want.copies.is_empty() { self.salvage(host) } else { self.ask_next(host, now) };
+        }
+        // One sent a copy that it verified, and nobody has another one: a member that is being filled may wait for this very
+        // repair.
+        let might_differ =
+            |member: &&ReplicaId| !fetching.lacking.contains(member) && replica.node_of(**member).is_some();
+        let is_only_copy = fetching.sent == 1 && fetching.tried.iter().filter(might_differ).count() == 1;
+        let is_only_copy = is_only_copy && !planted!(OnlyCopyRefused);
+        if is_only_copy && let Some(copy) = fetching.want.witnesses.last().cloned() {
+            let partition = host.replicas.partition_mut(group);
+            let partition = partition.expect("only segments are repaired");
+            if partition.log.mend(&fetching.want, &copy, true) == Mended::Accepted {
+                return self.mending(group);
+            }
+        }
+        warn!(host.logger, "no replica could help to repair a segment"; "group" => group.0,
+            "position" => fetching.want.position, "offsets" => offsets.map(|range| format!("{}..{}", range.start, range.end)));
+        let want = fetching.want.clone();
+        self.segment_repairs.give_up(now.monotonic, group);
+        self.start_rescue(host, group, want);
+    }
+
+    fn start_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: Want) {
+        let replica = host.replicas.get(&group).expect("its repair just failed");
+        // One copy is enough only if there is no other.
+        if want.copies.len() >= replica.group.membership().members().len().clamp(1, 2)
+            && let Some(plan) =
+                host.replicas.partition_mut(group).and_then(|partition| partition.log.plan_rescue(&want))
+        {
+            self.segment_repairs.job = Some(Job { group, stage: Stage::Rescuing(want) });
+            self.start_look(host, group, plan);
+        }
+    }
+
+    fn finish_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: &Want, read: &ChunkRead) {
+        let Some(partition) = host.replicas.partition_mut(group) else { return };
+        let epoch_at = |offset| partition.state.epochs().epoch_at(offset);
+        for lost in
+            partition.log.rescue(want, read, epoch_at, &mut self.segment_repairs.rescue_budget).into_iter().flatten()
+        {
+            error!(host.logger, "no reachable replica has these records intact: start any replica that is down, or seek consumers past them";
+                "group" => group.0, "offsets" => format!("{}..{}", lost.start, lost.end));
+        }
+    }
+
+    /// What was wanted is on its way to the disk.
+    fn mending(&mut self, group: GroupId) {
+        let job = self.segment_repairs.job.as_mut().expect("it is what this is for");
+        let Stage::Fetching(fetching) = &job.stage else { unreachable!("the bytes were just fetched") };
+        job.stage = Stage::Mending(fetching.want.chunks.len() as u64);
+        self.segment_repairs.queue.remove(group);
+        self.segment_repairs.damage_met(group);
+        self.writer.scheduler.wake(group);
+    }
+
+    /// Reads what can be read here of what nobody has.
+    fn salvage(&mut self, host: &mut Host<'_>) {
+        let Some(Job { group, stage: Stage::Fetching(fetching) }) = self.segment_repairs.job.take() else {
+            unreachable!("the caller looked")
+        };
+        let partition = host.replicas.partition_mut(group);
+        // What was wanted may have changed meanwhile.
+        if let Some(plan) = partition.and_then(|partition| partition.log.plan_salvage(&fetching.want)) {
+            self.segment_repairs.job = Some(Job { group, stage: Stage::Salvaging(fetching) });
+            self.start_look(host, group, plan);
+        }
+    }
+
+    fn salvaged(&mut self, read: &ChunkRead) {
+        let Some(Job { group, stage: Stage::Salvaging(mut fetching) }) = self.segment_repairs.job.take() else {
+            unreachable!("the caller looked")
+        };
+        fetching.want.copies.push(read.bytes.clone());
+        self.segment_repairs.job = Some(Job { group, stage: Stage::Fetching(fetching) });
+    }
+
+    pub(crate) fn on_segment_response(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        from: NodeId,
+        bytes: &Bytes,
+    ) -> Decoded {
+        let answer = PeerResponse::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&answer.group) else { return Ok(()) };
+        if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
+            return Ok(());
+        }
+        self.heard_digest(answer.group, answer.from, answer.number, &answer.reply);
+        let Some(replica) = host.replicas.get(&answer.group) else { return Ok(()) };
+        let Some(job) = self.segment_repairs.job.as_mut().filter(|job| job.group == answer.group) else {
+            return Ok(());
+        };
+        let Stage::Fetching(fetching) = &mut job.stage else { return Ok(()) };
+        let is_answer = |asked: &Asked| (asked.replica, asked.number) == (answer.from, answer.number);
+        if !fetching.asked.as_ref().is_some_and(is_answer) {
+            return Ok(());
+        }
+        let slices = match answer.reply {
+            Reply::Bytes(slices) => slices,
+            // Its log ends before.
+            Reply::Unavailable if fetching.as_it_is && fetching.got_bytes > fetching.want.skipped => Vec::new(),
+            // Replicas with the same damage repair in step, and one of them would find the others busy every time.
+            Reply::Busy if fetching.as_it_is && fetching.repeats < BUSY_REPEATS_MAX => {
+                fetching.repeats += 1;
+                let until = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
+                fetching.asked = Some(Asked { replica: answer.from, number: answer.number, until, is_busy: true });
+                return Ok(());
+            }
+            reply @ (Reply::Digest(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. }) => {
+                if reply == Reply::Unavailable {
+                    fetching.lacking.insert(answer.from);
+                }
+                if let Reply::Begins { offset, position } = reply {
+                    fetching.lacking.insert(answer.from);
+                    fetching.begin = Some((offset, position));
+                }
+                fetching.pass_on();
+                return Ok(());
+            }
+        };
+        let bytes: usize = slices.iter().map(Bytes::len).sum();
+        if bytes > fetching.want.bytes - fetching.got_bytes {
+            warn!(host.logger, "a segment repair response is larger than requested"; "from" => from.0);
+            fetching.pass_on();
+            return Ok(());
+        }
+        fetching.got.extend(slices);
+        fetching.got_bytes += bytes;
+        self.segment_repairs.begin_at = self.segment_repairs.begin_at.max(now.monotonic) + cost(host.config, bytes);
+        if fetching.got_bytes < fetching.want.bytes && bytes > 0 {
+            // The rest is asked of the same one, who has it in its next segment.
+            fetching.asked = None;
+            return Ok(());
+        }
+        let mut whole = Bytes::from(fetching.got.concat());
+        let is_only_other = replica.group.membership().members().len() <= 2;
+        let partition = host.replicas.partition_mut(answer.group).expect("only segments are repaired");
+        if fetching.as_it_is {
+            fetching.want.copies.push(whole);
+            let Some(merged) = partition.log.merge(&fetching.want) else {
+                fetching.pass_on();
+                return Ok(());
+            };
+            sometimes!(CopiesMerged);
+            info!(host.logger, "reconstructed a chunk from damaged copies"; "group" => answer.group.0,
+                "position" => fetching.want.position);
+            whole = merged;
+        }
+        match partition.log.mend(&fetching.want, &whole, is_only_other) {
+            Mended::Accepted => self.mending(answer.group),
+            Mended::Mismatch => {
+                warn!(host.logger, "bytes from another replica do not match the damaged chunk"; "group" => answer.group.0,
+                    "from" => from.0, "position" => fetching.want.position);
+                fetching.drop_received();
+                fetching.pass_on();
+            }
+            Mended::NeedsWitness => {
+                fetching.sent += 1;
+                fetching.want.witnesses.push(whole);
+                fetching.drop_received();
+                fetching.pass_on();
+            }
+            Mended::Moot => {
+                debug!(host.logger, "what was to be repaired has changed meanwhile"; "group" => answer.group.0);
+                self.segment_repairs.job = None;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn on_segment_request(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) -> Decoded {
+        let question = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
+        if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
+            return Ok(());
+        }
+        // Whatever can be read may take long, and must not keep others from what is sound.
+        let reads_max = if question.ask.kind == Ask::BytesAsTheyAre { 1 } else { SEGMENT_REPAIR_READS_MAX };
+        let is_busy = self.segment_repairs.reads >= reads_max;
+        let membership = replica.group.membership();
+        if membership.members().is_empty() {
+            // It is being filled and knows nobody yet, and has nothing that could contradict another copy.
+            self.answer_segment_question(from, &question, Reply::Unavailable);
+            return Ok(());
+        }
+        let is_member = membership.contains(question.from);
+        let Some(partition) = host.replicas.partition_mut(question.group).filter(|_| is_member) else { return Ok(()) };
+        let (offset, position) = partition.log.served_from();
+        let serving = match question.ask.kind {
+            Ask::Bytes | Ask::BytesAsTheyAre if question.ask.position < position => {
+                self.answer_segment_question(from, &question, Reply::Begins { offset, position });
+                return Ok(());
+            }
+            Ask::Bytes | Ask::BytesAsTheyAre => {
+                let care = if question.ask.kind == Ask::Bytes { Care::Verified } else { Care::AsItIs };
+                let length =
+                    usize::try_from(question.ask.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
+                partition.log.serve(question.ask.position, length, care)
+            }
+            Ask::Digest => {
+                let digest = partition.log.digest(question.ask.position, question.ask.bytes);
+                self.answer_segment_question(from, &question, digest.map_or(Reply::Unavailable, Reply::Digest));
+                return Ok(());
+            }
+        };
+        match serving {
+            Serving::NeedsDisk(plan) if is_busy => {
+                partition.log.cancel_serve(plan);
+                self.answer_segment_question(from, &question, Reply::Busy);
+            }
+            Serving::NeedsDisk(plan) => {
+                self.segment_repairs.reads += 1;
+                self.start_serve(host, from, question, plan);
+            }
+            Serving::Ready(slices) => self.answer_segment_question(from, &question, Reply::Bytes(slices)),
+            Serving::Unavailable => {
+                self.answer_segment_question(from, &question, Reply::Unavailable);
+            }
+        }
+        Ok(())
+    }
+
+    /// A read for another replica's repair is over.
+    pub(super) fn served(&mut self, host: &mut Host<'_>, node: NodeId, question: PeerRequest, serving: Serving) {
+        let reply = match serving {
+            Serving::NeedsDisk(plan) => return self.start_serve(host, node, question, plan),
+            Serving::Ready(slices) => Reply::Bytes(slices),
+            Serving::Unavailable => Reply::Unavailable,
+        };
+        // It may be this read that found the damage, also if what could be read was wanted as it is.
+        let partition = host.replicas.get(&question.group).and_then(|replica| replica.partition());
+        let is_damaged = partition.is_some_and(|partition| partition.log.is_damaged());
+        let is_damaged = is_damaged && !planted!(HelperHidesDamage);
+        if is_damaged {
+            self.damage_met(question.group);
+        }
+        self.serve_ended();
+        self.answer_segment_question(node, &question, reply);
+    }
+
+    pub(super) fn serve_ended(&mut self) {
+        self.segment_repairs.reads -= 1;
+    }
+
+    fn answer_segment_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
+        self.segment_repairs.answers.push((node, question.respond(reply)));
+    }
+
+    fn send_repair_answers(&mut self, host: &mut Host<'_>, now: Now) {
+        for (node, answer) in std::mem::take(&mut self.segment_repairs.answers) {
+            // If it gets lost, another replica is asked.
+            host.network.try_send_parts(now, node, PeerMessage::SegmentResponse, answer.encode());
+        }
+    }
+}

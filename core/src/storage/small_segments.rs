@@ -1,0 +1,58 @@
+//! Limits the small segments of a node, so that `segment.ms` and the timestamps of producers cannot use up its inodes.
+//!
+//! Invariant: while the node has fewer than [`SEGMENTS_SMALL_SHARED`], every log ends its segments as it is configured. Beyond
+//! that, each log that has some gets an equal part of that number, and ends further segments only for their size.
+
+use std::time::Duration;
+
+use slog::{Logger, warn};
+
+use crate::{limits::SEGMENTS_SMALL_SHARED, time::Monotonic};
+
+const COUNT_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct SmallSegments {
+    count_at: Monotonic,
+    /// What each log may have, if there are too many.
+    limit: Option<usize>,
+}
+
+impl SmallSegments {
+    /// Called periodically with [`extra_small_segments`](crate::log::segment::PartitionLog::extra_small_segments) of all logs.
+    pub(super) fn count(&mut self, now: Monotonic, of_logs: impl Iterator<Item = usize>, logger: &Logger) {
+        if now < self.count_at {
+            return;
+        }
+        self.count_at = now + COUNT_INTERVAL;
+        let (logs, total) =
+            of_logs.filter(|count| *count > 0).fold((0, 0), |(logs, total), count| (logs + 1, total + count));
+        let limit = (total >= SEGMENTS_SMALL_SHARED).then(|| (SEGMENTS_SMALL_SHARED / logs).max(1));
+        if self.limit.is_none() && limit.is_some() {
+            warn!(logger, "there are too many small segments: the partitions with most of them ignore segment.ms; raise it";
+                "segments" => total, "partitions" => logs);
+        }
+        self.limit = limit;
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        self.limit.unwrap_or(SEGMENTS_SMALL_SHARED)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logs_share_the_limit_only_when_they_have_reached_it() {
+        let (mut small, logger) = (SmallSegments::default(), Logger::root(slog::Discard, slog::o!()));
+        let mut limit = |of_logs: &[usize]| {
+            small.count(small.count_at, of_logs.iter().copied(), &logger);
+            small.limit()
+        };
+        assert_eq!(limit(&[0, 168, 40_000]), SEGMENTS_SMALL_SHARED);
+        assert_eq!(limit(&[0, 168, 50_000]), SEGMENTS_SMALL_SHARED / 2);
+        assert_eq!(limit(&[0, 168]), SEGMENTS_SMALL_SHARED);
+    }
+}

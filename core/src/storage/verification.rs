@@ -1,0 +1,286 @@
+//! Reads the replicas that stay in a partition before a move drops one.
+//!
+//! The replica that leaves may have the last intact copy of a batch. So the leader requests a verification, and repeats the
+//! request until it has dropped the replica. Each staying replica reads all its segments. If it finds damage, it waits for
+//! the repair, which the leaving replica can still serve, and reads them again.
+//!
+//! Invariant: a replica responds only after a complete pass without damage that began during this move, and only while it
+//! knows of no damage. Nothing is persisted: a replica that restarts reads again.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use slog::warn;
+
+use super::{Host, Storage, StorageEvent, reads::Purpose};
+use crate::{
+    codec::{CodecError, Decoder, Encode},
+    ids::{AssignmentNumber, GroupId, NodeId, Offset, ReplicaId},
+    io::{DiskError, DiskOutput},
+    log::segment::{PartitionLog, ScrubCursor, ScrubPlan},
+    network::{Decoded, PeerMessage},
+    replication::rpc,
+    time::{Monotonic, Now},
+};
+
+/// Between two requests of a leader.
+const REPEAT: Duration = Duration::from_millis(500);
+/// A leader relies on a response for so long.
+const RESPONSE_VALID: Duration = Duration::from_secs(2);
+/// Both sides forget a verification that was not needed for so long. A pass survives an election.
+const EXPIRY: Duration = Duration::from_secs(20);
+/// The disk rests as long as reads have taken, so that clients keep half of its time. Timers are too coarse for less.
+const REST_MIN: Duration = Duration::from_millis(10);
+const REST_MAX: Duration = Duration::from_millis(100);
+
+/// Its `number` is the assignment that the move follows.
+type Message = rpc::Request<Kind>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Verify,
+    Intact,
+}
+
+impl rpc::RequestBody for Kind {
+    fn encode(self, out: &mut Vec<u8>) {
+        out.put_bool(self == Self::Intact);
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+        Ok(if from.bool()? { Self::Intact } else { Self::Verify })
+    }
+}
+
+/// See the module head.
+#[derive(Debug, Default)]
+pub(super) struct Verifications {
+    awaited: BTreeMap<GroupId, Awaited>,
+    passes: BTreeMap<GroupId, Pass>,
+    /// Passes take turns read by read, so that a large partition does not delay the moves of small ones.
+    queue: VecDeque<GroupId>,
+    /// The one open read, and when it began.
+    reading: Option<(GroupId, Monotonic)>,
+    /// The time of the reads since the last rest.
+    busy: Duration,
+    read_at: Monotonic,
+    repeat_at: Monotonic,
+    outbox: Vec<Message>,
+    bytes: u64,
+}
+
+/// The leader's side.
+#[derive(Debug, Default)]
+struct Awaited {
+    number: u64,
+    needed_at: Monotonic,
+    /// When each replica last said that it is intact.
+    responses: BTreeMap<ReplicaId, Option<Monotonic>>,
+}
+
+/// A staying replica's side.
+#[derive(Debug)]
+struct Pass {
+    request: Message,
+    requested_at: Monotonic,
+    cursor: ScrubCursor,
+    /// Later segments are not read, so that a pass ends however fast producers write.
+    end: Offset,
+    /// It has met damage, or has begun for an earlier target.
+    must_repeat: bool,
+    is_over: bool,
+}
+
+impl Pass {
+    fn response(&self) -> Option<Message> {
+        let Message { from, to, .. } = self.request;
+        (self.is_over && !self.must_repeat).then_some(Message { from: to, to: from, ask: Kind::Intact, ..self.request })
+    }
+}
+
+fn has_damage(log: &PartitionLog) -> bool {
+    log.is_damaged() || log.lacks_before().is_some()
+}
+
+impl Verifications {
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        (self.reading.is_none() && !self.queue.is_empty()).then_some(self.read_at)
+    }
+
+    /// Bytes read since the start.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.awaited.remove(&group);
+        self.passes.remove(&group);
+        self.queue.retain(|queued| *queued != group);
+    }
+
+    fn on_request(&mut self, now: Monotonic, request: Message, log: &PartitionLog) {
+        let group = request.group;
+        if let Some(pass) = self.passes.get_mut(&group) {
+            if request.number < pass.request.number {
+                return;
+            }
+            pass.must_repeat |= has_damage(log) || request.number > pass.request.number;
+            (pass.request, pass.requested_at) = (request, now);
+            self.outbox.extend(pass.response());
+            if !pass.is_over || !pass.must_repeat || has_damage(log) {
+                return;
+            }
+        }
+        let (cursor, end) = (ScrubCursor::default(), log.next_offset());
+        self.passes.insert(group, Pass { request, requested_at: now, cursor, end, must_repeat: false, is_over: false });
+        self.queue.push_back(group);
+    }
+
+    fn repeat_requests(&mut self, host: &Host<'_>, now: Monotonic) {
+        self.repeat_at = now + REPEAT;
+        let reading = self.reading.map(|(group, _)| group);
+        self.passes.retain(|group, pass| now.since(pass.requested_at) < EXPIRY || reading == Some(*group));
+        self.queue.retain(|group| self.passes.contains_key(group));
+        self.awaited.retain(|&group, awaited| {
+            let target = host.image.partition_of_group(group).filter(|partition| partition.moving.is_some());
+            let is_needed =
+                target.is_some_and(|it| it.assignment.0 == awaited.number) && now.since(awaited.needed_at) < EXPIRY;
+            let Some(replica) = host.replicas.get(&group).filter(|it| is_needed && it.is_serving()) else {
+                return false;
+            };
+            let (from, number) = (replica.group.replica(), awaited.number);
+            self.outbox.extend(awaited.responses.keys().map(|&to| Message {
+                group,
+                from,
+                to,
+                number,
+                ask: Kind::Verify,
+            }));
+            true
+        });
+    }
+}
+
+impl Storage {
+    /// Whether these replicas of a group that `leader` leads here are intact. If that is not known, they are requested to
+    /// verify themselves, and each response causes a [`StorageEvent::Verified`].
+    pub(crate) fn are_verified(
+        &mut self,
+        now: Monotonic,
+        (group, leader): (GroupId, ReplicaId),
+        AssignmentNumber(number): AssignmentNumber,
+        replicas: &[ReplicaId],
+    ) -> bool {
+        let Verifications { awaited, outbox, .. } = &mut self.verifications;
+        let awaited = awaited.entry(group).or_default();
+        if awaited.number != number {
+            awaited.responses.clear();
+        }
+        (awaited.number, awaited.needed_at) = (number, now);
+        for &to in replicas {
+            awaited.responses.entry(to).or_insert_with(|| {
+                outbox.push(Message { group, from: leader, to, number, ask: Kind::Verify });
+                None
+            });
+        }
+        replicas.iter().all(|replica| awaited.responses[replica].is_some_and(|at| now.since(at) < RESPONSE_VALID))
+    }
+
+    pub(crate) fn on_verification(&mut self, host: &Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
+        let message = Message::decode(bytes)?;
+        self.on_verification_message(host, now.monotonic, from, message);
+        Ok(())
+    }
+
+    fn on_verification_message(&mut self, host: &Host<'_>, now: Monotonic, from: NodeId, message: Message) {
+        let Some(replica) = host.replicas.get(&message.group) else { return };
+        let is_addressed = replica.node_of(message.from) == Some(from) && message.to == replica.group.replica();
+        let Some(partition) = replica.partition().filter(|_| is_addressed) else { return };
+        match message.ask {
+            Kind::Verify => self.verifications.on_request(now, message, &partition.log),
+            Kind::Intact => {
+                let awaited = self.verifications.awaited.get_mut(&message.group);
+                if let Some(awaited) = awaited.filter(|awaited| awaited.number == message.number) {
+                    awaited.responses.insert(message.from, Some(now));
+                    self.events.push(StorageEvent::Verified(message.group));
+                }
+            }
+        }
+    }
+
+    /// Called in every turn. Ticks make turns frequent enough for the repeated requests.
+    pub(super) fn advance_verifications(&mut self, host: &mut Host<'_>, now: Now) {
+        if now.monotonic >= self.verifications.repeat_at {
+            self.verifications.repeat_requests(host, now.monotonic);
+        }
+        loop {
+            self.start_verification_read(host, now.monotonic);
+            let Some(message) = self.verifications.outbox.pop() else { return };
+            match host.replicas.get(&message.group).and_then(|replica| replica.node_of(message.to)) {
+                Some(node) if node == host.config.node => {
+                    self.on_verification_message(host, now.monotonic, node, message);
+                }
+                Some(node) => {
+                    // The leader repeats its request if either message is lost.
+                    let _ = host.network.try_send(now, node, PeerMessage::Verification, message.encode());
+                }
+                None => {}
+            }
+        }
+    }
+
+    fn start_verification_read(&mut self, host: &mut Host<'_>, now: Monotonic) {
+        let state = &mut self.verifications;
+        while state.reading.is_none()
+            && now >= state.read_at
+            && let Some(group) = state.queue.pop_front()
+        {
+            let pass = state.passes.get_mut(&group).expect("a queued group has a pass");
+            let partition = host.replicas.partition_mut(group);
+            let log = &mut partition.expect("a pass ends with its replica").log;
+            // The walk skips segments that are being repaired.
+            pass.must_repeat |= has_damage(log);
+            if !pass.cursor.has_passed(pass.end)
+                && let Some(plan) = log.scrub(&mut pass.cursor)
+            {
+                state.reading = Some((group, now));
+                self.reads.start(host.ids.next_id(), plan.action(), Purpose::Verify { group, plan });
+            } else {
+                pass.is_over = true;
+                state.outbox.extend(pass.response());
+                if has_damage(log) {
+                    warn!(host.logger, "a move waits until the damage of this replica is repaired"; "group" => group.0);
+                }
+            }
+        }
+    }
+
+    pub(super) fn finish_verification_read(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Monotonic,
+        group: GroupId,
+        plan: ScrubPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) {
+        let state = &mut self.verifications;
+        let (_, began) = state.reading.take().expect("this read was open");
+        state.bytes += plan.bytes() as u64;
+        state.busy += now.since(began);
+        if state.busy >= REST_MIN {
+            state.read_at = now + std::mem::take(&mut state.busy).min(REST_MAX);
+        }
+        let Some(partition) = host.replicas.partition_mut(group) else {
+            return self.removals.read_ended(group, |removal| removal.scrub_ended(plan));
+        };
+        let pass = state.passes.get_mut(&group).expect("a pass stays while it reads");
+        state.queue.push_back(group);
+        if let Some(damage) = partition.log.complete_scrub(&mut pass.cursor, plan, result).damage {
+            pass.must_repeat = true;
+            self.damage_found(host, group, &damage);
+        }
+    }
+}
