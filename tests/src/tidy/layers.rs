@@ -2,11 +2,18 @@
 
 use super::files::File;
 
-/// From the top to the bottom. A module uses modules of its own layer and of those below.
+/// From the top to the bottom. A module uses those below. Outside of core/src it may also use its own layer; inside
+/// that would allow a cycle among the owners.
 const LAYERS: &[&[&str]] = &[
     &["shard", "recover"],
-    &["api"],
-    &["startup", "broker"],
+    &["api", "startup"],
+    &["status"],
+    &["broker"],
+    &["leadership", "controller", "coordinators", "repair", "requests"],
+    &["storage", "cluster"],
+    &["replicas"],
+    &["process"],
+    &["waits", "network"],
     &["session"],
     &["partition", "coordinator"],
     &["metadata", "participant"],
@@ -33,7 +40,7 @@ pub(super) fn violations(files: &[File]) -> Vec<String> {
         let code: Vec<&str> = file.code().map(|(_, line)| line).collect();
         for used in used_modules(&code.join("\n")) {
             match layer(&used) {
-                Some(layer) if layer >= own => {}
+                Some(layer) if layer > own || used == module || layer == own && !file.is_below("core/src") => {}
                 Some(_) => found.push(format!("{}: {module} uses {used}", file.path.display())),
                 None => found.push(format!("{}: uses {used}, which belongs to no layer", file.path.display())),
             }

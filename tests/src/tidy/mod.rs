@@ -67,6 +67,14 @@ fn the_core_and_the_pure_client_touch_nothing_of_the_world() {
 }
 
 #[test]
+fn broker_has_one_impl_block_and_no_child_modules() {
+    let core: Vec<File> = rust_files().into_iter().filter(|file| file.is_below("core/src")).collect();
+    let blocks = lines_with(&core, &[("impl Broker {", "a method of an owner"), (" for Broker {", "an owner")]);
+    assert!(matches!(&blocks[..], [only] if only.starts_with("core/src/broker.rs:")), "{blocks:#?}");
+    assert!(!core.iter().any(|file| file.is_below("core/src/broker")), "owners are siblings of broker.rs");
+}
+
+#[test]
 fn nothing_pure_waits_by_sleeping_and_no_test_is_switched_off() {
     // In two parts, so that this file is not found.
     let ignored = (concat!("#[", "ignore"), "a test that runs");
