@@ -68,6 +68,7 @@ pub(super) enum Other {
     Quarantine,
     CheckpointDone,
     Trim,
+    Fetched,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -192,7 +193,7 @@ impl Log {
                         *entries = if goes_on { rest } else { BTreeMap::new() };
                         self.states.insert(*group, section.applied);
                     }
-                    Other::HardState | Other::Quarantine | Other::CheckpointDone | Other::Trim => {}
+                    Other::HardState | Other::Quarantine | Other::CheckpointDone | Other::Trim | Other::Fetched => {}
                 }
             }
             Item::Other { group: None, .. } => {}
@@ -482,6 +483,11 @@ fn read_item(bytes: &mut &[u8], file: FileSequence, payloads_at: u64) -> Option<
             let group = GroupId(number(bytes)?);
             take::<24>(bytes)?;
             other(Some(group), nothing, Other::Trim)
+        }
+        10 => {
+            let group = GroupId(number(bytes)?);
+            take::<48>(bytes)?;
+            other(Some(group), nothing, Other::Fetched)
         }
         _ => None,
     }
