@@ -14,7 +14,7 @@ use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
 /// Stands for the whole directory: a start reads this file first.
-const VERSION: u16 = 8;
+const VERSION: u16 = 9;
 /// Magic, version, feature level, CRC. Every level keeps them in place, so that an older build can refuse the directory.
 const PREFIX_BYTES: usize = 16;
 /// A copy takes whole blocks.
