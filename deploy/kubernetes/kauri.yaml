@@ -1,4 +1,4 @@
-# Three nodes in the namespace that it is applied to:
+# Runs three nodes in the current namespace:
 #   kauri key new cluster.key && kubectl create secret generic kauri --from-file=cluster.key
 #   kubectl apply -f deploy/kubernetes/kauri.yaml
 #   kubectl exec kauri-0 -- kauri user add bob
@@ -12,7 +12,7 @@ metadata:
   name: kauri
   labels: {app: kauri}
 spec:
-  # Each pod has a name of its own, which peers need before it is ready.
+  # Each pod gets its own DNS name, which peers must resolve before the pod is ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: kauri}
@@ -36,7 +36,7 @@ kind: NetworkPolicy
 metadata:
   name: kauri-peers
 spec:
-  # Only nodes reach the port of the peers.
+  # Only Kauri nodes may connect to the peer port.
   podSelector:
     matchLabels: {app: kauri}
   policyTypes: [Ingress]
@@ -83,7 +83,7 @@ spec:
           image: kauri:latest
           args: [server]
           env:
-            # 0, 1 and 2, from Kubernetes 1.28 on.
+            # The pod index: 0, 1 or 2. Needs Kubernetes 1.28 or later.
             - name: KAURI_NODE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
@@ -91,7 +91,7 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - {name: KAURI_NODES, value: "0=kauri-0.kauri:9192,1=kauri-1.kauri:9192,2=kauri-2.kauri:9192"}
-            # Pods that KAURI_NODES does not list need this. Nodes that have it never form a cluster.
+            # Pods that KAURI_NODES does not list need this. Nodes that have it never form a new cluster.
             # - {name: KAURI_JOIN, value: "kauri-0.kauri:9192,kauri-1.kauri:9192,kauri-2.kauri:9192"}
             - {name: KAURI_ADVERTISED, value: "$(POD_NAME).kauri:9092"}
             - {name: KAURI_DATA_DIR, value: /var/lib/kauri/node}
@@ -105,7 +105,7 @@ spec:
             - {name: peers, containerPort: 9192}
             - {name: metrics, containerPort: 9644}
           startupProbe:
-            # A start reads the write-ahead log.
+            # Allow time to read the write-ahead log at start-up.
             httpGet: {path: /healthz, port: metrics}
             timeoutSeconds: 5
             periodSeconds: 2
