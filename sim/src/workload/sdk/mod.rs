@@ -3,6 +3,7 @@
 //! The SDK's effects and inputs become those of the simulated machine. Invariant: nothing is decided here that the
 //! SDK's own driver does not decide as well.
 
+pub mod drivers;
 pub(super) mod process;
 
 use std::time::Duration;

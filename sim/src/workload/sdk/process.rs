@@ -6,11 +6,8 @@
 use std::{
     future::{pending, poll_fn},
     pin::{Pin, pin},
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, Wake, Waker},
+    sync::{Arc, Mutex, MutexGuard},
+    task::{Context, Poll, Waker},
 };
 
 use kauri_client::{
@@ -18,7 +15,10 @@ use kauri_client::{
     io::Now,
 };
 
-use super::{Sockets, instant, now};
+use super::{
+    drivers::{Drivers, Woken},
+    now,
+};
 use crate::{
     client::{ClientEffects, ClientInput},
     time::{Instant, Span},
@@ -95,40 +95,12 @@ impl Host for Runtime {
     }
 }
 
-/// The waker of one task. A new task is polled once.
-struct Woken(AtomicBool);
-
-impl Woken {
-    fn new() -> Arc<Self> {
-        Arc::new(Self(true.into()))
-    }
-
-    fn take(&self) -> bool {
-        self.0.swap(false, Ordering::Relaxed)
-    }
-}
-
-impl Wake for Woken {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-struct Running {
-    driver: Driver,
-    sockets: Sockets,
-    woken: Arc<Woken>,
-}
-
 pub(crate) struct Process {
     runtime: Runtime,
     program: Box<dyn Fn(Runtime) -> Main>,
     main: Option<Main>,
     woken: Arc<Woken>,
-    drivers: Vec<Running>,
-    /// The sockets of the next driver.
-    sockets: Sockets,
-    inputs: Vec<ClientInput>,
+    drivers: Drivers,
 }
 
 impl Process {
@@ -140,18 +112,16 @@ impl Process {
             program: Box::new(move |runtime| Box::pin(program(runtime))),
             runtime,
             woken: Woken::new(),
-            drivers: Vec::new(),
-            sockets: Sockets::of_process(number),
-            inputs: Vec::new(),
+            drivers: Drivers::new(number),
         }
     }
 
     pub(crate) fn has(&self, input: &ClientInput) -> bool {
-        self.drivers.iter().any(|running| running.sockets.has(input))
+        self.drivers.has(input)
     }
 
     pub(crate) fn handle(&mut self, input: ClientInput) {
-        self.inputs.push(input);
+        self.drivers.handle(input);
     }
 
     /// Runs until nothing more can happen at this instant.
@@ -162,7 +132,9 @@ impl Process {
             if self.runtime.requests().paused_until.is_some() {
                 return;
             }
-            let has_driven = self.poll_drivers(at, effects);
+            let spawned = std::mem::take(&mut self.runtime.requests().spawned);
+            self.drivers.start(spawned);
+            let has_driven = self.drivers.poll(at, effects);
             if !self.poll_program(at, effects) && !has_driven {
                 return;
             }
@@ -172,38 +144,7 @@ impl Process {
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let requests = self.runtime.requests();
-        let drivers = self.drivers.iter().filter_map(|running| running.driver.next_deadline().map(instant));
-        requests.paused_until.or_else(|| drivers.chain(requests.alarm).min())
-    }
-
-    /// Returns whether one of them was due.
-    fn poll_drivers(&mut self, at: Instant, effects: &mut ClientEffects) -> bool {
-        let spawned = std::mem::take(&mut self.runtime.requests().spawned);
-        for driver in spawned {
-            self.drivers.push(Running { driver, sockets: self.sockets.another(), woken: Woken::new() });
-        }
-        for input in std::mem::take(&mut self.inputs) {
-            if let Some(running) = self.drivers.iter_mut().find(|running| running.sockets.has(&input)) {
-                running.sockets.input(input).into_iter().for_each(|input| running.driver.handle(input));
-                Arc::clone(&running.woken).wake();
-            }
-        }
-        let mut was_due = false;
-        self.drivers.retain_mut(|Running { driver, sockets, woken }| {
-            if woken.take() || driver.next_deadline().is_some_and(|deadline| instant(deadline) <= at) {
-                was_due = true;
-                sockets.poll(effects, |effects| driver.poll(effects));
-                let waker = Waker::from(Arc::clone(woken));
-                if driver.poll_changed(&mut Context::from_waker(&waker)).is_ready() {
-                    waker.wake();
-                }
-            }
-            if driver.is_done() {
-                sockets.restart(effects);
-            }
-            !driver.is_done()
-        });
-        was_due
+        requests.paused_until.or_else(|| self.drivers.next_deadline().into_iter().chain(requests.alarm).min())
     }
 
     /// Returns whether it was due.
@@ -218,7 +159,7 @@ impl Process {
             // The drivers go first, so that nothing is sent for what the program drops.
             let spawned = std::mem::take(&mut self.runtime.requests().spawned);
             drop(spawned);
-            self.drivers.drain(..).for_each(|mut running| running.sockets.restart(effects));
+            self.drivers.kill(effects);
             self.main = Some((self.program)(self.runtime.clone()));
             waker.wake();
         }

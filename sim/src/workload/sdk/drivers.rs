@@ -1,0 +1,109 @@
+//! The SDK's drivers in one simulated process, with their sockets.
+//!
+//! Invariant: a driver is polled only after its waker, an input or its deadline asked for that, as on tokio.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Wake, Waker},
+};
+
+use kauri_client::driver::Driver;
+
+use super::{Sockets, instant};
+use crate::{
+    client::{ClientEffects, ClientInput},
+    time::Instant,
+};
+
+/// The waker of one task. A new task is polled once.
+pub(super) struct Woken(AtomicBool);
+
+impl Woken {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self(true.into()))
+    }
+
+    pub(super) fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+struct Running {
+    driver: Driver,
+    sockets: Sockets,
+    woken: Arc<Woken>,
+}
+
+/// Runs the drivers that a [`Host`](kauri_client::driver::Host) was given.
+pub struct Drivers {
+    running: Vec<Running>,
+    /// The sockets of the next driver.
+    sockets: Sockets,
+    inputs: Vec<ClientInput>,
+}
+
+impl Drivers {
+    /// `process` differs among the processes of one client.
+    pub fn new(process: u32) -> Self {
+        Self { running: Vec::new(), sockets: Sockets::of_process(process), inputs: Vec::new() }
+    }
+
+    pub fn start(&mut self, drivers: Vec<Driver>) {
+        for driver in drivers {
+            self.running.push(Running { driver, sockets: self.sockets.another(), woken: Woken::new() });
+        }
+    }
+
+    pub(super) fn has(&self, input: &ClientInput) -> bool {
+        self.running.iter().any(|running| running.sockets.has(input))
+    }
+
+    /// Keeps the input for the next poll.
+    pub fn handle(&mut self, input: ClientInput) {
+        self.inputs.push(input);
+    }
+
+    /// Returns whether a driver was due.
+    pub fn poll(&mut self, at: Instant, effects: &mut ClientEffects) -> bool {
+        for input in std::mem::take(&mut self.inputs) {
+            if let Some(running) = self.running.iter_mut().find(|running| running.sockets.has(&input)) {
+                running.sockets.input(input).into_iter().for_each(|input| running.driver.handle(input));
+                Arc::clone(&running.woken).wake();
+            }
+        }
+        let mut was_due = false;
+        self.running.retain_mut(|Running { driver, sockets, woken }| {
+            if woken.take() || driver.next_deadline().is_some_and(|deadline| instant(deadline) <= at) {
+                was_due = true;
+                sockets.poll(effects, |effects| driver.poll(effects));
+                let waker = Waker::from(Arc::clone(woken));
+                if driver.poll_changed(&mut Context::from_waker(&waker)).is_ready() {
+                    waker.wake();
+                }
+            }
+            if driver.is_done() {
+                sockets.restart(effects);
+            }
+            !driver.is_done()
+        });
+        was_due
+    }
+
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.running.iter().filter_map(|running| running.driver.next_deadline().map(instant)).min()
+    }
+
+    /// Drops all drivers and closes their connections, as the end of a process does.
+    pub fn kill(&mut self, effects: &mut ClientEffects) {
+        self.running.drain(..).for_each(|mut running| running.sockets.restart(effects));
+    }
+}
