@@ -81,6 +81,10 @@ pub use kauri_protocol::{error::ErrorCode, records::Compression, wire::Str};
 pub use self::handle::record::Json;
 #[cfg(feature = "tokio")]
 pub use self::tokio::connect;
+// For kauri-sim-services.
+#[cfg(feature = "tokio")]
+#[doc(hidden)]
+pub use self::tokio::simulated::simulate_thread;
 #[doc(inline)]
 pub use self::{
     admin::{Admin, NewTopic},

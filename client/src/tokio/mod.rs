@@ -4,6 +4,7 @@
 
 mod clock;
 mod environment;
+pub(crate) mod simulated;
 mod socket;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
@@ -46,12 +47,18 @@ impl Builder {
     /// # Cancel safety
     /// Dropping the future closes its connections.
     pub async fn connect(self) -> Result<Client> {
+        if let Some(host) = simulated::host() {
+            return self.without_credentials().connect_on(host).await;
+        }
         let host = self.host()?;
         self.connect_on(host).await
     }
 
     /// Returns a client at once, which connects when it is first used. Fails only for a wrong setting.
     pub fn connect_lazy(self) -> Result<Client> {
+        if let Some(host) = simulated::host() {
+            return self.without_credentials().connect_lazy_on(host);
+        }
         let host = self.host()?;
         self.connect_lazy_on(host)
     }

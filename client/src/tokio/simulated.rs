@@ -1,0 +1,42 @@
+//! Lets a simulator take the place of tokio's sockets, so that a service calls `connect` there as it does in production.
+//!
+//! Invariant: TLS and the login are left out together, so no secret is sent without protection.
+
+use std::cell::Cell;
+
+use crate::{
+    Builder,
+    driver::{Driver, Host},
+    io::Now,
+};
+
+thread_local! {
+    static HOST: Cell<Option<&'static dyn Host>> = const { Cell::new(None) };
+}
+
+/// From now on, clients that connect on this thread run on `host`, without TLS and without a login.
+pub fn simulate_thread(host: &'static dyn Host) {
+    HOST.set(Some(host));
+}
+
+pub(super) fn host() -> Option<impl Host> {
+    HOST.get().map(Simulated)
+}
+
+struct Simulated(&'static dyn Host);
+
+impl Host for Simulated {
+    fn now(&self) -> Now {
+        self.0.now()
+    }
+
+    fn spawn(&self, driver: Driver) {
+        self.0.spawn(driver);
+    }
+}
+
+impl Builder {
+    pub(super) fn without_credentials(self) -> Self {
+        self.cluster_config(|config| (config.tls, config.login) = (None, None))
+    }
+}
