@@ -45,6 +45,39 @@ pub struct Outcome {
     pub marks: Marks,
 }
 
+impl Outcome {
+    /// Sums up a world whose run has ended.
+    pub fn of<C: Core>(world: &World<C>, failure: Option<Failure>, healed: bool) -> Self {
+        let plan = &world.plan;
+        let (events, turns) = world.events();
+        let mut outcome = Self {
+            seed: plan.seed,
+            digest: world.digest(),
+            failure,
+            simulated: world.now().since(Instant::default()),
+            acknowledged: 0,
+            failed: 0,
+            unknown: 0,
+            fault_effects: world.fault_effects().clone(),
+            idle: plan.faults.iter().filter(|timed| world.fault_effects().is_idle(&timed.fault)).cloned().collect(),
+            healed,
+            events,
+            turns,
+            marks: marks::reached(),
+        };
+        for send in world.history().sends() {
+            match send.outcome {
+                SendOutcome::Acknowledged { .. } | SendOutcome::Delivered | SendOutcome::Deleted => {
+                    outcome.acknowledged += 1;
+                }
+                SendOutcome::Failed { .. } => outcome.failed += 1,
+                SendOutcome::Unknown => outcome.unknown += 1,
+            }
+        }
+        outcome
+    }
+}
+
 /// Runs a plan with the clients of its workload.
 pub fn run<C: Core>(plan: &Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Outcome {
     let mut world = World::<C>::new(plan.clone(), clients, logger, trace);
@@ -52,32 +85,7 @@ pub fn run<C: Core>(plan: &Plan, clients: Vec<Box<dyn Client>>, logger: Logger, 
     // A client that panics ends this run, and not those of other seeds.
     let verdict = panic::catch(|| judge(plan, &mut world, &mut healed))
         .unwrap_or_else(|message| Err(Failure::new("panic", format!("outside of all nodes: {message}"))));
-    let (events, turns) = world.events();
-    let mut outcome = Outcome {
-        seed: plan.seed,
-        digest: world.digest(),
-        failure: verdict.err(),
-        simulated: world.now().since(Instant::default()),
-        acknowledged: 0,
-        failed: 0,
-        unknown: 0,
-        fault_effects: world.fault_effects().clone(),
-        idle: plan.faults.iter().filter(|timed| world.fault_effects().is_idle(&timed.fault)).cloned().collect(),
-        healed,
-        events,
-        turns,
-        marks: marks::reached(),
-    };
-    for send in world.history().sends() {
-        match send.outcome {
-            SendOutcome::Acknowledged { .. } | SendOutcome::Delivered | SendOutcome::Deleted => {
-                outcome.acknowledged += 1;
-            }
-            SendOutcome::Failed { .. } => outcome.failed += 1,
-            SendOutcome::Unknown => outcome.unknown += 1,
-        }
-    }
-    outcome
+    Outcome::of(&world, verdict.err(), healed)
 }
 
 /// Whether all segments are what they are to be, once damage had time to be found and repaired.

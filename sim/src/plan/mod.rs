@@ -15,6 +15,7 @@ mod fault;
 pub(crate) mod limits;
 pub(crate) mod line;
 mod media;
+mod services;
 pub mod shrink;
 mod smaller;
 mod text;

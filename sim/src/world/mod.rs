@@ -160,8 +160,23 @@ impl<C: Core> World<C> {
     /// The cluster of a plan, about to start, with one client for each of the plan's (see [`Plan::clients`]).
     pub fn new(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Self {
         assert_eq!(plan.check(), Ok(()), "a plan that cannot be run is refused before");
-        marks::begin(plan.rare);
         assert_eq!(clients.len(), plan.clients(), "the plan says how many clients there are");
+        Self::assemble(plan, clients, logger, trace)
+    }
+
+    /// The cluster of a [plan for services](Plan::draw_for_services), with any number of clients. Its nodes create missing
+    /// topics, as a server does by default.
+    pub fn for_services(plan: Plan, clients: Vec<Box<dyn Client>>, trace: Trace) -> Self {
+        let mut world = Self::assemble(plan, clients, Logger::root(slog::Discard, slog::o!()), trace);
+        for node in &mut world.nodes {
+            node.configuration.auto_create_topics = true;
+        }
+        world
+    }
+
+    fn assemble(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Self {
+        marks::begin(plan.rare);
+        let sites = plan.nodes.len() + clients.len();
         let mut schedule = Schedule::default();
         for (entry, fault) in plan.faults.iter().enumerate() {
             schedule.at(Instant::default() + fault.at, Event::FaultBegins { entry });
@@ -182,7 +197,7 @@ impl<C: Core> World<C> {
         schedule.at(Instant::default() + plan.chaos, Event::Heal);
         schedule.after(AUDIT, Event::Audit);
         let network =
-            Network::new(plan.seed, plan.sites(), plan.network.sockets.clone(), |from, to| plan.quality(from.0, to.0));
+            Network::new(plan.seed, sites, plan.network.sockets.clone(), |from, to| plan.quality(from.0, to.0));
         let turn_alarms = (0..plan.nodes.len()).map(|node| schedule.alarm(Event::Turn { node })).collect();
         let nodes = (0..plan.nodes.len()).map(|index| Node::new(&plan, index)).collect();
         let clients = clients.into_iter().map(ClientSite::new).collect();
