@@ -1,4 +1,4 @@
-//! `kauri-sim new`: writes a crate with a simulation test, from the files in `sim/template`.
+//! `kauri-sim new`: writes a crate with a service, its simulated test and a CI workflow, from the files in `sim/template`.
 //!
 //! Invariant: it writes into a new or empty directory only.
 
@@ -10,9 +10,10 @@ use std::{
 use super::{Failed, print::say};
 
 const MANIFEST: &str = include_str!("../../template/manifest.toml");
-const TEST: &str = include_str!("../../template/simulation.rs");
+const MAIN: &str = include_str!("../../template/main.rs");
+const WORKFLOW: &str = include_str!("../../template/workflow.yml");
 /// The directories of the crates that the manifest names, each as `@DIRECTORY@`.
-const CRATES: [&str; 4] = ["client", "core", "core/raft-proto", "sim"];
+const CRATES: [&str; 3] = ["client", "core/raft-proto", "sim/services"];
 
 /// Where the new crate finds Kauri.
 enum Source {
@@ -20,7 +21,7 @@ enum Source {
     Git(String),
 }
 
-/// Writes a crate with a simulation test
+/// Writes a crate with a service, its simulated test and a CI workflow
 #[derive(clap::Args)]
 #[command(after_help = "Example:\n  kauri-sim new my-tests && cd my-tests && cargo test")]
 pub(super) struct Options {
@@ -48,7 +49,7 @@ pub(super) fn run(Options { directory, path, git }: Options) -> Result<(), Faile
         eprintln!("kauri-sim: cannot write {shown}: {error}");
         return Err(Failed::Verdict);
     }
-    say!("Created {shown} with tests/simulation.rs. To run it:\n  cd {shown} && cargo test");
+    say!("Created {shown} with a service in src/main.rs. To test it:\n  cd {shown} && cargo test");
     Ok(())
 }
 
@@ -84,9 +85,11 @@ fn write(directory: &Path, name: &str, source: &Source) -> io::Result<()> {
         let value = value.replace('\\', "\\\\").replace('"', "\\\"");
         manifest = manifest.replace(&format!("@{name}@"), &format!("{key} = \"{value}\""));
     }
-    fs::create_dir_all(directory.join("tests"))?;
+    fs::create_dir_all(directory.join("src"))?;
+    fs::create_dir_all(directory.join(".github/workflows"))?;
     fs::write(directory.join("Cargo.toml"), manifest)?;
-    fs::write(directory.join("tests/simulation.rs"), TEST)?;
+    fs::write(directory.join("src/main.rs"), MAIN)?;
+    fs::write(directory.join(".github/workflows/simulation.yml"), WORKFLOW)?;
     fs::write(directory.join(".gitignore"), "/target\n")?;
     if let Source::Checkout(root) = source {
         // The crate starts with the versions of dependencies that Kauri is tested with.

@@ -3,10 +3,9 @@
 mod every_boundary;
 mod history;
 mod own;
+mod own_workload;
 mod page;
 mod regressions;
 mod request_memory;
 mod scenarios;
-#[path = "../../../sim/template/simulation.rs"]
-mod template;
 mod world;

@@ -1,0 +1,128 @@
+//! Starts the test again in a child process for one run, and reads what it has printed.
+//!
+//! A second run in one process would differ, because tokio mixes a global counter into its seeds and services have
+//! statics. Invariant: a child that does not print its hash has failed.
+
+use std::{
+    env,
+    ffi::CStr,
+    fmt::Display,
+    io::{self, Read, Seek},
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+
+/// Only a child has this variable.
+pub(crate) const SEED_VARIABLE: &CStr = c"KAURI_SIM_CHILD_SEED";
+const PAGE_VARIABLE: &str = "KAURI_SIM_CHILD_PAGE";
+pub(crate) const FAULTS_VARIABLE: &str = "KAURI_SIM_FAULTS";
+/// Encloses a fact within the child's output.
+const SEPARATOR: &str = "\u{1e}kauri\u{1e}";
+
+/// What decides a run.
+#[derive(Clone)]
+pub(crate) struct Case {
+    pub(crate) seed: u64,
+    /// Ascending positions in the seed's list of faults.
+    pub(crate) faults: Vec<usize>,
+    /// Where to write the run's page.
+    pub(crate) page: Option<PathBuf>,
+}
+
+/// What a child tells its parent. All other output is the trace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Fact {
+    Action,
+    Failure,
+    Hash,
+}
+
+#[derive(Default)]
+pub(crate) struct Report {
+    pub(crate) trace: String,
+    /// The requests and outside calls before the failure.
+    pub(crate) actions: Vec<String>,
+    /// A headline, and details in further lines.
+    pub(crate) failure: Option<String>,
+    /// Of all events of the world.
+    pub(crate) hash: Option<String>,
+}
+
+pub(crate) fn tell(fact: Fact, text: impl Display) {
+    // One write, and not to standard output, whose lock a blocked service may hold.
+    let fact = format!("{SEPARATOR}{fact:?} {text}{SEPARATOR}");
+    eprint!("{fact}");
+}
+
+impl Case {
+    pub(crate) fn of_this_process() -> Option<Self> {
+        Some(Self {
+            seed: env::var(&*SEED_VARIABLE.to_string_lossy()).ok()?.parse().ok()?,
+            faults: parse_faults(&env::var(FAULTS_VARIABLE).ok()?)?,
+            page: env::var_os(PAGE_VARIABLE).map(PathBuf::from),
+        })
+    }
+
+    /// The inverse of [`parse_faults`].
+    pub(crate) fn faults_text(&self) -> String {
+        let positions: Vec<String> = self.faults.iter().map(usize::to_string).collect();
+        if positions.is_empty() { "none".to_owned() } else { positions.join(",") }
+    }
+
+    pub(crate) fn run(&self, test: &str) -> io::Result<Report> {
+        // With a pipe the child would block while this process waits for a processor, and alarm the watchdog.
+        let mut file = tempfile::tempfile()?;
+        let mut command = Command::new(env::current_exe()?);
+        command
+            .args(["--exact", test, "--include-ignored", "--nocapture", "--quiet", "--test-threads=1"])
+            .env(&*SEED_VARIABLE.to_string_lossy(), self.seed.to_string())
+            .env(FAULTS_VARIABLE, self.faults_text())
+            .envs(self.page.iter().map(|path| (PAGE_VARIABLE, path)));
+        // A backtrace may take longer than the run, so only a replay has one.
+        if env::var_os(FAULTS_VARIABLE).is_none() {
+            command.env("RUST_LIB_BACKTRACE", "0");
+        }
+        let status = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?).status()?;
+        let mut output = Vec::new();
+        file.rewind()?;
+        file.read_to_end(&mut output)?;
+        let mut report = Report::parse(&String::from_utf8_lossy(&output));
+        if report.hash.is_none() {
+            let advice = "A service must return instead of calling exit. The trace ends with the last output.";
+            report.failure.get_or_insert(format!("the process of the run ended early ({status})\n{advice}"));
+        }
+        Ok(report)
+    }
+}
+
+pub(crate) fn parse_faults(text: &str) -> Option<Vec<usize>> {
+    if text == "none" { Some(Vec::new()) } else { text.split(',').map(|position| position.parse().ok()).collect() }
+}
+
+impl Report {
+    fn parse(output: &str) -> Self {
+        let mut report = Self::default();
+        let mut parts = output.trim_start().trim_start_matches("running 1 test\n").split(SEPARATOR);
+        while let Some(trace) = parts.next() {
+            report.trace += trace;
+            match parts.next().and_then(|fact| fact.split_once(' ')) {
+                Some(("Action", action)) if report.failure.is_none() => report.actions.push(action.to_owned()),
+                Some(("Failure", failure)) if report.failure.is_none() => report.failure = Some(failure.to_owned()),
+                Some(("Hash", hash)) => report.hash = Some(hash.to_owned()),
+                _ => {}
+            }
+        }
+        report
+    }
+
+    /// Two runs fail in the same way if this is equal.
+    pub(crate) fn headline(&self) -> Option<&str> {
+        self.failure.as_deref()?.lines().next()
+    }
+
+    /// The actions, then the result. Two runs of one case have the same.
+    pub(crate) fn course(&self) -> impl Iterator<Item = &str> {
+        let result = self.headline().or(self.hash.as_deref());
+        self.actions.iter().map(String::as_str).chain(result)
+    }
+}

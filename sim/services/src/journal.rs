@@ -1,0 +1,132 @@
+//! What happens in a run: events of brokers and services, the actions of instances, and the first failure.
+//!
+//! Invariant: everything is printed at once, in order with the services' own output, so a run that hangs has a trace.
+
+use std::{
+    backtrace::{Backtrace, BacktraceStatus},
+    cell::RefCell,
+    fmt::{self, Display},
+};
+
+use kauri_sim::{
+    failure::Failure,
+    report::trace::{Event, Events, Kind},
+    time::Instant,
+};
+use tracing::{Level, Metadata, Subscriber, field::Field, span};
+
+use crate::{
+    child::{self, Fact},
+    host::{self, Turn},
+    observer,
+};
+
+#[derive(Default)]
+pub(crate) struct Journal {
+    pub(crate) events: Events,
+    pub(crate) failure: Option<Failure>,
+    last_error: Option<String>,
+}
+
+thread_local! {
+    static JOURNAL: RefCell<Journal> = RefCell::default();
+}
+
+/// Records panics, and `tracing` events while the guard lives.
+pub(crate) fn open() -> tracing::subscriber::DefaultGuard {
+    // tokio catches the panics of tasks, so only a hook sees all of them.
+    std::panic::set_hook(Box::new(|panic| {
+        let text = panic.to_string();
+        let (place, message) = text.split_once(":\n").unwrap_or((&text, ""));
+        let is_service = host::turn().is_some_and(|turn| turn.instance != observer::NAME);
+        fail(format_args!("{} {place}", if is_service { "a service" } else { "the check" }), message);
+    }));
+    tracing::subscriber::set_default(Tracing)
+}
+
+pub(crate) fn close() -> Journal {
+    JOURNAL.take()
+}
+
+pub(crate) fn event(at: Instant, event: Event) {
+    // Only the page shows the progress of replicas.
+    if event.kind() != Kind::Replica {
+        println!("{at} {event}");
+    }
+    JOURNAL.with_borrow_mut(|journal| journal.events.push((at, event)));
+}
+
+/// Adds an event of the running instance to the trace.
+pub(crate) fn note(text: impl Display) {
+    if let Some(Turn { instance, now }) = host::turn().filter(|turn| turn.instance != observer::NAME)
+        && !host::is_killed()
+    {
+        event(now, Event::Said { text: format!("{instance}: {text}") });
+    }
+}
+
+/// Records something that the running instance must do again in a second run.
+pub(crate) fn action(text: impl Display) {
+    if let Some(Turn { instance, now }) = host::turn() {
+        child::tell(Fact::Action, format_args!("{now} {instance} {text}"));
+    }
+}
+
+pub(crate) fn service_error(error: &str) {
+    note(format_args!("returns an error: {error}"));
+    JOURNAL.with_borrow_mut(|journal| journal.last_error = Some(with_turn(error)));
+}
+
+pub(crate) fn last_service_error() -> Option<String> {
+    JOURNAL.with_borrow(|journal| journal.last_error.clone())
+}
+
+/// Fails the run, unless it has failed already. Shrinking keeps the `headline`, so it names no instance and no time.
+pub(crate) fn fail(headline: impl Display, details: impl Display) {
+    if has_failed() || host::is_killed() {
+        return;
+    }
+    let explanation = format!("{headline}\n{}", with_turn(details));
+    child::tell(Fact::Failure, &explanation);
+    let failure = Failure { checker: "failed", at: host::turn().map(|turn| turn.now), explanation };
+    JOURNAL.with_borrow_mut(|journal| journal.failure = Some(failure));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        println!("{backtrace}");
+    }
+}
+
+pub(crate) fn has_failed() -> bool {
+    JOURNAL.with_borrow(|journal| journal.failure.is_some())
+}
+
+fn with_turn(text: impl Display) -> String {
+    host::turn().map_or_else(|| text.to_string(), |Turn { instance, now }| format!("{now} {instance}: {text}"))
+}
+
+/// Notes the events of services from `DEBUG` on, and those of the SDK from `INFO` on. Spans are left out.
+struct Tracing;
+
+impl Subscriber for Tracing {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        let finest = if metadata.target().starts_with("kauri_client") { Level::INFO } else { Level::DEBUG };
+        metadata.is_event() && *metadata.level() <= finest
+    }
+
+    fn event(&self, event: &tracing::Event<'_>) {
+        let mut words = vec![event.metadata().level().to_string()];
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            words.push(if field.name() == "message" { format!("{value:?}") } else { format!("{field}={value:?}") });
+        });
+        note(words.join(" "));
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}

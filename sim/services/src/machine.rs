@@ -1,0 +1,202 @@
+//! The machine of one instance, as a client of the world: it starts, pauses, kills and restarts the process.
+//!
+//! Invariant: faults come between two steps, when every task is at an await point. What a process has sent before its
+//! end may still arrive.
+
+use std::{cell::Cell, collections::VecDeque, rc::Rc};
+
+use kauri_client::Bytes;
+use kauri_sim::{
+    client::{self, Client, ClientEffects, ClientInput},
+    history::History,
+    plan::Plan,
+    rng::Rng,
+    time::{Instant, Span},
+    workload::sdk::drivers::Drivers,
+    world::digest::Digest,
+};
+
+use crate::{
+    faults::{CRASH_WITHIN, InstanceFault},
+    host::{self, Turn},
+    journal,
+    outside::Link,
+    process::{Process, Program},
+};
+
+const RESTART_AFTER_ERROR: Span = Span::seconds(1);
+/// How often a machine checks whether its first process may start.
+const START_CHECK: Span = Span::milliseconds(100);
+
+enum State {
+    Down { until: Instant },
+    Running(Process),
+    Finished,
+}
+
+/// A crash that waits for its moment.
+struct Crash {
+    requests_left: usize,
+    latest: Instant,
+    down: Span,
+}
+
+pub(crate) struct Machine {
+    name: &'static str,
+    program: Program,
+    may_start: Rc<Cell<bool>>,
+    state: State,
+    drivers: Drivers,
+    outside: Link,
+    nodes: usize,
+    /// Chooses the node behind a bootstrap address.
+    resolver: Rng,
+    /// Sorted by time.
+    faults: VecDeque<(Instant, InstanceFault)>,
+    crash: Option<Crash>,
+    paused_until: Option<Instant>,
+}
+
+impl Machine {
+    pub(crate) fn new(
+        plan: &Plan,
+        name: &'static str,
+        program: Program,
+        may_start: Rc<Cell<bool>>,
+        faults: VecDeque<(Instant, InstanceFault)>,
+    ) -> Self {
+        Self {
+            name,
+            program,
+            may_start,
+            state: State::Down { until: Instant::default() },
+            drivers: Drivers::new(0),
+            outside: Link::new(Rng::new(plan.seed, &format!("outside of {name}"), 0, 0)),
+            nodes: plan.nodes.len(),
+            resolver: Rng::new(plan.seed, &format!("resolver of {name}"), 0, 0),
+            faults,
+            crash: None,
+            paused_until: None,
+        }
+    }
+
+    fn begin_faults(&mut self, now: Instant) {
+        while let Some(&(_, fault)) = self.faults.front().filter(|(at, _)| *at <= now) {
+            self.faults.pop_front();
+            journal::note(format_args!("fault: {fault}"));
+            match fault {
+                InstanceFault::Outage { lasting } => self.outside.begin_outage(now + lasting),
+                _ if !matches!(self.state, State::Running(_)) => {}
+                InstanceFault::Pause { lasting } => self.paused_until = self.paused_until.max(Some(now + lasting)),
+                InstanceFault::Crash { requests, down } => {
+                    self.crash = Some(Crash { requests_left: requests, latest: now + CRASH_WITHIN, down });
+                }
+            }
+        }
+    }
+
+    fn start_or_resume(&mut self, now: Instant) {
+        if self.paused_until.take_if(|until| *until <= now).is_some() {
+            journal::note("resumes");
+        }
+        if matches!(self.state, State::Down { until } if until <= now) {
+            self.state = if self.may_start.get() {
+                journal::note("starts");
+                State::Running(Process::start(&self.program))
+            } else {
+                State::Down { until: now + START_CHECK }
+            };
+        }
+    }
+
+    /// Alternates the tasks and the SDK's drivers until both wait. Returns the next state if the process ends.
+    fn run(&mut self, now: Instant, effects: &mut ClientEffects) -> Option<State> {
+        let State::Running(process) = &mut self.state else { return None };
+        let mut is_active = self.paused_until.is_none();
+        loop {
+            if let Some(crash) = self.crash.take_if(|crash| crash.requests_left == 0 || crash.latest <= now) {
+                journal::note("crashes");
+                return Some(State::Down { until: now + crash.down });
+            }
+            if !is_active {
+                return None;
+            }
+            let exit = process.step();
+            let started = host::take_started();
+            let (calls, sent_before) = (started.calls.len(), effects.sends.len());
+            started.calls.into_iter().for_each(|call| self.outside.call(now, call));
+            self.drivers.start(started.drivers);
+            match exit {
+                Some(Ok(())) => {
+                    journal::note("finishes");
+                    return Some(State::Finished);
+                }
+                Some(Err(error)) => {
+                    journal::service_error(&error);
+                    return Some(State::Down { until: now + RESTART_AFTER_ERROR });
+                }
+                None => is_active = self.drivers.poll(now, effects),
+            }
+            if let Some(crash) = &mut self.crash {
+                crash.requests_left = crash.requests_left.saturating_sub(calls + effects.sends.len() - sent_before);
+            }
+        }
+    }
+}
+
+impl Client for Machine {
+    fn handle(&mut self, _: Instant, input: ClientInput, _: &mut History) {
+        self.drivers.handle(input);
+    }
+
+    fn poll(&mut self, now: Instant, effects: &mut ClientEffects, _: &mut History) {
+        host::set_turn(Some(Turn { instance: self.name, now }));
+        self.begin_faults(now);
+        self.outside.poll(now);
+        self.start_or_resume(now);
+        if let Some(next) = self.run(now, effects) {
+            (self.crash, self.paused_until) = (None, None);
+            let process = std::mem::replace(&mut self.state, next);
+            host::kill(|| {
+                self.drivers.kill(effects);
+                drop(process);
+            });
+        }
+        for (_, host) in &mut effects.dials {
+            if client::node_of(host).is_none_or(|node| node >= self.nodes) {
+                *host = client::host(self.resolver.index(self.nodes));
+            }
+        }
+        effects.sends.iter().for_each(|(_, frame)| record_request(frame));
+        host::set_turn(None);
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        let process = match &self.state {
+            State::Down { until } => Some(*until),
+            State::Running(_) if self.paused_until.is_some() => self.paused_until,
+            State::Running(process) => process.next_deadline().into_iter().chain(self.drivers.next_deadline()).min(),
+            State::Finished => None,
+        };
+        let (fault, crash) = (self.faults.front().map(|(at, _)| *at), self.crash.as_ref().map(|crash| crash.latest));
+        [process, fault, crash, self.outside.next_deadline()].into_iter().flatten().min()
+    }
+
+    // The observer decides when a run ends.
+    fn has_healed(&self, _: &History) -> bool {
+        true
+    }
+
+    fn waits_for(&self, _: &History) -> String {
+        String::new()
+    }
+}
+
+fn record_request(frame: &[Bytes]) {
+    // The API key follows the length prefix.
+    let key = frame.iter().flatten().skip(4).take(2).fold(0, |key, byte| key << 8 | i16::from(*byte));
+    let api = kauri_protocol::api::name(key).unwrap_or("a request");
+    let mut digest = Digest::default();
+    digest.slices(frame);
+    journal::action(format_args!("sends {api} with hash {:016x}", digest.value()));
+}

@@ -1,0 +1,161 @@
+//! What a test declares: topics, input, services, and when a run ends.
+//!
+//! Invariant: the test's process and each of its children build the same declaration, and only children run it.
+
+use std::{fmt::Display, ops::Range, rc::Rc, time::Duration};
+
+use kauri_client::{NewRecord, NewTopic};
+use kauri_sim::time::Span;
+
+use crate::{Failure, Run, child::Case, observer::Observer, process::Program, search, world};
+
+/// The simulator draws faults of brokers for so long.
+const DURATION_MAX: Duration = Duration::from_secs(100);
+
+/// A test of services against a cluster of three nodes.
+///
+/// Each run executes the test function again in a new process, up to [`Simulation::check`]. So it must be a plain
+/// `#[test]` with one simulation, and code after `check` does not see what a run has changed.
+///
+/// | Variable | Effect |
+/// |---|---|
+/// | `KAURI_SIM_SEEDS=7` or `0..1000` | replaces [`Simulation::seeds`] |
+/// | `KAURI_SIM_FAULTS=3,17`, `all` or `none` | runs with these faults of the seed, and prints the trace |
+/// | `KAURI_SIM_TWICE=1` | checks every seed for determinism, instead of every 16th |
+#[must_use = "nothing runs until `check` is called"]
+pub struct Simulation {
+    pub(crate) observer: Observer,
+    pub(crate) instances: Vec<(&'static str, Program)>,
+    pub(crate) seeds: Range<u64>,
+    pub(crate) duration: Span,
+    pub(crate) blocking_max: Duration,
+}
+
+/// One process of a service.
+#[derive(Clone, Copy, Debug)]
+pub struct Instance {
+    name: &'static str,
+    index: usize,
+}
+
+impl Instance {
+    /// Such as `billing-0`. It stays the same after a restart, so it can be a transactional id.
+    pub fn name(self) -> &'static str {
+        self.name
+    }
+
+    /// Its number within the service, from 0.
+    pub fn index(self) -> usize {
+        self.index
+    }
+}
+
+impl Default for Simulation {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Simulation {
+    pub fn new() -> Self {
+        Self {
+            observer: Observer::default(),
+            instances: Vec::new(),
+            seeds: 0..50,
+            duration: Span::seconds(60),
+            blocking_max: Duration::from_secs(10),
+        }
+    }
+
+    /// Creates a topic, from a name or a [`NewTopic`], before the services start. Other topics are created on first use.
+    pub fn topic(mut self, topic: impl Into<NewTopic>, partitions: i32) -> Self {
+        self.observer.topics.push(topic.into().partitions(partitions));
+        self
+    }
+
+    /// Writes values or [`NewRecord`]s exactly once and in order, at random times within the [duration](Self::duration).
+    pub fn input(mut self, topic: &str, records: impl IntoIterator<Item: Into<NewRecord<'static>>>) -> Self {
+        self.observer.inputs.entry(topic.to_owned()).or_default().extend(records.into_iter().map(Into::into));
+        self
+    }
+
+    /// Runs `instances` processes of `main`, each on its own tokio runtime. Every address leads to the simulated cluster.
+    ///
+    /// An instance restarts after a crash, and a second after it returns an error. It ends for good when it returns
+    /// `Ok`. A panic in any task fails the run. All instances share statics and what `main` captures, also across crashes.
+    ///
+    /// # Panics
+    /// If another service has this name.
+    #[track_caller]
+    pub fn service<E: Display>(
+        mut self,
+        name: &str,
+        instances: usize,
+        main: impl AsyncFn(Instance) -> Result<(), E> + 'static,
+    ) -> Self {
+        let main = Rc::new(main);
+        for index in 0..instances {
+            let instance = Instance { name: format!("{name}-{index}").leak(), index };
+            assert!(self.instances.iter().all(|(other, _)| *other != instance.name), "two services are named {name}");
+            let main = Rc::clone(&main);
+            let program: Program = Box::new(move || {
+                let main = Rc::clone(&main);
+                Box::pin(async move { main(instance).await.map_err(|error| error.to_string()) })
+            });
+            self.instances.push((instance.name, program));
+        }
+        self
+    }
+
+    /// The seeds to run. The default is `0..50`.
+    pub fn seeds(self, seeds: Range<u64>) -> Self {
+        Self { seeds, ..self }
+    }
+
+    /// For how much virtual time input arrives and faults happen. The default is 60 seconds.
+    ///
+    /// # Panics
+    /// If it is more than 100 seconds.
+    #[track_caller]
+    pub fn duration(self, duration: Duration) -> Self {
+        assert!(duration <= DURATION_MAX, "the duration is {DURATION_MAX:?} at most; run more seeds instead");
+        Self { duration: Span(duration.as_nanos() as u64), ..self }
+    }
+
+    /// Ends a run when the faults are over and `is_done` holds. By default a run ends when consumer groups read all
+    /// input and have committed all records of their topics. It fails if that takes more than two virtual minutes.
+    pub fn until(mut self, is_done: impl Fn(&Run) -> bool + 'static) -> Self {
+        self.observer.until = Some(Box::new(is_done));
+        self
+    }
+
+    /// A run fails if an instance computes or blocks for so much real time without waiting. The default is 10 seconds.
+    pub fn blocking_max(self, blocking_max: Duration) -> Self {
+        Self { blocking_max, ..self }
+    }
+
+    /// Runs the seeds, and calls `check` at the end of each run.
+    ///
+    /// # Panics
+    /// With the [`Failure`] of the first seed that fails.
+    #[track_caller]
+    pub fn check(self, check: impl FnOnce(&Run)) {
+        if let Some(failure) = self.find_failure(check) {
+            panic!("{failure}");
+        }
+    }
+
+    /// As [`Simulation::check`], but returns the failure. Use it to prove that a check finds a planted mistake.
+    #[must_use]
+    pub fn find_failure(self, check: impl FnOnce(&Run)) -> Option<Failure> {
+        assert!(!self.instances.is_empty(), "the simulation has no instance; add one with `service`");
+        match Case::of_this_process() {
+            Some(case) => world::run(self, &case, check),
+            None => search::first_failure(&self),
+        }
+    }
+
+    pub(crate) fn instance_names(&self) -> Vec<&'static str> {
+        self.instances.iter().map(|(name, _)| *name).collect()
+    }
+}

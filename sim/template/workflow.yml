@@ -1,0 +1,32 @@
+# The runner must be able to fetch Kauri. If Cargo.toml names it by `path`, use `git` there instead.
+name: simulation
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "0 3 * * *"
+permissions:
+  contents: read
+jobs:
+  simulation:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cargo/git
+            ~/.cargo/registry
+            target
+          key: simulation-${{ hashFiles('Cargo.lock') }}
+      - name: Choose 1,000 new seeds each night
+        if: github.event_name == 'schedule'
+        run: echo "KAURI_SIM_SEEDS=$((GITHUB_RUN_NUMBER * 1000))..$((GITHUB_RUN_NUMBER * 1000 + 1000))" >>"$GITHUB_ENV"
+      - run: cargo test
+      - name: Keep the traces and pages of failed seeds
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: failed-seeds
+          path: target/debug/kauri-sim
