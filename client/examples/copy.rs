@@ -83,3 +83,22 @@ mod tests {
         }
     }
 }
+
+#[cfg(all(test, feature = "simulated"))]
+mod simulated {
+    use kauri_sim_services::Simulation;
+
+    use super::*;
+
+    #[test]
+    fn each_record_is_copied_once() {
+        let input = || (0..100).map(|number| format!("record {number}"));
+        Simulation::new()
+            .topic("in", 3)
+            .input("in", input())
+            .service("copier", 2, async |instance| {
+                run(&kauri_client::connect("kauri:9092").await?, "in", "out", instance.name()).await
+            })
+            .check(|run| run.assert_exactly_once("out", input().map(|value| value.to_uppercase())));
+    }
+}

@@ -168,3 +168,52 @@ mod tests {
         Ok(())
     }
 }
+
+#[cfg(all(test, feature = "simulated"))]
+mod simulated {
+    use kauri_sim_services::{Outside, Simulation};
+
+    use super::*;
+
+    const ORDERS: u32 = 100;
+
+    fn number(database: &Connection, query: &str) -> u32 {
+        database.query_row(query, (), |row| row.get(0)).unwrap()
+    }
+
+    #[test]
+    #[expect(clippy::await_holding_lock, reason = "one instance uses the shop's database")]
+    fn each_order_is_billed_once() {
+        let shop = Outside::new(open(":memory:", SHOP_SCHEMA).unwrap());
+        let billing = Outside::new(open(":memory:", BILLING_SCHEMA).unwrap());
+        let offsets = Outside::new(std::collections::BTreeSet::new());
+        Simulation::new()
+            .topic(TOPIC, 1)
+            .service("shop", 1, async move |_| -> Result<()> {
+                let (mut shop, kauri) = (shop.lock(), Builder::from_env()?.connect().await?);
+                while relay(&shop, &kauri).await? > 0 || number(&shop, "SELECT count(*) FROM orders") < ORDERS {
+                    tokio::time::sleep(Duration::from_millis(500)).await;
+                    if number(&shop, "SELECT count(*) FROM orders") < ORDERS {
+                        place_order(&mut shop, "alice", 1)?;
+                        // SQLite takes its random ids from /dev/urandom, so they would differ between runs.
+                        shop.execute("UPDATE outbox SET id = position", ())?;
+                    }
+                }
+                Ok(())
+            })
+            .service("billing", 2, async move |_| -> Result<()> {
+                let mut events = Builder::from_env()?.connect().await?.subscribe(TOPIC).group("billing").await?;
+                while let Some(event) = events.next().await.transpose()? {
+                    let offset = event.offset;
+                    billing.call(move |billing| bill(billing, &event)).await??;
+                    offsets.call_sync(|offsets| offsets.insert(offset))?;
+                }
+                Ok(())
+            })
+            .until(move |run| {
+                offsets.lock().len() == run.records(TOPIC).len()
+                    && number(&billing.lock(), "SELECT count(*) FROM applied_events") >= ORDERS
+            })
+            .check(|_| assert_eq!(number(&billing.lock(), "SELECT cents FROM debts"), ORDERS));
+    }
+}

@@ -141,3 +141,35 @@ mod tests {
         Ok(())
     }
 }
+
+#[cfg(all(test, feature = "simulated"))]
+mod simulated {
+    use kauri_sim_services::{Outside, Simulation};
+
+    use super::*;
+
+    #[test]
+    fn each_call_gets_its_own_reply_or_an_error() {
+        const REPLIES_WANTED: usize = 80;
+        let replies = Outside::new(Vec::new());
+        Simulation::new()
+            .topic(REQUESTS, 3)
+            .service("server", 2, async |_| serve(Builder::from_env()?.connect().await?).await)
+            .service("caller", 2, async move |_| -> Result<()> {
+                let (caller, _receiving) = Caller::start(Builder::from_env()?.connect().await?).await?;
+                loop {
+                    let request = format!("call {}", Uuid::new_v4());
+                    if let Ok(reply) = caller.call(&request, Duration::from_secs(3)).await {
+                        replies.call_sync(|replies| replies.push((request, reply)))?;
+                    }
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+            })
+            .until(move |_| replies.lock().len() >= REPLIES_WANTED)
+            .check(|_| {
+                for (request, reply) in replies.lock().iter() {
+                    assert_eq!(reply.text().unwrap(), request.to_uppercase());
+                }
+            });
+    }
+}

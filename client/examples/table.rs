@@ -134,3 +134,36 @@ mod tests {
         Ok(())
     }
 }
+
+#[cfg(all(test, feature = "simulated"))]
+mod simulated {
+    use kauri_client::NewRecord;
+    use kauri_sim_services::{Outside, Simulation};
+
+    use super::*;
+
+    #[test]
+    fn each_table_ends_with_the_last_values_and_never_goes_back_after_a_restart() {
+        let change = |number: u32| {
+            let value = (!number.is_multiple_of(7)).then(|| format!("{number:03}"));
+            (format!("item {}", number % 10), value)
+        };
+        let last = (90..100).map(change).filter_map(|(key, value)| Some((key.into(), value?.into())));
+        let last: BTreeMap<Bytes, Bytes> = last.collect();
+        let shown = Outside::new(vec![BTreeMap::new(); 2]);
+        Simulation::new()
+            .topic(topic(), 3)
+            .input(TOPIC, (0..100).map(change).map(|(key, value)| NewRecord::new(value).key(key)))
+            .service("table", 2, async move |instance| -> Result<(), Box<dyn std::error::Error>> {
+                let mut table = Table::load(&Builder::from_env()?.connect().await?).await?;
+                loop {
+                    let before =
+                        shown.call_sync(|shown| std::mem::replace(&mut shown[instance.index()], table.rows.clone()))?;
+                    assert!(table.rows.iter().all(|(key, value)| before.get(key) <= Some(value)));
+                    table.apply_next().await?;
+                }
+            })
+            .until(move |_| shown.lock().iter().all(|rows| *rows == last))
+            .check(|run| assert_eq!(run.table(TOPIC).len(), 8));
+    }
+}

@@ -132,3 +132,33 @@ mod tests {
         Ok(())
     }
 }
+
+#[cfg(all(test, feature = "simulated"))]
+mod simulated {
+    use std::collections::BTreeSet;
+
+    use kauri_sim_services::{Outside, Simulation};
+
+    use super::*;
+
+    #[test]
+    fn each_job_is_done_or_becomes_a_dead_letter() {
+        let jobs = || (0..100).map(|number| format!("job {number}"));
+        let done = Outside::new(BTreeSet::new());
+        let work = async move |job: &Record| {
+            let job = job.text().unwrap().to_owned();
+            if job.ends_with('7') {
+                return Err(Failure::Permanent("malformed".to_owned()));
+            }
+            done.call(|done| done.insert(job)).await.map(drop).map_err(|error| Failure::Temporary(error.to_string()))
+        };
+        Simulation::new()
+            .topic(JOBS, 3)
+            .input(JOBS, jobs())
+            .service("worker", 2, async move |_| run(&Builder::from_env()?.connect().await?, work).await)
+            .check(|run| {
+                let (done, dead) = (done.lock(), run.values(DEAD_LETTERS));
+                jobs().for_each(|job| assert!(done.contains(&job) || dead.contains(&job), "{job} is lost"));
+            });
+    }
+}
