@@ -17,6 +17,8 @@ pub mod resources;
 pub mod rng;
 pub mod security;
 pub mod shares;
+#[doc(hidden)]
+pub mod testing;
 pub mod time;
 
 /// A state that some simulation must reach: see [`marks`]. Nothing in other builds.

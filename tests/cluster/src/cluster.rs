@@ -12,7 +12,6 @@ mod copies;
 mod creations;
 mod crowd;
 mod damage;
-mod disk;
 mod distrust;
 mod drills;
 mod dynamic_configs;
@@ -46,3 +45,5 @@ mod transfer;
 mod upgrades;
 mod wiped;
 mod world;
+
+use kauri_base::testing::disk;

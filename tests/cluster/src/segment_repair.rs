@@ -375,7 +375,14 @@ fn replicas_that_differ_are_reported_and_left_as_they_are() {
     world.flip(victim, 0, 100);
     let disk = &mut world.nodes.get_mut(&victim).unwrap().disk;
     let chunk = disk.content(file)[..65_536].to_vec();
-    disk.forge_first_entry(group, base, crc32c::crc32c(&chunk));
+    // The first entry of the checksum file gets the CRC of the damaged chunk.
+    let checksums = FileName::Segment { group, base, kind: SegmentFile::Checksums };
+    let mut forged = disk.content(checksums).to_vec();
+    let entry = &mut forged[32..64];
+    entry[8..12].copy_from_slice(&crc32c::crc32c(&chunk).to_le_bytes());
+    let check = crc32c::crc32c(&[&group.0.to_le_bytes()[..], &base.0.to_le_bytes(), &[0; 4], &entry[..28]].concat());
+    entry[28..].copy_from_slice(&check.to_le_bytes());
+    disk.put(checksums, forged);
     let before = disk.content(file).to_vec();
     world.start(victim);
     world.run_until("it is noticed", |world| world.inspect(victim).scrub.differences > 0);

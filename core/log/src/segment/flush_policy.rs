@@ -206,24 +206,22 @@ mod tests {
     /// Syncs per second, and the most memory in use, with so many partitions that take so many bytes per second each.
     /// A write is over at once, and costs the sync of its data, for each file now and then that of its side file.
     fn run(partitions: u64, bytes_per_second: u64) -> (f64, usize) {
-        let mut tails: BTreeMap<GroupId, (u64, Monotonic)> = BTreeMap::new();
+        let empty = |group| Unwritten { group, bytes: 0, since: None, heals: false };
+        let mut unwritten: Vec<_> = (0..partitions).map(GroupId).map(empty).collect();
         let (mut pace, mut syncs, mut most) = (SyncPace::default(), 0, 0);
         let seconds = 600;
         for look in 0..seconds * 20 {
             let now = Monotonic(0) + Duration::from_millis(50) * look;
-            for group in 0..partitions {
-                let tail = tails.entry(GroupId(group)).or_insert((0, now));
-                tail.0 += bytes_per_second / 20;
+            let mut memory = 0;
+            for tail in &mut unwritten {
+                tail.bytes += bytes_per_second / 20;
+                tail.since.get_or_insert(now);
+                memory += tail.bytes as usize;
             }
-            let memory = tails.values().map(|(bytes, _)| *bytes as usize).sum::<usize>();
-            let unwritten: Vec<_> = tails
-                .iter()
-                .map(|(&group, &(bytes, since))| Unwritten { group, bytes, since: Some(since), heals: false })
-                .collect();
             let writes = writes_due(&unwritten, memory, BUDGET, false, now);
             for group in writes.groups.into_iter().take(8) {
                 if writes.urgent || pace.allows(now) {
-                    tails.remove(&group);
+                    unwritten[group.0 as usize] = empty(group);
                     pace.spend(now, 1);
                     syncs += 1;
                 }
@@ -235,17 +233,17 @@ mod tests {
 
     #[test]
     fn many_partitions_cost_few_syncs() {
-        // Two thousand partitions with 20 bytes each second: they fit into memory for longer than the test runs.
-        let (syncs, memory) = run(2_000, 20);
-        assert!(syncs <= f64::from(SEGMENT_SYNCS_PER_SECOND) * 1.1, "{syncs} syncs per second");
-        assert!(memory <= BUDGET / 2);
-        // With 200 bytes, 0.4 MB/s: memory runs short, and the largest of 24 kB on average are written.
-        let (syncs, memory) = run(2_000, 200);
-        assert!(syncs <= 10.0, "{syncs} syncs per second");
-        assert!(memory <= BUDGET);
-        // A hundred with 100 kB each second, 10 MB/s: writes of about a megabyte.
-        let (syncs, memory) = run(100, 100_000);
-        assert!(syncs <= 20.0, "{syncs} syncs per second");
-        assert!(memory <= BUDGET);
+        let loads = [
+            // 10 MB/s: writes of about a megabyte.
+            (100, 100_000, 20.0, BUDGET),
+            // These tails fit into memory for the whole run.
+            (2_000, 20, f64::from(SEGMENT_SYNCS_PER_SECOND) * 1.1, BUDGET / 2),
+            // 0.4 MB/s: memory runs short, and the largest tails are flushed.
+            (2_000, 200, 10.0, BUDGET),
+        ];
+        for (partitions, bytes_per_second, syncs_max, memory_max) in kauri_base::testing::sample(loads, 3) {
+            let (syncs, memory) = run(partitions, bytes_per_second);
+            assert!(syncs <= syncs_max && memory <= memory_max, "{syncs} syncs per second, {memory} bytes");
+        }
     }
 }

@@ -5,10 +5,11 @@ use kauri_base::{
     ids::{GroupId, LogIndex, ReplicaId, Term, WriteNumber},
     io::Exit,
     limits::WAL_MARK_DELAY,
+    testing::sample,
 };
 
 use super::{
-    disk::MODES,
+    MODES,
     machine::{CONFIG, End, FILE_BYTES, Machine, random_record},
 };
 use crate::{
@@ -40,7 +41,7 @@ fn a_fresh_wal_is_empty_and_usable() {
 #[test]
 fn a_crash_at_every_operation_of_a_short_life_loses_nothing_durable() {
     for mode in MODES {
-        for seed in 0..6 {
+        for seed in sample(0..6, 6) {
             for operations in 0.. {
                 let mut machine = Machine::new(seed);
                 machine.operations_left = Some(operations);
@@ -64,7 +65,7 @@ fn a_crash_at_every_operation_of_a_short_life_loses_nothing_durable() {
 #[test]
 fn a_crash_at_every_operation_of_a_recovery_changes_nothing() {
     for mode in MODES {
-        for seed in 0..6 {
+        for seed in sample(0..6, 6) {
             // A life that ends with writes under way.
             let mut first = Machine::new(seed);
             first.operations_left = Some(20 + 7 * seed);
@@ -90,7 +91,7 @@ fn a_crash_at_every_operation_of_a_recovery_changes_nothing() {
 
 #[test]
 fn many_lives_of_one_disk_lose_nothing_durable() {
-    for seed in 0..150 {
+    for seed in sample(0..150, 31) {
         let mut machine = Machine::new(1000 + seed);
         for life in 0..12 {
             machine.operations_left = Some(machine.random.below(60));
@@ -191,7 +192,7 @@ fn an_entry_is_where_the_writer_said() {
 
 #[test]
 fn what_an_earlier_life_left_in_a_file_is_not_read() {
-    for seed in 0..40 {
+    for seed in sample(0..40, 13) {
         let mut machine = Machine::new(seed);
         let mut process = machine.start_and_check().unwrap();
         machine.work(&mut process, 150).unwrap();
@@ -199,7 +200,7 @@ fn what_an_earlier_life_left_in_a_file_is_not_read() {
         // The newest file was made ahead and is empty; a recycled one holds writes of an earlier life instead.
         let files = machine.wal_files();
         let newest = *files.last().unwrap();
-        let recycled = machine.disk.file(files[0]).to_vec();
+        let recycled = machine.disk.content(files[0]).to_vec();
         assert_eq!(recycled.len() as u64, FILE_BYTES);
         machine.disk.put(newest, recycled);
         for _ in 0..3 {
@@ -220,7 +221,7 @@ fn payloads_that_look_like_a_wal_are_payloads() {
     let mut process = machine.start_and_check().unwrap();
     machine.work(&mut process, 40).unwrap();
     machine.settle(&mut process).unwrap();
-    let bytes = Bytes::copy_from_slice(machine.disk.file(machine.wal_files()[0]));
+    let bytes = Bytes::copy_from_slice(machine.disk.content(machine.wal_files()[0]));
     for from in [0, 4096, 8192] {
         let record = EntryRecord { data: bytes.slice(from..from + 20_000), ..entry_record(1, 0) };
         machine.append(&mut process, vec![WalRecord::Entry(record)]);

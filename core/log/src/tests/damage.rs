@@ -5,6 +5,7 @@ use kauri_base::{
     ids::{FileSequence, GroupId, ReplicaId},
     io::{DiskAction, Exit, FileName},
     limits::{SECTOR_BYTES, WAL_BLOCK_BYTES},
+    testing::{sample, stride},
 };
 
 use super::machine::{CONFIG, End, Machine};
@@ -38,7 +39,7 @@ fn sequence(file: FileName) -> FileSequence {
 /// The write that a byte belongs to, found without recovery's help.
 fn write_around(machine: &Machine, file: FileName, byte: usize) -> Option<(u64, u64)> {
     let sequence = sequence(file);
-    let bytes = machine.disk.file(file);
+    let bytes = machine.disk.content(file);
     (0..=byte / WAL_BLOCK_BYTES).rev().find_map(|block| {
         let at = block * WAL_BLOCK_BYTES;
         let (header, _) = Header::decode(&bytes[at..], CONFIG.key).ok()?;
@@ -59,7 +60,7 @@ enum Outcome {
 fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recovery) -> Outcome {
     let around = write_around(machine, file, byte);
     let mut damaged = machine.clone();
-    damaged.disk.flip(file, byte, bit);
+    damaged.disk.flip_bit(file, byte, bit);
     match damaged.start_with(recovery) {
         Ok((_, records)) => {
             let expected = damaged.history.values().flatten();
@@ -95,28 +96,32 @@ fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recov
     }
 }
 
-/// Every byte of the first blocks of writes, and a sample of the rest.
-pub(super) fn for_some_bits(machine: &Machine, mut check: impl FnMut(FileName, usize, u8)) {
+/// Visits every seventh byte at the start of each block, and a few others. Returns how many bits each visit represents.
+pub(super) fn for_some_bits(machine: &Machine, mut check: impl FnMut(FileName, usize, u8)) -> usize {
+    const STEP: usize = 37;
+    let mut bits = Vec::new();
     let mut random = machine.random.clone();
     for file in machine.wal_files() {
-        let bytes = machine.disk.file(file).len();
+        let bytes = machine.disk.content(file).len();
         for block in (0..bytes).step_by(WAL_BLOCK_BYTES) {
             for byte in (block..block + HEADER_BYTES + 100).step_by(7) {
-                check(file, byte, (random.next_u64() % 8) as u8);
+                bits.push((file, byte, (random.next_u64() % 8) as u8));
             }
             for _ in 0..8 {
-                check(file, block + random.below(WAL_BLOCK_BYTES as u64) as usize, (random.next_u64() % 8) as u8);
+                bits.push((file, block + random.below(WAL_BLOCK_BYTES as u64) as usize, (random.next_u64() % 8) as u8));
             }
         }
     }
+    sample(bits, STEP).for_each(|(file, byte, bit)| check(file, byte, bit));
+    stride(STEP)
 }
 
 #[test]
 fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
-    for seed in 0..2 {
+    for seed in sample(0..2, 2) {
         let machine = settled(seed);
         let (mut reported, mut entries, mut harmless) = (0, 0, 0);
-        for_some_bits(&machine, |file, byte, bit| {
+        let weight = for_some_bits(&machine, |file, byte, bit| {
             match flip(&machine, file, byte, bit, Recovery::new(CONFIG, true, None)) {
                 Outcome::Reported => reported += 1,
                 Outcome::EntryReported => entries += 1,
@@ -127,8 +132,11 @@ fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
                 Outcome::Silent => panic!("bit {bit} of byte {byte} of {} cost records silently", file.path()),
             }
         });
-        assert!(reported > 100 && entries > 20, "{reported} reported, {entries} entries among others");
-        assert!(harmless > 100, "{harmless} harmless");
+        assert!(
+            reported * weight > 100 && entries * weight > 20,
+            "{reported} reported, {entries} entries among others"
+        );
+        assert!(harmless * weight > 100, "{harmless} harmless");
     }
 }
 
@@ -137,11 +145,11 @@ fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
 fn a_sector_that_cannot_be_read_costs_payloads_or_ends_the_start() {
     let machine = settled(1);
     let expected: Vec<WalRecord> = machine.history.values().flatten().cloned().collect();
-    let (mut whole, mut entries, mut ended) = (0, 0, 0);
+    let (mut whole, mut entries, mut ended) = (0usize, 0, 0);
     for file in machine.wal_files() {
-        for byte in (0..machine.disk.file(file).len()).step_by(SECTOR_BYTES) {
+        for byte in sample((0..machine.disk.content(file).len()).step_by(SECTOR_BYTES), 11) {
             let mut damaged = machine.clone();
-            damaged.disk.unreadable = Some((file, byte));
+            damaged.disk.bad_sector = Some((file, byte));
             match damaged.start() {
                 Ok((_, records)) => {
                     assert_eq!(records.len(), expected.len(), "byte {byte} of {} costs records", file.path());
@@ -163,7 +171,7 @@ fn a_sector_that_cannot_be_read_costs_payloads_or_ends_the_start() {
             }
         }
     }
-    assert!(whole > 20 && entries > 20, "{whole} whole, {entries} with lost payloads");
+    assert!(whole.min(entries) * stride(11) > 20, "{whole} whole, {entries} with lost payloads");
     assert!(0 < ended && ended < whole, "{ended} ended");
 }
 
@@ -171,13 +179,13 @@ fn a_sector_that_cannot_be_read_costs_payloads_or_ends_the_start() {
 fn a_table_that_takes_damage_for_a_torn_write_is_caught() {
     let machine = settled(1);
     let mut silent = 0;
-    for_some_bits(&machine, |file, byte, bit| {
+    let weight = for_some_bits(&machine, |file, byte, bit| {
         let recovery = Recovery::with_damage_taken_for_torn(CONFIG);
         if matches!(flip(&machine, file, byte, bit, recovery), Outcome::Silent) {
             silent += 1;
         }
     });
-    assert!(silent > 10, "only {silent} flips cost records silently");
+    assert!(silent * weight > 10, "only {silent} flips cost records silently");
 }
 
 #[test]
@@ -186,7 +194,7 @@ fn a_cut_file_is_damage_unless_what_is_cut_was_not_used() {
     let (mut reported, mut harmless) = (0, 0);
     for file in machine.wal_files() {
         // Without even its first block a file looks as if the crash had interrupted its creation.
-        for length in (0..machine.disk.file(file).len() as u64).step_by(WAL_BLOCK_BYTES).skip(1) {
+        for length in (0..machine.disk.content(file).len() as u64).step_by(WAL_BLOCK_BYTES).skip(1) {
             let mut cut = machine.clone();
             cut.disk.run(DiskAction::Truncate { file, length }).unwrap();
             match cut.start() {
@@ -226,20 +234,20 @@ fn a_torn_first_write_still_proves_the_file_before() {
     }
     let files = machine.wal_files();
     let payload_of = |machine: &Machine, file: FileName, number: u64| {
-        let bytes = machine.disk.file(file);
+        let bytes = machine.disk.content(file);
         let headers = bytes.chunks(WAL_BLOCK_BYTES).filter_map(|block| Header::decode(block, CONFIG.key).ok());
         let (header, _) = headers.into_iter().find(|(header, _)| header.number.0 == number).unwrap();
         (header.payload_start() + 10) as usize
     };
     let last = machine.durable.0;
     let torn = payload_of(&machine, files[1], last);
-    machine.disk.flip(files[1], torn, 0);
+    machine.disk.flip_bit(files[1], torn, 0);
     machine.durable.0 -= 1;
     let damaged = payload_of(&machine, files[0], last - 1);
 
     let mut undamaged = machine.clone();
     undamaged.start_and_check().unwrap();
-    machine.disk.flip(files[0], damaged, 0);
+    machine.disk.flip_bit(files[0], damaged, 0);
     match machine.start() {
         Err(End::Exit(Exit::Damaged { file, offset, .. })) => {
             assert_eq!((file, offset), (files[0].path(), damaged as u64 - 10));

@@ -46,7 +46,7 @@ fn the_format_is_what_it_was() {
     machine.append(&mut process, records());
     machine.settle(&mut process).unwrap();
     // The opening write, the write with the records, the mark.
-    let file = machine.disk.file(FileName::Wal(FileSequence(1)));
+    let file = machine.disk.content(FileName::Wal(FileSequence(1)));
     let (blocks, rest) = file.split_at(3 * 4096);
     assert!(rest.iter().all(|byte| *byte == 0));
     let mut written = String::new();
@@ -79,14 +79,14 @@ fn an_unknown_kind_stops_recovery() {
     machine.settle(&mut process).unwrap();
     // The same record under a kind of the future, all checksums right.
     let name = FileName::Wal(FileSequence(1));
-    let mut bytes = machine.disk.file(name).to_vec();
+    let mut bytes = machine.disk.content(name).to_vec();
     bytes.truncate(8192);
     let (mut header, _) = Header::decode(&bytes[4096..], CONFIG.key).unwrap();
     let directory = 4096 + HEADER_BYTES..4096 + HEADER_BYTES + header.directory.length as usize;
     bytes[directory.start] = 200;
     header.directory.crc = crc32c::crc32c(&bytes[directory]);
     bytes[4096..4096 + HEADER_BYTES].copy_from_slice(&header.encode().0);
-    bytes.resize(machine.disk.file(name).len(), 0);
+    bytes.resize(machine.disk.content(name).len(), 0);
     machine.disk.put(name, bytes);
     match machine.start() {
         Err(End::Exit(Exit::Refused(sentence))) => {
@@ -103,7 +103,7 @@ fn an_unknown_version_stops_recovery() {
     machine.work(&mut process, 5).unwrap();
     machine.settle(&mut process).unwrap();
     let name = FileName::Wal(FileSequence(1));
-    let mut bytes = machine.disk.file(name).to_vec();
+    let mut bytes = machine.disk.content(name).to_vec();
     bytes[8] = 2;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..HEADER_BYTES]);
     bytes[12..16].copy_from_slice(&crc.to_le_bytes());
@@ -123,7 +123,7 @@ fn a_header_with_a_number_no_log_reaches_is_none() {
     let mut process = machine.start_and_check().unwrap();
     machine.append(&mut process, records());
     machine.settle(&mut process).unwrap();
-    let file = machine.disk.file(FileName::Wal(FileSequence(1)));
+    let file = machine.disk.content(FileName::Wal(FileSequence(1)));
     let key = WalKey(u64::from_le_bytes(file[16..24].try_into().unwrap()));
     let (header, _) = Header::decode(file, key).unwrap();
     for forged in [

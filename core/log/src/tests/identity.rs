@@ -5,9 +5,10 @@ use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, FileSequence, NodeId, Uuid},
     io::{Effects, Exit, FileName, OperationIds},
     rng::Stream,
+    testing::disk::{Crash, Disk},
 };
 
-use super::disk::{Disk, MODES, Mode};
+use super::MODES;
 use crate::{
     identity::{DirectoryState, Identity, IdentityKeeper, Move, PreviousIncarnation},
     wal::WalKey,
@@ -59,7 +60,7 @@ fn every_start_is_counted_and_the_directory_keeps_its_id() {
     let first = started(&mut disk, 1).identity().cloned().unwrap();
     assert_eq!((first.node, first.boot, first.cluster), (NODE, BootNumber(1), None));
     for boot in 2..5 {
-        disk.cut_power(Mode::None, &mut Stream::new(1, NODE, "power", 0));
+        disk.crash(Crash::Nothing, &mut Stream::new(1, NODE, "power", 0));
         let again = started(&mut disk, boot).identity().cloned().unwrap();
         assert_eq!(again, Identity { boot: BootNumber(boot), ..first.clone() });
     }
@@ -81,7 +82,7 @@ fn a_crash_at_every_operation_leaves_the_old_identity_or_the_new_one() {
                     assert!(!start.keeper.is_durable());
                     start.settle(&mut disk).unwrap().is_ok()
                 };
-                disk.cut_power(mode, &mut random);
+                disk.crash(mode, &mut random);
                 let after = started(&mut disk, 3).identity().cloned().unwrap();
                 assert_eq!((after.directory, after.wal_key), (before.directory, before.wal_key));
                 assert!(after.boot > before.boot);
@@ -102,7 +103,7 @@ fn nothing_is_known_before_the_start_is_durable() {
         let mut start = Start::new(NODE, 2, operations);
         let is_over = start.settle(&mut disk).unwrap().is_ok();
         let is_known = start.keeper.identity().is_some();
-        disk.cut_power(Mode::None, &mut Stream::new(1, NODE, "power", 0));
+        disk.crash(Crash::Nothing, &mut Stream::new(1, NODE, "power", 0));
         let next = started(&mut disk, 3).identity().cloned().unwrap();
         assert!(!is_known || next.boot == BootNumber(3), "after {operations} operations");
         if is_over {
@@ -129,7 +130,7 @@ fn a_flipped_bit_in_one_copy_costs_nothing() {
     let before = started(&mut disk, 1).identity().cloned().unwrap();
     for byte in (0..100).chain(4090..4200) {
         let mut disk = disk.clone();
-        disk.flip(FileName::Identity, byte, (byte % 8) as u8);
+        disk.flip_bit(FileName::Identity, byte, (byte % 8) as u8);
         let after = started(&mut disk, 2).identity().cloned().unwrap();
         assert_eq!(after, Identity { boot: BootNumber(2), ..before.clone() }, "byte {byte}");
     }
@@ -141,8 +142,8 @@ fn damage_of_both_copies_is_noticed() {
     started(&mut disk, 1);
     for byte in 0..100 {
         let mut disk = disk.clone();
-        disk.flip(FileName::Identity, byte, 3);
-        disk.flip(FileName::Identity, 4096 + byte * 7, 5);
+        disk.flip_bit(FileName::Identity, byte, 3);
+        disk.flip_bit(FileName::Identity, 4096 + byte * 7, 5);
         match Start::new(NODE, 2, u64::MAX).settle(&mut disk) {
             Err(Exit::Damaged { file, .. }) => assert_eq!(file, "identity"),
             _ => panic!("it is not noticed at byte {byte}"),
@@ -154,7 +155,7 @@ fn damage_of_both_copies_is_noticed() {
 fn a_cut_file_is_damage() {
     let mut disk = Disk::default();
     started(&mut disk, 1);
-    let bytes = Bytes::copy_from_slice(disk.file(FileName::Identity));
+    let bytes = Bytes::copy_from_slice(disk.content(FileName::Identity));
     for length in 0..bytes.len() {
         assert!(matches!(Identity::decode(&bytes.slice(..length)), Err(Exit::Damaged { .. })), "{length} bytes");
     }

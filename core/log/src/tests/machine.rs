@@ -8,10 +8,13 @@ use kauri_base::{
     ids::{GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, WriteNumber},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
     rng::Stream,
+    testing::{
+        disk::{Crash, Disk},
+        noise,
+    },
     time::{Monotonic, Now},
 };
 
-use super::disk::{Disk, Mode};
 use crate::{
     read::EntryRead,
     record::{EntryKind, EntryRecord, PayloadState, RecoveredRecord, WalEvent, WalRecord},
@@ -292,11 +295,6 @@ impl Machine {
         Ok(())
     }
 
-    /// What the WAL takes on this disk.
-    pub(super) fn wal_bytes(&self) -> u64 {
-        self.wal_files().into_iter().map(|file| self.disk.file(file).len() as u64).sum()
-    }
-
     /// Random appends for a number of turns.
     pub(super) fn work(&mut self, process: &mut Process, turns: u64) -> Result<(), End> {
         for _ in 0..turns {
@@ -377,17 +375,17 @@ impl Machine {
         self.now.monotonic = self.now.monotonic.max(at);
     }
 
-    pub(super) fn cut_power(&mut self, mode: Mode) {
-        self.disk.cut_power(mode, &mut self.random);
+    pub(super) fn cut_power(&mut self, mode: Crash) {
+        self.disk.crash(mode, &mut self.random);
     }
 
     pub(super) fn wal_files(&self) -> Vec<FileName> {
-        self.disk.files().into_iter().filter(|file| matches!(file, FileName::Wal(_))).collect()
+        self.disk.files().filter(|file| matches!(file, FileName::Wal(_))).collect()
     }
 }
 
 pub(super) fn random_bytes(random: &mut Stream, length: u64) -> Bytes {
-    (0..length).map(|_| random.next_u64() as u8).collect::<Vec<u8>>().into()
+    noise(random, length as usize).into()
 }
 
 pub(super) fn random_record(random: &mut Stream) -> WalRecord {

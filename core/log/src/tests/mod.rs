@@ -2,9 +2,12 @@
 
 mod crash;
 mod damage;
-mod disk;
 mod format;
 mod identity;
 mod machine;
 mod offline;
 mod ring;
+
+use kauri_base::testing::disk::Crash;
+
+const MODES: [Crash; 4] = [Crash::Nothing, Crash::Prefix, Crash::Subset, Crash::Sectors];

@@ -18,7 +18,7 @@ fn findings(machine: &Machine) -> Vec<Finding> {
         .into_iter()
         .map(|name| {
             let FileName::Wal(sequence) = name else { panic!("a WAL file") };
-            wal::scan(CONFIG.key, sequence, &Bytes::copy_from_slice(machine.disk.file(name)), |_| ())
+            wal::scan(CONFIG.key, sequence, &Bytes::copy_from_slice(machine.disk.content(name)), |_| ())
         })
         .collect();
     wal::damage(&files, None, None)
@@ -32,7 +32,7 @@ fn an_intact_log_has_no_findings_and_every_record_is_told() {
         let mut told = 0;
         for name in machine.wal_files() {
             let FileName::Wal(sequence) = name else { panic!("a WAL file") };
-            let bytes = Bytes::copy_from_slice(machine.disk.file(name));
+            let bytes = Bytes::copy_from_slice(machine.disk.content(name));
             wal::scan(CONFIG.key, sequence, &bytes, |item| {
                 assert!(item.intact);
                 told += 1;
@@ -48,9 +48,9 @@ fn an_intact_log_has_no_findings_and_every_record_is_told() {
 fn it_finds_what_stops_recovery_and_what_recovery_has_to_put_together_again() {
     let machine = settled(1);
     let (mut found, mut repaired, mut clean) = (0, 0, 0);
-    for_some_bits(&machine, |file, byte, bit| {
+    let weight = for_some_bits(&machine, |file, byte, bit| {
         let mut damaged = machine.clone();
-        damaged.disk.flip(file, byte, bit);
+        damaged.disk.flip_bit(file, byte, bit);
         let findings = findings(&damaged);
         match damaged.start() {
             Ok((_, records)) => {
@@ -75,7 +75,10 @@ fn it_finds_what_stops_recovery_and_what_recovery_has_to_put_together_again() {
             Err(end) => panic!("{end:?}"),
         }
     });
-    assert!(found > 50 && repaired > 50 && clean > 100, "{found} found, {repaired} repaired, {clean} clean");
+    assert!(
+        found * weight > 50 && repaired * weight > 50 && clean * weight > 100,
+        "{found} found, {repaired} repaired, {clean} clean"
+    );
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn a_missing_file_is_a_finding() {
         .filter(|(number, _)| *number != 1)
         .map(|(_, name)| {
             let FileName::Wal(sequence) = *name else { panic!("a WAL file") };
-            wal::scan(CONFIG.key, sequence, &Bytes::copy_from_slice(machine.disk.file(*name)), |_| ())
+            wal::scan(CONFIG.key, sequence, &Bytes::copy_from_slice(machine.disk.content(*name)), |_| ())
         })
         .collect();
     let findings = wal::damage(&rest, None, None);

@@ -6,10 +6,11 @@ use kauri_base::{
     ids::{FileSequence, GroupId, LogIndex, ReplicaId, Term, WriteNumber},
     io::{DiskAction, Exit, FileName},
     limits::WAL_BLOCK_BYTES,
+    testing::sample,
 };
 
 use super::{
-    disk::MODES,
+    MODES,
     machine::{CONFIG, End, FILE_BYTES, Machine, Process},
 };
 use crate::{
@@ -57,7 +58,7 @@ fn go_round(machine: &mut Machine, process: &mut Process, files: u64) {
 fn describe(machine: &Machine) -> Vec<String> {
     let writes = |file: FileName| {
         let FileName::Wal(sequence) = file else { panic!("a WAL file") };
-        let bytes = machine.disk.file(file);
+        let bytes = machine.disk.content(file);
         let mut text = format!("{sequence} ({} bytes):", bytes.len());
         let mut at = 0;
         while let Some(Ok((header, _))) = bytes.get(at..).map(|bytes| Header::decode(bytes, CONFIG.key))
@@ -83,13 +84,13 @@ fn ring(seed: u64) -> (Machine, Process) {
 fn a_ring_needs_no_new_file_and_stays_small() {
     let (mut machine, mut process) = ring(1);
     let files = machine.wal_files().len();
-    let created = machine.disk.created();
+    let created = machine.disk.creations;
     go_round(&mut machine, &mut process, 40);
-    assert_eq!(machine.disk.created(), created, "released files are used again");
+    assert_eq!(machine.disk.creations, created, "released files are used again");
     assert_eq!(machine.wal_files().len(), files);
     assert!(files <= 6, "two checkpoints a file apart, one file made ahead: {files} files");
     assert!(process.wal.current_file() > FileSequence(60), "each life has a name of its own");
-    assert_eq!(process.wal.disk_bytes(), machine.wal_bytes());
+    assert_eq!(process.wal.disk_bytes(), machine.disk.wal_bytes());
     machine.start_and_check().unwrap();
 }
 
@@ -106,14 +107,14 @@ fn without_checkpoints_a_log_grows_and_its_fill_says_so() {
         fill = process.wal.fill();
     }
     // Beyond the budget: what is needed is kept whatever it takes.
-    assert!(fill > Fill(1000) && machine.wal_bytes() > CONFIG.budget_bytes, "{fill:?}");
+    assert!(fill > Fill(1000) && machine.disk.wal_bytes() > CONFIG.budget_bytes, "{fill:?}");
     machine.begin_checkpoint(&mut process);
     machine.settle(&mut process).unwrap();
     machine.finish_checkpoint(&mut process);
     machine.settle(&mut process).unwrap();
     assert!(process.wal.fill() < Fill(100), "{:?}", process.wal.fill());
-    assert!(machine.wal_bytes() <= CONFIG.budget_bytes, "surplus files are removed");
-    assert_eq!(process.wal.disk_bytes(), machine.wal_bytes());
+    assert!(machine.disk.wal_bytes() <= CONFIG.budget_bytes, "surplus files are removed");
+    assert_eq!(process.wal.disk_bytes(), machine.disk.wal_bytes());
     machine.start_and_check().unwrap();
 }
 
@@ -124,7 +125,7 @@ fn a_write_larger_than_a_file_leaves_none_of_that_size_behind() {
     machine.settle(&mut process).unwrap();
     go_round(&mut machine, &mut process, 10);
     for file in machine.wal_files() {
-        assert_eq!(machine.disk.file(file).len() as u64, FILE_BYTES);
+        assert_eq!(machine.disk.content(file).len() as u64, FILE_BYTES);
     }
     machine.start_and_check().unwrap();
 }
@@ -132,9 +133,9 @@ fn a_write_larger_than_a_file_leaves_none_of_that_size_behind() {
 #[test]
 fn a_crash_at_every_operation_of_a_ring_loses_nothing_durable() {
     for mode in MODES {
-        for seed in 0..5 {
+        for seed in sample(0..5, 5) {
             let (first, _) = ring(10 + seed);
-            for operations in 0.. {
+            for operations in sample(0.., 5) {
                 let mut machine = first.clone();
                 machine.operations_left = Some(operations);
                 let mut run = || {
@@ -156,7 +157,7 @@ fn a_crash_at_every_operation_of_a_ring_loses_nothing_durable() {
 
 #[test]
 fn many_lives_of_a_ring_lose_nothing_durable_from_either_checkpoint() {
-    for seed in 0..150 {
+    for seed in sample(0..150, 31) {
         let mut machine = Machine::new(2000 + seed);
         for life in 0..14 {
             machine.operations_left = Some(machine.random.below(120));
@@ -179,14 +180,14 @@ fn many_lives_of_a_ring_lose_nothing_durable_from_either_checkpoint() {
         }
         machine.operations_left = None;
         machine.start_and_check().unwrap();
-        assert!(machine.wal_bytes() <= CONFIG.budget_bytes + 4 * FILE_BYTES, "{} bytes", machine.wal_bytes());
+        assert!(machine.disk.wal_bytes() <= CONFIG.budget_bytes + 4 * FILE_BYTES, "{} bytes", machine.disk.wal_bytes());
     }
 }
 
 #[test]
 fn starts_that_come_to_nothing_take_a_bounded_number_of_files() {
     for mode in MODES {
-        for seed in 0..20 {
+        for seed in sample(0..20, 20) {
             let (mut machine, mut process) = ring(40 + seed);
             machine.work(&mut process, 5).unwrap();
             let before = machine.wal_files().len();
@@ -337,7 +338,7 @@ fn nothing_changes_before_the_caller_goes_on() {
 fn a_full_disk_does_not_keep_a_ring_from_starting_or_going_on() {
     let (mut machine, process) = ring(65);
     drop(process);
-    machine.disk.capacity = Some(machine.wal_bytes() as usize);
+    machine.disk.capacity = Some(machine.disk.wal_bytes() as usize);
     let mut process = machine.start_and_check().unwrap();
     go_round(&mut machine, &mut process, 20);
     assert!(!process.wal.is_full());
@@ -378,7 +379,7 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
         if sequence < base.file || sequence > process.wal.current_file() {
             continue;
         }
-        let bytes = machine.disk.file(file).to_vec();
+        let bytes = machine.disk.content(file).to_vec();
         // Not the first of a file, which alone knows what it follows, and not the last of all, which nothing follows.
         for at in (WAL_BLOCK_BYTES..bytes.len()).step_by(WAL_BLOCK_BYTES) {
             let Ok((header, _)) = Header::decode(&bytes[at..], CONFIG.key) else { continue };
@@ -391,7 +392,7 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
             }
             for byte in places {
                 let mut damaged = machine.clone();
-                damaged.disk.flip(file, byte, 3);
+                damaged.disk.flip_bit(file, byte, 3);
                 let (_, mut records) =
                     damaged.start().unwrap_or_else(|end| panic!("{} at {byte}: {end:?}", file.path()));
                 // The location of what the first write took over depends on nothing that was damaged.

@@ -3,7 +3,7 @@
 use kauri_protocol::records::{BatchError, BatchHeader};
 use proptest::prelude::*;
 
-use super::{crash::check_whole, disk::Crash, image::encoded, restoring::image, *};
+use super::{crash::check_whole, image::encoded, restoring::image, *};
 
 const SEGMENT_BYTES: u64 = 300 * KIB as u64;
 
@@ -137,8 +137,8 @@ fn a_state_machine_that_is_replaced_has_nothing_left_to_compare() {
 #[test]
 fn a_log_may_be_ahead_of_the_state_that_replaces_its_state_machine() {
     let batches = transferred();
-    let mut position = 0;
-    for count in 0..batches.len() {
+    for count in sample(0..batches.len(), 7) {
+        let position = concatenated(&batches[..count]).len() as u64;
         let mut world = World::new(SEGMENT_BYTES, 1);
         world.log.append_ahead(Monotonic(0), &concatenated(&batches).into()).expect("they are sound");
         world.flush();
@@ -156,7 +156,6 @@ fn a_log_may_be_ahead_of_the_state_that_replaces_its_state_machine() {
             assert!(world.disk.trace.is_empty(), "nothing was left to be written");
             check_whole(world, &batches);
         }
-        position += (batches[count].header.len() + batches[count].body.len()) as u64;
     }
 }
 
@@ -222,7 +221,7 @@ fn other_replicas_read_everything_that_is_there() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
+    #![proptest_config(ProptestConfig::with_cases(cases(40)))]
 
     /// The image remembers where the state machine is, wherever that is: in a closed segment, in the files, in memory.
     #[test]

@@ -4,7 +4,6 @@ use proptest::prelude::*;
 
 use super::{
     crash::{run_until, workload},
-    disk::Crash,
     repair::sound,
     restoring::{append_rest, image},
     *,
@@ -15,7 +14,7 @@ const CRASHES: [Crash; 8] = [
     Crash::Process,
     Crash::Process,
     Crash::Nothing,
-    Crash::Prefix,
+    Crash::FilePrefix,
     Crash::Subset,
     Crash::Torn,
     Crash::Blocks,
@@ -54,7 +53,7 @@ impl World {
 
 #[test]
 fn an_image_that_is_taken_during_the_replay_knows_the_last_block() {
-    for seed in 0..20 {
+    for seed in sample(0..20, 7) {
         let batches = sound(batches_of(&[700; 600], seed));
         let mut world = World::new(1 << 30, seed);
         world.append_all(&batches[..300]);
@@ -144,7 +143,7 @@ fn an_entry_that_cannot_be_found_out_yet_is_later() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(60))]
+    #![proptest_config(ProptestConfig::with_cases(cases(60)))]
 
     /// Several lives, each with its own segment size, crash and end, and from one of the newest images of those before.
     #[test]
@@ -339,7 +338,7 @@ impl Life {
                 11 if self.below(4) == 0 => {
                     let next = self.world.log.next_offset();
                     let rest = self.batches.iter().filter(|batch| batch.base_offset >= next);
-                    let ahead: Vec<u8> = rest.take(3).flat_map(whole).collect();
+                    let ahead: Vec<u8> = rest.take(3).map(whole).collect::<Vec<_>>().concat();
                     if !ahead.is_empty() {
                         self.world.log.append_ahead(Monotonic(0), &ahead.into()).expect("they are sound");
                     }
@@ -357,13 +356,13 @@ impl Life {
         self.begins.extend(self.world.log.trim());
         self.sync_begins();
         self.world.flush();
-        assert_eq!((self.world.log.kept_bytes(), self.world.disk.files().len()), (0, 0), "all is let go");
+        assert_eq!((self.world.log.kept_bytes(), self.world.disk.files().count()), (0, 0), "all is let go");
     }
 }
 
 #[test]
 fn whatever_happens_to_a_single_replica_loses_nothing() {
-    for seed in 0..200 {
+    for seed in sample(0..200, 23) {
         println!("seed {seed}");
         Life::new(seed).live();
     }

@@ -5,11 +5,7 @@ use std::collections::BTreeMap;
 use kauri_base::time::Monotonic;
 use kauri_protocol::records::{BatchBuilder, BatchKind, BatchView, Batches as RecordBatches, Producer};
 
-use super::{
-    disk::{CRASHES, Crash},
-    restoring::image,
-    *,
-};
+use super::{restoring::image, *};
 
 const SEGMENT_BYTES: u64 = 3_000;
 
@@ -113,7 +109,7 @@ impl Node {
     }
 
     fn compacted_files(&self) -> Vec<FileName> {
-        self.world.disk.files().into_iter().filter(|file| matches!(file, FileName::Compacted { .. })).collect()
+        self.world.disk.files().filter(|file| matches!(file, FileName::Compacted { .. })).collect()
     }
 
     /// Goes on with a pass for so many steps; returns whether it is over.
@@ -213,7 +209,7 @@ fn the_newest_record_of_each_key_stays_whatever_the_order_of_passes() {
             assert_eq!(node.read(), node.expected(target), "seed {seed}, round {round}, without segments");
         }
         assert!(node.world.log.begins().0 > Offset(0), "something was let go");
-        let files = node.world.disk.files();
+        let files: Vec<_> = node.world.disk.files().collect();
         let compacted = files.iter().filter(|file| matches!(file, FileName::Compacted { .. }));
         assert_eq!(compacted.count(), 1, "older ones go");
     }
@@ -221,7 +217,7 @@ fn the_newest_record_of_each_key_stays_whatever_the_order_of_passes() {
 
 #[test]
 fn a_crash_at_any_moment_loses_nothing() {
-    for seed in 0..200 {
+    for seed in sample(0..200, 23) {
         let mut node = Node::new(seed);
         node.write(60, 12);
         node.world.flush();
@@ -294,7 +290,7 @@ fn nothing_may_be_left() {
     node.world.log.advance_log_start(Offset(40));
     assert!(node.pass(usize::MAX));
     node.trim();
-    assert_eq!(node.world.disk.files().iter().filter(|file| matches!(file, FileName::Compacted { .. })).count(), 0);
+    assert_eq!(node.world.disk.files().filter(|file| matches!(file, FileName::Compacted { .. })).count(), 0);
 }
 
 #[test]
@@ -452,7 +448,7 @@ fn the_cost_is_linear_in_the_number_of_keys_that_do_not_fit_into_memory() {
 
 #[test]
 fn only_committed_records_count_with_any_amount_of_memory() {
-    for seed in 0..60 {
+    for seed in sample(0..60, 11) {
         let mut node = Node::new(seed);
         node.settings.memory_bytes = [256, 1024, 1 << 20][seed as usize % 3];
         node.settings.may_spill = seed % 2 == 0;

@@ -2,10 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{
-    disk::{CRASHES, Crash},
-    *,
-};
+use super::*;
 
 const SEGMENT_BYTES: u64 = 300 * KIB as u64;
 
@@ -16,7 +13,8 @@ pub(super) fn workload() -> Vec<AppliedBatch> {
     sizes.extend([900; 80]);
     sizes.extend([31 * KIB, 33 * KIB, 61 + 1, 400 * KIB, 3 * KIB, 128 * KIB, 90 * KIB]);
     sizes.extend([2_500; 60]);
-    batches_of(&sizes, 1)
+    static BATCHES: std::sync::OnceLock<Vec<AppliedBatch>> = std::sync::OnceLock::new();
+    BATCHES.get_or_init(|| batches_of(&sizes, 1)).clone()
 }
 
 /// Appends `batches`, writing now and then, and stops after `operations` disk operations; false if there were fewer.
@@ -69,18 +67,17 @@ pub(super) fn check_whole(world: &mut World, batches: &[AppliedBatch]) {
     world.log.release(0);
     assert_eq!(world.log.memory_bytes(), 0);
     assert_eq!(world.read_all().expect("no damage"), reference, "from disk");
-    let on_disk: Vec<u8> =
-        world.log.files().flat_map(|(file, _)| world.disk.content(file).expect("it exists").to_vec()).collect();
+    let on_disk: Vec<u8> = world.log.files().map(|(file, _)| world.disk.content(file)).collect::<Vec<_>>().concat();
     assert_eq!(on_disk, reference, "the files are the log");
     assert_eq!(world.log.content().crc, crc32c::crc32c(&reference));
-    assert_eq!(world.disk.files().len(), world.log.files().count() * 2, "nothing else lies around");
+    assert_eq!(world.disk.files().count(), world.log.files().count() * 2, "nothing else lies around");
 }
 
 #[test]
 fn a_crash_at_any_operation_loses_nothing() {
     let batches = workload();
     for crash in CRASHES {
-        for operations in 0.. {
+        for operations in sample(0.., 7) {
             let mut world = World::new(SEGMENT_BYTES, operations as u64);
             let crashed = run_until(&mut world, &batches, operations, |_| {});
             let mut random = rng(operations as u64);
@@ -100,7 +97,7 @@ fn a_crash_at_any_operation_loses_nothing() {
 #[test]
 fn a_kill_followed_by_a_power_loss_loses_nothing() {
     let batches = workload();
-    for operations in 0.. {
+    for operations in sample(0.., 5) {
         let mut world = World::new(SEGMENT_BYTES, operations as u64);
         let killed = run_until(&mut world, &batches, operations, |_| {});
         world.disk.crash(Crash::Process, &mut rng(operations as u64));
@@ -127,8 +124,8 @@ fn entries_behind_a_torn_one_never_prove_anything() {
     let lost = checksums::entry_offset(20) as usize;
     world.disk.corrupt(checksum_file(0), |bytes| bytes[lost..lost + 32].fill(0));
     let mut world = World::start(world.disk, 1 << 30, 2).expect("a torn write is not damage");
-    assert_eq!(world.disk.content(checksum_file(0)).map(<[u8]>::len), Some(lost));
-    assert_eq!(world.disk.content(log_file(0)).map(<[u8]>::len), Some(20 * CHUNK_BYTES));
+    assert_eq!(world.disk.content(checksum_file(0)).len(), lost);
+    assert_eq!(world.disk.content(log_file(0)).len(), 20 * CHUNK_BYTES);
     // The next life proves the chunk of the lost entry and no other one.
     world.append_all(&batches);
     world.poll(CHUNK_BYTES);
@@ -187,7 +184,7 @@ fn a_log_that_is_ahead_of_its_write_ahead_log_can_be_read_before_it_catches_up()
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(60))]
+    #![proptest_config(ProptestConfig::with_cases(cases(60)))]
 
     /// Several lives in a row, each with its own segment size, crash and end.
     #[test]

@@ -115,7 +115,7 @@ fn segments_that_do_not_go_on_where_the_log_ends_are_written_again() {
         world.disk.delete(file);
     }
     let mut world = World::start(world.disk, SEGMENT_BYTES, 1).expect("nothing is lost");
-    assert_eq!(world.disk.content(log_file(second_base(&batches))), None);
+    assert!(world.disk.files().all(|file| file != log_file(second_base(&batches))));
     world.append_all(&batches);
     world.flush();
     assert_eq!(world.read_all().expect("no damage"), concatenated(&batches));
@@ -129,8 +129,8 @@ fn a_side_file_of_another_version_is_not_touched() {
         let check = crc32c::crc32c(&bytes[..28]).to_le_bytes();
         bytes[28..32].copy_from_slice(&check);
     });
-    let before = world.disk.content(checksum_file(0)).map(<[u8]>::to_vec);
+    let before = world.disk.content(checksum_file(0)).to_vec();
     let exit = recover(&mut world.disk, SEGMENT_BYTES, 1).expect_err("it may hold what this build does not know");
     assert_eq!(exit, Damage::whole(checksum_file(0), DamageKind::ChecksumVersion { version: 9 }).into());
-    assert_eq!(world.disk.content(checksum_file(0)).map(<[u8]>::to_vec), before);
+    assert_eq!(world.disk.content(checksum_file(0)).to_vec(), before);
 }

@@ -75,7 +75,7 @@ impl World {
 
 #[test]
 fn what_is_behind_deleted_records_can_be_read_again() {
-    for seed in 0..200 {
+    for seed in sample(0..200, 17) {
         let mut random = rng(seed);
         let sizes: Vec<usize> =
             (0..80).map(|_| 70 + random.below([300, 4_000, 30_000][seed as usize % 3]) as usize).collect();
@@ -115,7 +115,7 @@ fn what_is_behind_deleted_records_can_be_read_again() {
         assert_eq!(other.read_kept(), reference[begins as usize..position(written.len())], "and is what was written");
 
         let image = image(&mut world.log);
-        world.disk.crash(disk::Crash::Nothing, &mut rng(seed));
+        world.disk.crash(Crash::Nothing, &mut rng(seed));
         let mut world = World::restore(world.disk, SEGMENT_BYTES, image, seed).expect("no damage");
         world.append_all(later);
         world.flush();

@@ -6,7 +6,6 @@ mod compacting;
 mod crash;
 mod damage;
 mod discarded;
-mod disk;
 mod format;
 mod image;
 mod memory;
@@ -22,13 +21,19 @@ use kauri_base::{
     ids::NodeId,
     io::{Directory, DiskAction, SegmentFile},
     rng::Stream,
+    testing::{
+        cases,
+        disk::{Crash, Disk},
+        sample,
+    },
 };
 use kauri_protocol::records::{self, Attributes, Compression, HEADER_BYTES, NO_PRODUCER};
 
-use self::disk::Disk;
 use super::*;
 
 const GROUP: GroupId = GroupId(7);
+/// The crashes that leave synced bytes intact.
+const CRASHES: [Crash; 5] = [Crash::Process, Crash::Nothing, Crash::FilePrefix, Crash::Subset, Crash::Torn];
 const KIB: usize = 1 << 10;
 const CHUNK: u64 = file::CHUNK;
 const CHUNK_BYTES: usize = CHUNK as usize;
@@ -64,8 +69,11 @@ fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rn
         producer: NO_PRODUCER,
         record_count: records as i32,
     };
-    let mut body = vec![0u8; bytes - HEADER_BYTES];
-    body.chunks_mut(8).for_each(|part| part.copy_from_slice(&rng.next_u64().to_le_bytes()[..part.len()]));
+    let mut body = Vec::with_capacity(bytes);
+    while body.len() < bytes - HEADER_BYTES {
+        body.extend_from_slice(&rng.next_u64().to_le_bytes());
+    }
+    body.truncate(bytes - HEADER_BYTES);
     AppliedBatch {
         header: Bytes::copy_from_slice(&header.encode()),
         body: Bytes::from(body),
@@ -96,7 +104,7 @@ fn whole(batch: &AppliedBatch) -> Vec<u8> {
 }
 
 fn concatenated(batches: &[AppliedBatch]) -> Vec<u8> {
-    batches.iter().flat_map(whole).collect()
+    batches.iter().flat_map(|batch| [&batch.header[..], &batch.body[..]]).collect::<Vec<_>>().concat()
 }
 
 fn bytes_of(batches: &Batches) -> Vec<u8> {

@@ -62,7 +62,7 @@ fn mixed_sizes() -> Vec<usize> {
 
 #[test]
 fn every_offset_can_be_read_at_every_state() {
-    for seed in 0..10 {
+    for seed in sample(0..10, 10) {
         let batches = batches_of(&mixed_sizes(), seed);
         let mut world = World::new(SEGMENT_BYTES, seed);
         for (count, batch) in batches.iter().enumerate() {
@@ -213,11 +213,11 @@ fn no_file_is_removed_before_its_last_read_ended() {
             assert!(removal.handle(id, result).expect("the disk works"));
         }
     }
-    assert_eq!(disk.files(), []);
+    assert_eq!(disk.files().next(), None);
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
+    #![proptest_config(ProptestConfig::with_cases(cases(100)))]
 
     #[test]
     fn any_read_returns_what_was_appended(

@@ -34,8 +34,8 @@ fn written() -> (World, Vec<AppliedBatch>, LogImage) {
 }
 
 fn contents(world: &World) -> Vec<(FileName, Vec<u8>)> {
-    let files = world.disk.files().into_iter();
-    files.map(|file| (file, world.disk.content(file).expect("it exists").to_vec())).collect()
+    let files = world.disk.files();
+    files.map(|file| (file, world.disk.content(file).to_vec())).collect()
 }
 
 impl World {
@@ -261,7 +261,7 @@ fn without_an_image_whatever_is_damaged_is_written_again() {
         |disk, first, _| disk.corrupt(checksum_file(first), |bytes| bytes.truncate(32 + 3 * 32)),
         |disk, first, _| disk.corrupt(checksum_file(first), |bytes| bytes.resize(4 << 20, 0)),
         |disk, first, second| {
-            let other = disk.content(checksum_file(second)).expect("it exists").to_vec();
+            let other = disk.content(checksum_file(second)).to_vec();
             disk.corrupt(checksum_file(first), |bytes| *bytes = other);
         },
     ];

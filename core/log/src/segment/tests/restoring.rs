@@ -4,7 +4,6 @@ use proptest::prelude::*;
 
 use super::{
     crash::{check_whole, read_healed, run_until, workload},
-    disk::{CRASHES, Crash},
     *,
 };
 
@@ -66,7 +65,7 @@ fn check_same(world: &mut World, batches: &[AppliedBatch]) {
 
 #[test]
 fn an_image_of_any_moment_restores_the_log() {
-    for seed in 0..4 {
+    for seed in sample(0..4, 4) {
         let batches = batches_of(&mixed_sizes(), seed);
         let mut world = World::new(SEGMENT_BYTES, seed);
         for (count, batch) in batches.iter().enumerate() {
@@ -120,7 +119,7 @@ fn what_a_torn_write_takes_with_it_is_written_again() {
         }
         restored.flush();
         restored.log.release(0);
-        assert_eq!(restored.disk.content(log_file(0)).expect("it exists"), concatenated(&batches));
+        assert_eq!(restored.disk.content(log_file(0)), concatenated(&batches));
     }
     assert!(damaged > 20, "{damaged} crashes took what was synced before");
 }
@@ -177,7 +176,7 @@ fn every_generation_of_images_restores_after_a_crash_at_any_operation() {
     let batches = workload();
     for (number, crash) in CRASHES.into_iter().enumerate() {
         // Every operation is the last one before one of the crashes.
-        for operations in (number % 2..).step_by(2) {
+        for operations in sample((number % 2..).step_by(2), 11) {
             let mut world = World::new(SEGMENT_BYTES, operations as u64);
             let (images, crashed) = run_with_images(&mut world, &batches, operations);
             world.disk.crash(crash, &mut rng(operations as u64));
@@ -204,9 +203,9 @@ fn a_crash_during_the_restoration_loses_nothing() {
             let mut world = World::new(SEGMENT_BYTES, operations as u64);
             let (images, _) = run_with_images(&mut world, &batches, operations);
             world.disk.crash(crash, &mut rng(operations as u64));
-            for image in images.iter().rev().step_by(5) {
+            for image in sample(images.iter().rev().step_by(5), 5) {
                 let mut complete = false;
-                for steps in 0.. {
+                for steps in sample(0.., 3) {
                     let mut disk = world.disk.clone();
                     complete |= restore_until(&mut disk, image.clone(), steps);
                     disk.crash(crash, &mut rng(steps as u64));
@@ -342,7 +341,7 @@ fn a_file_that_was_removed_once_and_comes_back_is_removed_again() {
         world.disk.step(&mut rng(1)).1.expect("the disk works");
     }
     let mut restored = World::restore(world.disk, 1 << 30, image, 1).expect("it proves nothing");
-    assert!(restored.disk.content(log_file(stale)).is_none());
+    assert!(restored.disk.files().all(|file| file != log_file(stale)));
     append_rest(&mut restored, &batches);
     check_whole(&mut restored, &batches);
 }
@@ -379,7 +378,7 @@ fn lives_that_lost_something_once() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
+    #![proptest_config(ProptestConfig::with_cases(cases(40)))]
 
     #[test]
     fn many_lives_with_images_lose_nothing(

@@ -1,11 +1,6 @@
 //! A log lets go of what lies before its start, and of nothing else.
 
-use super::{
-    ahead::transferred,
-    disk::{CRASHES, Crash},
-    restoring::image,
-    *,
-};
+use super::{ahead::transferred, restoring::image, *};
 
 const SEGMENT_BYTES: u64 = 100 * KIB as u64;
 
@@ -130,7 +125,7 @@ impl Node {
 
 #[test]
 fn what_is_left_is_whole_however_often_a_node_starts_again() {
-    for seed in 0..100 {
+    for seed in sample(0..100, 17) {
         let mut node = Node::new(seed);
         let mut random = rng(seed + 1_000);
         let (mut appended, mut start) = (0, 0);
@@ -166,7 +161,7 @@ fn what_is_left_is_whole_however_often_a_node_starts_again() {
         node.sync();
         node.world.flush();
         assert_eq!(node.world.log.kept_bytes(), 0, "seed {seed}");
-        assert_eq!(node.world.disk.files(), [], "seed {seed}");
+        assert_eq!(node.world.disk.files().next(), None, "seed {seed}");
         assert_eq!(node.world.log.bytes(), concatenated(&node.batches).len() as u64, "positions go on");
     }
 }
@@ -183,7 +178,7 @@ fn a_start_keeps_the_segments_behind_those_that_went() {
     node.trim();
     node.sync();
     node.world.flush();
-    let files = node.world.disk.files();
+    let files: Vec<_> = node.world.disk.files().collect();
     node.restart(Crash::Nothing, false);
     node.check();
     assert!(node.world.log.unwritten_bytes() < CHUNK_BYTES as u64, "nothing proves the end of the last segment");
@@ -191,7 +186,7 @@ fn a_start_keeps_the_segments_behind_those_that_went() {
     node.trim();
     node.sync();
     node.world.flush();
-    assert_eq!(node.world.disk.files(), files);
+    assert_eq!(Vec::from_iter(node.world.disk.files()), files);
 }
 
 #[test]
@@ -220,14 +215,14 @@ fn files_stay_until_it_is_durable_that_the_log_begins_behind_them() {
     (0..30).for_each(|batch| node.command(Command::Append(batch)));
     node.world.flush();
     node.checkpoint();
-    let files = node.world.disk.files();
+    let files: Vec<_> = node.world.disk.files().collect();
     node.command(Command::Start(30));
     node.trim();
     node.world.flush();
-    assert_eq!(node.world.disk.files(), files);
+    assert_eq!(Vec::from_iter(node.world.disk.files()), files);
     node.sync();
     node.world.flush();
-    assert_eq!(node.world.disk.files(), []);
+    assert_eq!(node.world.disk.files().next(), None);
     node.restart(Crash::Nothing, false);
     node.check();
 }

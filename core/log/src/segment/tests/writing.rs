@@ -4,7 +4,7 @@ use super::*;
 
 /// Lengths of the log files, in order.
 fn segment_lengths(world: &World) -> Vec<usize> {
-    world.log.files().map(|(file, _)| world.disk.content(file).expect("it exists").len()).collect()
+    world.log.files().map(|(file, _)| world.disk.content(file).len()).collect()
 }
 
 #[test]

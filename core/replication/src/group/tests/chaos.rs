@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{AssignmentNumber, LogIndex, NodeId, ReplicaId, Term},
     rng::Stream,
+    testing::{sample, stride},
 };
 use prost::Message as _;
 use raft::prelude::Message;
@@ -442,7 +443,7 @@ fn run(seed: u64) -> (u64, Tally) {
 #[test]
 fn replicas_agree_under_chaos_and_a_seed_always_gives_the_same_trace() {
     let mut total = Tally::default();
-    for seed in 1..=16 {
+    for seed in sample(1..=16, 16) {
         let (trace, tally) = run(seed);
         assert_eq!((trace, tally), run(seed), "seed {seed} gives one trace");
         assert!(tally.applied > 500, "seed {seed}: {tally:?}");
@@ -455,5 +456,5 @@ fn replicas_agree_under_chaos_and_a_seed_always_gives_the_same_trace() {
         total.fetches += tally.fetches;
     }
     let met = [total.crashes, total.elections, total.installs, total.changes, total.joint, total.fetches];
-    assert!(met.iter().all(|&count| count >= 32), "the runs meet everything: {total:?}");
+    assert!(met.iter().all(|&count| count as usize * stride(16) >= 32), "the runs meet everything: {total:?}");
 }

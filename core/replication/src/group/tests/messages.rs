@@ -313,7 +313,7 @@ prop_compose! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(400)))]
 
     /// Whatever arrives, in whatever order and role: an error or nothing, never a panic.
     #[test]

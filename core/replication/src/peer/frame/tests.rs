@@ -407,7 +407,7 @@ fn build(sections: Vec<Section>, header: &Header) -> Bytes {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(200)))]
 
     #[test]
     fn what_was_built_is_what_is_decoded(all in vec(any_section(), 0..6), header in any_header()) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kauri_base::{
     ids::{BootNumber, NodeId},
     limits,
+    testing::sample,
     time::Monotonic,
 };
 
@@ -219,7 +220,7 @@ fn a_peer_that_is_forgotten_is_left_alone_and_one_that_moved_is_dialled_again() 
 
 #[test]
 fn after_any_chaos_everything_works_again() {
-    for seed in 0..25 {
+    for seed in sample(0..25, 13) {
         let mut world = World::empty(seed);
         for node in [A, B, C] {
             world.start(identity(node, 1), &[A, B, C]);

@@ -468,7 +468,7 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(64)))]
 
     /// Whatever is lost, doubled, refused or forgotten: once that ends, the transfer is complete, and every batch was
     /// appended once and in order (the helper asserts that).

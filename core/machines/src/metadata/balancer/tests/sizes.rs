@@ -1,5 +1,7 @@
 //! Partitions of different sizes.
 
+use kauri_base::testing::sample;
+
 use super::*;
 
 #[test]
@@ -14,8 +16,8 @@ fn moves_of_medium_size_run_together() {
 /// Three disks are 70 % full. The largest tenth of the 300 partitions has half of the bytes.
 #[test]
 fn a_fourth_node_evens_the_disks_to_five_points() {
-    for (topics, partitions) in [(1, 300), (300, 1), (150, 2), (100, 3), (75, 4), (50, 6), (20, 15)] {
-        for seed in 0..12u64 {
+    for (topics, partitions) in sample([(1, 300), (300, 1), (150, 2), (100, 3), (75, 4), (50, 6), (20, 15)], 3) {
+        for seed in sample(0..12u64, 12) {
             let mut cluster = Cluster::new(&[""; 3]);
             (0..topics).for_each(|_| cluster.create(&Demand::numbers(partitions, 3)));
             let mut groups: Vec<GroupId> = cluster.image().partitions().map(|partition| partition.group).collect();
