@@ -30,7 +30,7 @@ use crate::{
         identity::{DirectoryState, IdentityKeeper},
         record::{RecoveredRecord, WalRecord},
         recovery::{Opening, Progress, Recovered, Recovery},
-        segment::PartitionLog,
+        segment::LogRecovery,
         wal::WalConfig,
     },
     process::cluster_goes_on,
@@ -307,8 +307,8 @@ impl Startup {
                     for (id, group) in &mut found.groups {
                         let Some(settings) = group.settings(&self.config) else { continue };
                         let log = match group.take_log() {
-                            Some(image) => PartitionLog::restore(settings, image),
-                            None => PartitionLog::recover(settings),
+                            Some(image) => LogRecovery::new(settings, image),
+                            None => LogRecovery::without_image(settings),
                         };
                         opening.add(*id, log);
                     }

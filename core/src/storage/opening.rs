@@ -94,7 +94,7 @@ mod tests {
                 segment_ms,
                 prove_chunks: SEGMENT_PROVE_CHUNKS,
             };
-            opening.add(group, PartitionLog::recover(settings));
+            opening.add(group, LogRecovery::without_image(settings));
         }
         let (mut effects, mut ids) = (Effects::default(), OperationIds::default());
         let mut under_way: Vec<OperationId> = Vec::new();

@@ -8,7 +8,6 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, Offset, OperationId},
     io::{Directory, DiskAction, DiskError, DiskOutput, Effects, FileName, OperationIds, SegmentFile},
@@ -16,14 +15,13 @@ use kauri_base::{
 };
 
 use super::{
-    LogSettings, PartitionLog,
-    checksums::{self, Proof, Salvaged},
     compacted::{Compacted, Opening},
-    damage::{Damage, DamageKind, RecoveryError},
-    file::{CHUNK, Segment, chunks_in},
-    image::{LogImage, SegmentImage},
-    operations::Operations,
-    position::Position,
+    format::{
+        CHUNK, Damage, DamageKind, LogImage, Position, Proof, ProvenSegment, RecoveryError, Salvaged, SegmentImage,
+        checksums, chunks_in,
+    },
+    partition_log::PartitionLog,
+    store::{LogSettings, Operations, Segment, read_bytes},
 };
 
 /// Recovery of one partition's segments. [`LogRecovery::poll`] must be called once, and after each `handle` that
@@ -76,13 +74,6 @@ impl Found {
     }
 }
 
-/// A segment whose bytes, as far as its proof goes, need not be written again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ProvenSegment {
-    pub(super) base: Offset,
-    pub(super) proof: Proof,
-}
-
 /// What is on disk and need not be written again.
 #[derive(Debug, Default)]
 struct Kept {
@@ -122,7 +113,16 @@ impl Decision {
 }
 
 impl LogRecovery {
-    pub(super) fn new(settings: LogSettings, image: LogImage) -> Self {
+    /// A partition that may have files, of which no image is known. The log that it yields is empty, whatever is on
+    /// disk: the write-ahead log fills it again.
+    pub fn without_image(settings: LogSettings) -> Self {
+        Self::new(settings, LogImage::empty(settings.start))
+    }
+
+    /// A partition of which an image is known. The log that it yields holds what the image does; the write-ahead log
+    /// continues it. Whoever restores an image first makes sure that none that was taken later will ever be restored,
+    /// because files are cut to what this one and the side files prove.
+    pub fn new(settings: LogSettings, image: LogImage) -> Self {
         let (found, compacted, operations) = Default::default();
         Self { settings, image, found, compacted, stage: Stage::Start, operations }
     }
@@ -133,10 +133,7 @@ impl LogRecovery {
         match std::mem::replace(&mut self.stage, Stage::Finished) {
             Stage::Done(Kept { restored, proven, gone, missing }) => {
                 let mut log = PartitionLog::with_segments(self.settings, &self.image, restored, proven);
-                // The record that lets them go may not be durable.
-                log.trimming.add(gone);
-                log.missing_segments = missing;
-                log.compacted = std::mem::take(&mut self.compacted);
+                log.adopt_files(std::mem::take(&mut self.compacted), gone, missing);
                 log.append_tail(at, &self.image)?;
                 Ok(Some(log))
             }
@@ -217,11 +214,7 @@ impl LogRecovery {
         }
         if let Stage::Reading(number) = self.stage {
             // What cannot be read is as lost as what is damaged.
-            let bytes = match result {
-                Ok(DiskOutput::Read(bytes)) => bytes,
-                Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
-                Err(_) => Bytes::new(),
-            };
+            let bytes = result.map(read_bytes).unwrap_or_default();
             let base = self.found[number].base;
             let file = self.file(base, SegmentFile::Checksums);
             self.found[number].side =

@@ -11,14 +11,9 @@ use kauri_base::{
 };
 
 use super::{
-    chunks::{ChunkPlan, ServePlan},
     compacted::{Compacted, PartPlan},
-    operations::Operations,
-    read::ReadPlan,
-    repair_writes::Mending,
-    scrub::ScrubPlan,
-    trimming::Trimming,
-    writeback::Writeback,
+    repair::{ChunkPlan, Mending, ScrubPlan, ServePlan},
+    store::{Operations, ReadPlan, Trimming, Writeback},
 };
 
 /// Removes every segment file of a group. [`Removal::poll`] must be called once, and after each `handle` or

@@ -3,7 +3,10 @@
 
 use kauri_base::ids::Offset;
 
-use super::{PartitionLog, file::Segment};
+use super::{
+    compacted::Compacted,
+    store::{Segment, Segments},
+};
 
 /// What a topic keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,26 +32,30 @@ impl Piece {
     }
 }
 
-impl PartitionLog {
-    /// Where the log may start if no more is kept than this: at a segment, or at its end, never before where it starts now.
-    /// Segments without any timestamp are too old below `untimed_until`. Age never rolls them, so the log may start within one.
-    pub fn start_to_keep(&self, retention: Retention, untimed_until: Offset) -> Offset {
-        let compacted = self.compacted.stretches().map(|stretch| Piece {
+impl Retention {
+    pub(crate) fn start_to_keep(
+        self,
+        segments: &Segments,
+        compacted: &Compacted,
+        log_start: Offset,
+        untimed_until: Offset,
+    ) -> Offset {
+        let read_from = log_start.max(compacted.until());
+        let compacted = compacted.stretches().map(|stretch| Piece {
             next_offset: stretch.next_offset,
             bytes: stretch.bytes,
             last: Some(stretch.max_timestamp),
         });
-        let compacted = compacted.filter(|piece| piece.next_offset > self.log_start);
-        let read_from = self.log_start.max(self.compacted.until());
-        let segments = self.segments.iter().skip_while(|segment| segment.next_offset <= read_from);
+        let compacted = compacted.filter(|piece| piece.next_offset > log_start);
+        let segments = segments.iter().skip_while(|segment| segment.next_offset <= read_from);
         let pieces: Vec<Piece> = compacted.chain(segments.map(Piece::of)).collect();
         let mut bytes: u64 = pieces.iter().map(|piece| piece.bytes).sum();
-        let mut start = self.log_start;
+        let mut start = log_start;
         for piece in pieces {
             bytes -= piece.bytes;
             start = match piece.last.filter(|last| *last >= 0) {
-                _ if retention.bytes.is_some_and(|most| bytes >= most) => piece.next_offset,
-                Some(last) if retention.before.is_some_and(|before| last < before) => piece.next_offset,
+                _ if self.bytes.is_some_and(|most| bytes >= most) => piece.next_offset,
+                Some(last) if self.before.is_some_and(|before| last < before) => piece.next_offset,
                 Some(_) => start,
                 None => untimed_until.min(piece.next_offset).max(start),
             };

@@ -9,12 +9,7 @@ use kauri_base::{
     limits::SEGMENT_CHUNK_BYTES,
 };
 
-use super::{
-    LogImage,
-    checksums::{self, ChunkEntry},
-    damage::DamageKind,
-    discarded::Discarded,
-};
+use super::format::{ChunkEntry, DamageKind, Discarded, LogImage, checksums};
 use crate::offline::Finding;
 
 /// One segment: read the chunks that [`SegmentCheck::wanted`] asks for, one after the other, then finish.
@@ -95,12 +90,5 @@ impl SegmentCheck {
     pub fn finish(self) -> Vec<Finding> {
         assert_eq!(self.checked, self.chunks.len(), "every chunk that can be checked is");
         self.findings
-    }
-}
-
-impl LogImage {
-    /// Base offsets of the segments that it names.
-    pub fn segments(&self) -> impl Iterator<Item = Offset> + '_ {
-        self.segments.iter().map(|segment| segment.base)
     }
 }

@@ -3,11 +3,10 @@
 use kauri_base::{ids::GroupId, io::FileName, limits::SEGMENT_CHUNK_BYTES};
 
 use super::{
-    super::damage::DamageKind,
     Compaction,
     format::{Chunk, Head, TRAILER_BYTES, decode_head, decode_index, tail_bytes},
 };
-use crate::offline::Finding;
+use crate::{offline::Finding, segment::format::DamageKind};
 
 /// One compacted file: read what [`CompactedCheck::wanted`] asks for, one piece after the other, then finish.
 #[derive(Debug)]

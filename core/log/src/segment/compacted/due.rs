@@ -5,7 +5,8 @@
 
 use kauri_base::ids::Offset;
 
-use super::super::{PartitionLog, file::Segment};
+use super::Compacted;
+use crate::segment::store::{Segment, Segments};
 
 /// What a topic says about compaction, at one time.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -20,29 +21,21 @@ pub struct Dirt {
     pub stable: Offset,
 }
 
-impl PartitionLog {
-    /// Bytes of the segments before `until` that are not compacted here.
-    pub fn uncompacted_bytes(&self, until: Offset) -> u64 {
-        let done = self.compacted.until().max(self.log_start);
-        let before = self.segments.iter().take_while(|segment| segment.base.max(done) < until);
-        before.filter(|segment| segment.next_offset > done).map(|segment| segment.bytes).sum()
-    }
-
-    /// How far the log should be compacted now; nothing if that is not worth while.
-    pub fn compaction_due(&self, dirt: Dirt) -> Option<Offset> {
-        let compacted = self.compacted.until();
-        let (_, closed) = self.segments.split_last()?;
+impl Compacted {
+    pub(crate) fn compaction_due(&self, segments: &Segments, log_start: Offset, dirt: Dirt) -> Option<Offset> {
+        let compacted = self.until();
+        let (_, closed) = segments.split_last()?;
         let is_settled = |segment: &&Segment| {
             let last = segment.max_timestamp.map_or(i64::MAX, |(last, _)| last);
             dirt.settled_before.is_none_or(|before| last < before)
         };
         let dirty = || {
-            let new = closed.iter().filter(|segment| segment.next_offset > compacted.max(self.log_start));
+            let new = closed.iter().filter(|segment| segment.next_offset > compacted.max(log_start));
             new.take_while(|segment| segment.next_offset < dirt.stable).take_while(is_settled)
         };
         let until = dirty().last()?.next_offset;
         let dirty_bytes: u64 = dirty().map(|segment| segment.bytes).sum();
-        let all_bytes = self.compacted.bytes() + dirty_bytes;
+        let all_bytes = self.bytes() + dirty_bytes;
         let oldest = dirty().next()?.first_timestamp.filter(|first| *first >= 0);
         let is_late = oldest.is_some_and(|first| first < dirt.due_before);
         (is_late || dirty_bytes as f64 > dirt.ratio * all_bytes as f64).then_some(until)

@@ -50,7 +50,7 @@ use self::{
     writer::Writer,
 };
 pub(super) use self::{opening::Opening, part::Stretch};
-use super::{LogSettings, PartitionLog, operations::Operations};
+use crate::segment::store::{LogSettings, Operations, Segments};
 
 record! {
     /// How far a log is compacted: what is left follows from this and the log alone.
@@ -65,7 +65,7 @@ record! {
 
 /// See the module head.
 #[derive(Debug, Default)]
-pub(super) struct Compacted {
+pub(crate) struct Compacted {
     part: Option<Part>,
     making: Option<Making>,
     /// The newest file that there ever was in this directory.
@@ -250,6 +250,74 @@ impl Compacted {
             self.lent.remove(&file);
         }
     }
+
+    pub(crate) fn is_compacting(&self) -> bool {
+        self.making.is_some()
+    }
+
+    pub(crate) fn abandon_damaged_pass(&mut self, target: Compaction) {
+        self.unreadable_before = target.until;
+        self.abandon();
+    }
+
+    pub(crate) fn lacks_before(&self, segments: &Segments, log_start: Offset) -> Option<Offset> {
+        if planted!(CompactedNotCopied) {
+            return None;
+        }
+        let begin = segments.begin().offset;
+        let part = self.part.as_ref();
+        let is_whole = part.is_some_and(|part| part.head.compaction.until >= begin && !part.is_damaged());
+        let is_needed = begin > log_start.max(self.known_gone);
+        let lacking = (is_needed && !is_whole).then_some(begin);
+        let gone = log_start.max(self.known_gone);
+        let there = gone.max(self.until());
+        let unreadable = Some(self.unreadable_before).filter(|before| *before > there);
+        lacking.max(unreadable)
+    }
+
+    pub(crate) fn known_gone_before(&mut self, offset: Offset) {
+        self.known_gone = self.known_gone.max(offset);
+    }
+
+    pub(crate) fn forget_damage(&mut self) {
+        self.unreadable_before = Offset(0);
+        if let Some(part) = &mut self.part {
+            part.forget_damage();
+        }
+    }
+
+    pub(crate) fn offer(&self, before: Offset) -> Option<Offer> {
+        let part = self.part.as_ref().filter(|part| part.head.compaction.until >= before)?;
+        let FileName::Compacted { number, .. } = part.file else { unreachable!("a compacted file has a number") };
+        Some(Offer { number, until: part.head.compaction.until, data_bytes: part.head.data_bytes })
+    }
+
+    pub(crate) fn forget_offers(&mut self, now: Monotonic) -> bool {
+        let current = self.part.as_ref().map(|part| part.file);
+        let is_over = |(_, _, asked): &mut (FileName, u64, Monotonic)| now.since(*asked) >= COMPACTED_OFFER;
+        let over = self.offered.extract_if(.., is_over).map(|(file, ..)| file);
+        let old: Vec<FileName> = over.filter(|file| Some(*file) != current).collect();
+        self.useless.extend(&old);
+        !old.is_empty()
+    }
+
+    pub(crate) fn begin_copy(&mut self, settings: &LogSettings, offer: Offer) {
+        let copy = Copy::new(settings.group, offer);
+        self.begin(settings, Source::Copy(Box::new(copy)));
+    }
+
+    pub(crate) fn copied(&self) -> Option<u64> {
+        match &self.making {
+            Some(Making { writer, source: Source::Copy(copy), .. }) if writer.has_room() => Some(copy.taken()),
+            Some(_) | None => None,
+        }
+    }
+
+    pub(crate) fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
+        let Some(Making { writer, source: Source::Copy(copy), .. }) = &mut self.making else { return Ok(()) };
+        let taken = if writer.has_room() { copy.take(bytes, writer) } else { Ok(()) };
+        taken.inspect_err(|_| writer.abandon())
+    }
 }
 
 impl Source {
@@ -259,107 +327,5 @@ impl Source {
             Self::Pass(_) => None,
             Self::Copy(copy) => copy.into_found(),
         }
-    }
-}
-
-impl PartitionLog {
-    /// Everything before this offset is compacted here.
-    pub fn compacted_until(&self) -> Offset {
-        self.compacted.until()
-    }
-
-    /// Whether it is an operation of a compacted file.
-    pub fn compacts(&self, operation: OperationId) -> bool {
-        self.compacted.owns(operation)
-    }
-
-    /// Whether a compacted file is being made.
-    pub fn is_compacting(&self) -> bool {
-        self.compacted.making.is_some()
-    }
-
-    /// Gives up what is being made.
-    pub fn abandon_compaction(&mut self) {
-        self.compacted.abandon();
-    }
-
-    /// Gives up a pass because it came to something damaged. Others may have let go of what would repair that, because they
-    /// have compacted it: then this log can do with what they have, too.
-    pub fn abandon_damaged_pass(&mut self, target: Compaction) {
-        self.compacted.unreadable_before = target.until;
-        self.compacted.abandon();
-    }
-
-    /// The offset before which something is missing here that others may have compacted: it is to be copied from one of
-    /// them.
-    pub fn lacks_before(&self) -> Option<Offset> {
-        if planted!(CompactedNotCopied) {
-            return None;
-        }
-        let begin = self.begin.offset;
-        let part = self.compacted.part.as_ref();
-        let is_whole = part.is_some_and(|part| part.head.compaction.until >= begin && !part.is_damaged());
-        let is_needed = begin > self.log_start.max(self.compacted.known_gone);
-        let lacking = (is_needed && !is_whole).then_some(begin);
-        let gone = self.log_start.max(self.compacted.known_gone);
-        let there = gone.max(self.compacted.until());
-        let unreadable = Some(self.compacted.unreadable_before).filter(|before| *before > there);
-        lacking.max(unreadable)
-    }
-
-    /// Whether everything from an offset on is here.
-    pub fn reaches_back_to(&self, log_start: Offset) -> bool {
-        self.begin.offset <= log_start.max(self.compacted.until()) || planted!(CompactedNotCopied)
-    }
-
-    /// Another replica, which lacks nothing, has nothing before this offset.
-    pub fn known_gone_before(&mut self, offset: Offset) {
-        self.compacted.known_gone = self.compacted.known_gone.max(offset);
-    }
-
-    /// Nobody has another copy: whoever reads it next finds out whether it is still damaged.
-    pub fn forget_compacted_damage(&mut self) {
-        self.compacted.unreadable_before = Offset(0);
-        if let Some(part) = &mut self.compacted.part {
-            part.forget_damage();
-        }
-    }
-
-    /// The compacted file that is here, for another replica that lacks what lies before an offset.
-    pub fn offer(&self, before: Offset) -> Option<Offer> {
-        let part = self.compacted.part.as_ref().filter(|part| part.head.compaction.until >= before)?;
-        let FileName::Compacted { number, .. } = part.file else { unreachable!("a compacted file has a number") };
-        Some(Offer { number, until: part.head.compaction.until, data_bytes: part.head.data_bytes })
-    }
-
-    /// Forgets the copies that others began and did not go on with; whether files can go.
-    pub fn forget_offers(&mut self, now: Monotonic) -> bool {
-        let current = self.compacted.part.as_ref().map(|part| part.file);
-        let is_over = |(_, _, asked): &mut (FileName, u64, Monotonic)| now.since(*asked) >= COMPACTED_OFFER;
-        let over = self.compacted.offered.extract_if(.., is_over).map(|(file, ..)| file);
-        let old: Vec<FileName> = over.filter(|file| Some(*file) != current).collect();
-        self.compacted.useless.extend(&old);
-        !old.is_empty()
-    }
-
-    /// Begins to copy what another replica has. Nothing else is being made.
-    pub fn begin_copy(&mut self, offer: Offer) {
-        let copy = Copy::new(self.settings.group, offer);
-        self.compacted.begin(&self.settings, Source::Copy(Box::new(copy)));
-    }
-
-    /// Where a copy goes on; `None` if there is none, or if it waits for the disk.
-    pub fn copied(&self) -> Option<u64> {
-        match &self.compacted.making {
-            Some(Making { writer, source: Source::Copy(copy), .. }) if writer.has_room() => Some(copy.taken()),
-            Some(_) | None => None,
-        }
-    }
-
-    /// The next bytes of a copy.
-    pub fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
-        let Some(Making { writer, source: Source::Copy(copy), .. }) = &mut self.compacted.making else { return Ok(()) };
-        let taken = if writer.has_room() { copy.take(bytes, writer) } else { Ok(()) };
-        taken.inspect_err(|_| writer.abandon())
     }
 }

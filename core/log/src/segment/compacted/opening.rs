@@ -6,7 +6,6 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, Offset, ReplicaId},
     io::{Directory, DiskAction, DiskError, DiskOutput, FileName},
@@ -17,12 +16,13 @@ use super::{
     format::{Head, TRAILER_BYTES, decode_head, decode_index, tail_bytes},
     part::Part,
 };
+use crate::segment::store::read_bytes;
 
 /// What is read of a file at first: the whole index of most.
 const FIRST_READ_BYTES: u64 = 16 << 10;
 
 #[derive(Debug)]
-pub(in super::super) struct Opening {
+pub(crate) struct Opening {
     group: GroupId,
     /// With their lengths, the newest first.
     waiting: VecDeque<(FileName, u64)>,
@@ -34,7 +34,7 @@ pub(in super::super) struct Opening {
 
 impl Opening {
     /// Of what was found in the directory of a group.
-    pub(in super::super) fn new(group: GroupId, own: ReplicaId, files: &[(FileName, u64)]) -> Self {
+    pub(crate) fn new(group: GroupId, own: ReplicaId, files: &[(FileName, u64)]) -> Self {
         let mut waiting = Vec::new();
         let mut compacted = Compacted::default();
         for &(file, bytes) in files {
@@ -52,7 +52,7 @@ impl Opening {
     }
 
     /// What is to be done next, all at once; nothing when it is known which file counts.
-    pub(in super::super) fn next_actions(&self) -> Vec<DiskAction> {
+    pub(crate) fn next_actions(&self) -> Vec<DiskAction> {
         match &self.compacted.part {
             Some(_) if self.is_durable => Vec::new(),
             Some(part) => {
@@ -72,22 +72,18 @@ impl Opening {
     }
 
     /// Whether the newest file that is whole is being synced.
-    pub(in super::super) fn is_syncing(&self) -> bool {
+    pub(crate) fn is_syncing(&self) -> bool {
         self.compacted.part.is_some()
     }
 
     /// All syncs are over.
-    pub(in super::super) fn synced(&mut self) {
+    pub(crate) fn synced(&mut self) {
         self.is_durable = true;
     }
 
     /// The read is over. What cannot be read is not whole.
-    pub(in super::super) fn take(&mut self, result: Result<DiskOutput, DiskError>) {
-        let tail = match result {
-            Ok(DiskOutput::Read(bytes)) => bytes,
-            Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
-            Err(_) => Bytes::new(),
-        };
+    pub(crate) fn take(&mut self, result: Result<DiskOutput, DiskError>) {
+        let tail = result.map(read_bytes).unwrap_or_default();
         let (file, bytes) = *self.waiting.front().expect("it was read");
         let Some(head) = decode_head(self.group, &tail, bytes) else { return self.pass_over() };
         let length = usize::try_from(tail_bytes(head.data_bytes)).expect("an index fits into memory");
@@ -116,7 +112,7 @@ impl Opening {
     }
 
     /// `needed`: before this offset there are no segments.
-    pub(in super::super) fn finish(mut self, needed: Offset) -> Compacted {
+    pub(crate) fn finish(mut self, needed: Offset) -> Compacted {
         self.compacted.useless.extend(self.waiting.into_iter().map(|(file, _)| file));
         if self.compacted.until() >= needed {
             self.compacted.useless.extend(self.compacted.damaged.drain(..));

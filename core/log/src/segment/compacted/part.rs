@@ -9,15 +9,14 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, Offset},
     io::FileName,
-    limits::{FETCH_BYTES_MAX, SEGMENT_CHUNK_BYTES},
+    limits::FETCH_BYTES_MAX,
 };
 
-use super::{
-    super::read::{Goal, ReadPlan},
-    format::{Chunk, First, Head, decode_head, decode_index, encode},
+use super::format::{Chunk, First, Head, decode_head, decode_index, encode};
+use crate::segment::{
+    format::{CHUNK, chunks_in},
+    store::{Goal, ReadPlan},
 };
-
-const CHUNK: u64 = SEGMENT_CHUNK_BYTES as u64;
 
 #[derive(Debug)]
 pub(super) struct Part {
@@ -33,11 +32,11 @@ pub(super) struct Part {
 
 /// Batches that begin in one chunk, as retention counts them.
 #[derive(Clone, Copy, Debug)]
-pub(in super::super) struct Stretch {
+pub(crate) struct Stretch {
     /// No record of it is at or behind this offset.
-    pub(in super::super) next_offset: Offset,
-    pub(in super::super) bytes: u64,
-    pub(in super::super) max_timestamp: i64,
+    pub(crate) next_offset: Offset,
+    pub(crate) bytes: u64,
+    pub(crate) max_timestamp: i64,
 }
 
 impl Part {
@@ -94,13 +93,13 @@ impl Part {
         let begin = place / CHUNK * CHUNK;
         let needed_end = (place + needed.max(1) as u64).min(self.head.data_bytes);
         let end = (place + wanted.max(1) as u64).next_multiple_of(CHUNK).min(self.head.data_bytes);
-        let first = chunk_at(begin);
+        let first = chunks_in(begin);
         let sound_end = self.damaged.range(first..).next().map_or(u64::MAX, |chunk| *chunk as u64 * CHUNK);
         if sound_end < needed_end {
             return None;
         }
         let end = end.min(sound_end);
-        let checksums = self.crcs[first..chunk_at(end.next_multiple_of(CHUNK))].to_vec();
+        let checksums = self.crcs[first..chunks_in(end.next_multiple_of(CHUNK))].to_vec();
         Some(ReadPlan::of_part(self.file, self.group, begin..end, checksums, place, from, goal))
     }
 
@@ -173,7 +172,7 @@ impl Part {
                 }
             }
         };
-        let touched = chunk_at(asked.start)..tail.min(chunk_at(asked.end) + 1);
+        let touched = chunks_in(asked.start)..tail.min(chunks_in(asked.end) + 1);
         let damaged: Vec<usize> = touched.chain([tail]).filter(is_damaged).collect();
         self.damaged.extend(&damaged);
         damaged.first().copied()
@@ -182,8 +181,4 @@ impl Part {
 
 fn place((number, first): (usize, First)) -> u64 {
     number as u64 * CHUNK + u64::from(first.place)
-}
-
-fn chunk_at(place: u64) -> usize {
-    usize::try_from(place / CHUNK).expect("a file has fewer chunks than memory has bytes")
 }

@@ -12,7 +12,6 @@ use kauri_base::{ids::Offset, limits::COMPACTION_RECORDS_BYTES_MAX};
 use kauri_protocol::records::{BatchView, Batches as RecordBatches, Retained};
 
 use super::{
-    super::batch::BatchHeader,
     Compaction,
     format::{Chunk, Head},
     keys::{self, Entry, Keys},
@@ -20,6 +19,7 @@ use super::{
     transactions::Transactions,
     writer::Chunks,
 };
+use crate::segment::format::BatchHeader;
 
 /// A step waits for two turns of the event loop, so small reads would make a busy node compact slowly.
 const READ_BYTES_MAX: usize = 4 << 20;

@@ -9,7 +9,7 @@ use kauri_base::{
     io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
 };
 
-use super::{super::operations::Operations, spill::Block};
+use super::{super::store::Operations, spill::Block};
 
 #[derive(Debug)]
 pub(super) struct Scratch {

@@ -3,15 +3,17 @@
 //! Invariant: the state of a pass is either in its log or in one [`PassWork`]. The result of a step is dropped if its pass
 //! was abandoned meanwhile.
 
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use bytes::Bytes;
 use kauri_base::{ids::Offset, io::FileName};
 
 use super::{
-    super::{Batches, PartitionLog, Read, ReadResult},
-    Compaction, Making, Source,
+    Compacted, Compaction, Making, Source,
     format::{self, Chunk, Head},
     pass::{Output, Pass, PassSettings, Want},
 };
+use crate::segment::store::{LogSettings, Read, ReadResult};
 
 /// The state of a compaction pass.
 #[derive(Debug)]
@@ -70,52 +72,29 @@ impl PassResult {
     }
 }
 
-impl PartitionLog {
-    /// Begins to compact. The state machine has passed `target.until`, and nothing is lacking.
-    pub fn begin_pass(&mut self, target: Compaction, settings: PassSettings) {
-        let pass = Pass::new(settings, target, self.log_start, self.compacted.until());
-        self.compacted.begin(&self.settings, Source::Pass(Progress::Ready(Box::new(pass))));
+impl Compacted {
+    pub(crate) fn begin_pass(
+        &mut self,
+        log: &LogSettings,
+        log_start: Offset,
+        target: Compaction,
+        settings: PassSettings,
+    ) {
+        let pass = Pass::new(settings, target, log_start, self.until());
+        self.begin(log, Source::Pass(Progress::Ready(Box::new(pass))));
     }
 
-    /// The next step. To be called after each step, and after each operation while the pass waits.
-    pub fn advance_pass(&mut self) -> PassStep {
-        let Some(Making { writer, scratch, source: Source::Pass(progress) }) = &mut self.compacted.making else {
-            return PassStep::Over;
-        };
-        let want = match progress {
-            Progress::Ready(pass) if writer.has_room() && scratch.has_room() => pass.wants(),
-            Progress::Ready(_) | Progress::Computing | Progress::Finished(..) => Want::Nothing,
-        };
-        match want {
-            Want::Batches { from, upper, max_bytes } => {
-                let from = from.max(self.log_start);
-                PassStep::Read(self.read(Read { from, upper, max_bytes, at_least_one: true }))
-            }
-            Want::Block(_) => {
-                let block = scratch.take_loaded();
-                block.and_then(|block| self.pass_work(vec![block])).map_or(PassStep::Waits, PassStep::Compute)
-            }
-            Want::Nothing => PassStep::Waits,
-        }
-    }
-
-    /// Gives a pass what was read for it. `None` if it was abandoned.
-    pub fn feed_pass(&mut self, batches: Batches) -> Option<PassWork> {
-        self.pass_work(batches.slices)
-    }
-
-    fn pass_work(&mut self, input: Vec<Bytes>) -> Option<PassWork> {
-        let making = self.compacted.making.as_mut().filter(|making| making.writer.is_open())?;
+    pub(crate) fn pass_work(&mut self, log_start: Offset, input: Vec<Bytes>) -> Option<PassWork> {
+        let making = self.making.as_mut().filter(|making| making.writer.is_open())?;
         let Source::Pass(progress) = &mut making.source else { return None };
         let Progress::Ready(pass) = std::mem::replace(progress, Progress::Computing) else {
             panic!("a pass takes one step at a time")
         };
-        Some(PassWork { file: making.writer.file, pass, input, log_start: self.log_start })
+        Some(PassWork { file: making.writer.file, pass, input, log_start: log_start })
     }
 
-    /// Takes the result of [`PassWork::run`]; [`PartitionLog::poll`] must follow.
-    pub fn complete_step(&mut self, PassResult { file, pass, output, .. }: PassResult) {
-        let making = self.compacted.making.as_mut();
+    pub(crate) fn complete_step(&mut self, settings: &LogSettings, PassResult { file, pass, output, .. }: PassResult) {
+        let making = self.making.as_mut();
         let Some(making) = making.filter(|making| making.writer.file == file && making.writer.is_open()) else {
             return;
         };
@@ -131,9 +110,35 @@ impl PartitionLog {
             }
             Want::Nothing => {
                 let (head, chunks) = pass.finish();
-                making.writer.close(format::encode(self.settings.group, head, &chunks));
+                making.writer.close(format::encode(settings.group, head, &chunks));
                 Progress::Finished(head, chunks)
             }
         });
+    }
+
+    /// `Continue` has the read of the log that the pass needs.
+    pub(crate) fn next_step(&mut self, log_start: Offset) -> ControlFlow<PassStep, Read> {
+        let Some(Making { writer, scratch, source: Source::Pass(progress) }) = &mut self.making else {
+            return Break(PassStep::Over);
+        };
+        let want = match progress {
+            Progress::Ready(pass) if writer.has_room() && scratch.has_room() => pass.wants(),
+            Progress::Ready(_) | Progress::Computing | Progress::Finished(..) => Want::Nothing,
+        };
+        match want {
+            Want::Batches { from, upper, max_bytes } => {
+                let from = from.max(log_start);
+                Continue(Read { from, upper, max_bytes, at_least_one: true })
+            }
+            Want::Block(_) => {
+                let block = scratch.take_loaded();
+                Break(
+                    block
+                        .and_then(|block| self.pass_work(log_start, vec![block]))
+                        .map_or(PassStep::Waits, PassStep::Compute),
+                )
+            }
+            Want::Nothing => Break(PassStep::Waits),
+        }
     }
 }

@@ -11,7 +11,7 @@ use kauri_base::{
 };
 
 use super::{
-    super::operations::Operations,
+    super::store::Operations,
     format::{Chunk, First},
 };
 

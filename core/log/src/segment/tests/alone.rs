@@ -97,7 +97,7 @@ fn segments_that_were_about_to_be_closed_are_after_a_restart() {
     let mut world = World::restore(world.disk, segment_bytes, image, 1).expect("no damage");
     append_rest(&mut world, &batches);
     world.flush();
-    let (_, before) = world.log.segments.split_last().expect("there are some");
+    let (_, before) = world.log.segments().split_last().expect("there are some");
     assert!(before.iter().all(|segment| segment.proven_closing.is_some()));
 }
 

@@ -277,7 +277,7 @@ fn nothing_may_be_left() {
     node.batches = (0..40).map(|offset| applied_batch(Offset(offset), &[(0, None)], Compression::None)).collect();
     node.records = (0..40).map(|offset| (offset, 0u64.to_le_bytes().to_vec(), None)).collect();
     node.world.append_all(&node.batches);
-    let until = node.world.log.segments.last().unwrap().base;
+    let until = node.world.log.segments().last().unwrap().base;
     let target = Compaction { until, tombstones: until };
     node.begin_pass(target);
     assert!(node.pass(usize::MAX));
@@ -487,7 +487,7 @@ fn retention_counts_all_bytes_of_batches_that_are_larger_than_a_chunk() {
     node.world.append_all(&batches_of(&[200 * KIB; 4], 1));
     let target = node.decide(false).unwrap();
     node.compact(target);
-    let bytes: Vec<u64> = node.world.log.compacted.stretches().map(|stretch| stretch.bytes).collect();
+    let bytes: Vec<u64> = node.world.log.compacted().stretches().map(|stretch| stretch.bytes).collect();
     assert_eq!(bytes, [200 << 10; 3]);
 }
 

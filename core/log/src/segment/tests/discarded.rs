@@ -178,7 +178,7 @@ fn a_discard_survives_further_damage() {
     }
 
     // This sector holds the record of the discard and the first checksums.
-    let side_file = world.log.segments[0].checksum_file();
+    let side_file = world.log.segments()[0].checksum_file();
     world.disk.corrupt(side_file, |bytes| bytes[..512].fill(0));
     for is_damaged in [true, false] {
         let image = image(&mut world.log);

@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::segment::{
+use crate::segment::format::{
+    Index, Stretch,
     checksums::{ChunkEntry, Proof, decode, encode_entries, encode_header},
-    index::Stretch,
 };
 
 const BASE: Offset = Offset(1_234_567);
@@ -106,7 +106,7 @@ proptest! {
 
 #[test]
 fn the_side_file_marks_chunks_with_control_batches() {
-    let mut index = index::Index::default();
+    let mut index = Index::default();
     for (place, is_control) in [(0, false), (100, true), (200, false), (70_000, false)] {
         index.append(BASE, BASE, place, 0, is_control);
     }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{restoring::image, *};
-use crate::segment::image::AppliedImage;
+use crate::segment::format::AppliedImage;
 
 const SEGMENT_BYTES: u64 = 300 * KIB as u64;
 

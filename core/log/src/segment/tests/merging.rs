@@ -1,7 +1,7 @@
 //! Chunks that are damaged in every copy.
 
 use super::{ahead::sealed, *};
-use crate::segment::merge::merge;
+use crate::segment::repair::merge::merge;
 
 const BATCH: usize = 1_000;
 /// Where the first batch starts in the second chunk.

@@ -18,24 +18,29 @@ mod writing;
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::NodeId,
-    io::{Directory, DiskAction, SegmentFile},
+    ids::{GroupId, LeaderEpoch, NodeId, Offset, ReplicaId},
+    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds, SegmentFile},
+    limits::*,
     rng::Stream,
     testing::{
         cases,
         disk::{Crash, Disk},
         sample,
     },
+    time::Monotonic,
 };
 use kauri_protocol::records::{self, Attributes, Compression, HEADER_BYTES, NO_PRODUCER};
 
-use super::*;
+use super::{
+    format::{CHUNK, checksums, chunks_in},
+    store::Segment,
+    *,
+};
 
 const GROUP: GroupId = GroupId(7);
 /// The crashes that leave synced bytes intact.
 const CRASHES: [Crash; 5] = [Crash::Process, Crash::Nothing, Crash::FilePrefix, Crash::Subset, Crash::Torn];
 const KIB: usize = 1 << 10;
-const CHUNK: u64 = file::CHUNK;
 const CHUNK_BYTES: usize = CHUNK as usize;
 
 fn settings(segment_bytes: u64) -> LogSettings {
@@ -223,7 +228,7 @@ fn restore(disk: &mut Disk, segment_bytes: u64, image: LogImage, seed: u64) -> R
     let mut rng = rng(seed);
     let mut ids = OperationIds::default();
     let mut effects = Effects::default();
-    let mut recovery = PartitionLog::restore(settings(segment_bytes), image);
+    let mut recovery = LogRecovery::new(settings(segment_bytes), image);
     loop {
         recovery.poll(&mut effects, &mut ids);
         disk.issue(effects.disk.drain(..));
@@ -233,13 +238,5 @@ fn restore(disk: &mut Disk, segment_bytes: u64, image: LogImage, seed: u64) -> R
         }
         let (id, result) = disk.step(&mut rng);
         assert!(recovery.handle(id, result)?);
-    }
-}
-
-impl PartitionLog {
-    /// From now on, so many entries are worth a write.
-    fn prove_chunks(&mut self, chunks: usize) {
-        self.settings.prove_chunks = chunks;
-        self.writeback.prove_chunks = chunks;
     }
 }

@@ -74,7 +74,7 @@ impl World {
                 Look::Nothing => {}
             }
         }
-        let marks: Vec<_> = self.log.segments.iter().map(|segment| &segment.marks).collect();
+        let marks: Vec<_> = self.log.segments().iter().map(|segment| &segment.marks).collect();
         panic!("a repair ends: {marks:?}");
     }
 

@@ -40,7 +40,7 @@ fn knowledge(log: &PartitionLog) -> Vec<String> {
         let rest = segment.rest();
         format!("{base} {start:?} {bytes} {next_offset} {max_timestamp:?} {rest:?} {crcs:?} {index:?}")
     };
-    log.segments.iter().map(of).collect()
+    log.segments().iter().map(of).collect()
 }
 
 /// A log that got the same batches and was never closed.
@@ -225,7 +225,7 @@ fn a_crash_during_the_restoration_loses_nothing() {
 fn restore_until(disk: &mut Disk, image: LogImage, steps: usize) -> bool {
     let (mut ids, mut effects) = (OperationIds::default(), Effects::default());
     let mut rng = rng(steps as u64);
-    let mut recovery = PartitionLog::restore(settings(SEGMENT_BYTES), image);
+    let mut recovery = LogRecovery::new(settings(SEGMENT_BYTES), image);
     for _ in 0..=steps {
         recovery.poll(&mut effects, &mut ids);
         disk.issue(effects.disk.drain(..));
@@ -263,7 +263,7 @@ fn a_restoration_reads_one_side_file_however_many_segments_there_are() {
     }
     assert_eq!(restored.log.memory_bytes(), 0, "and holds nothing in memory");
     assert_eq!(restored.log.max_timestamp(), world.log.max_timestamp());
-    let known = |world: &World| world.log.segments.iter().filter(|segment| segment.known).count();
+    let known = |world: &World| world.log.segments().iter().filter(|segment| segment.known).count();
     assert_eq!(known(&restored), 1);
     let read = Read { max_bytes: 1, ..restored.read_from(batches[100].base_offset) };
     assert_eq!(bytes_of(&restored.read(read).expect("no damage")), whole(&batches[100]));
@@ -403,12 +403,12 @@ fn the_least_recently_read_indexes_are_evicted_and_loaded_again() {
     world.log.release(0);
     let before = image(&mut world.log);
     evict_indexes([&mut world.log].into_iter(), usize::MAX);
-    let read = Read { max_bytes: 1, ..world.read_from(world.log.segments[1].base) };
+    let read = Read { max_bytes: 1, ..world.read_from(world.log.segments()[1].base) };
     world.read(read).expect("no damage");
-    let budget = world.log.segments[1].index_bytes();
+    let budget = world.log.segments()[1].index_bytes();
     evict_indexes([&mut world.log].into_iter(), budget);
-    let count = world.log.segments.len();
-    let in_memory = (0..count).filter(|number| world.log.segments[*number].index_bytes() > 0);
+    let count = world.log.segments().len();
+    let in_memory = (0..count).filter(|number| world.log.segments()[*number].index_bytes() > 0);
     assert_eq!(in_memory.collect::<Vec<_>>(), [1, count - 1]);
     assert!(count > 4 && image(&mut world.log) == before);
     check_same(&mut world, &batches);

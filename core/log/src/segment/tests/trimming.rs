@@ -283,7 +283,7 @@ fn retention_takes_whole_segments_from_the_front() {
     (0..node.batches.len()).for_each(|batch| node.command(Command::Append(batch)));
     let log = &node.world.log;
     let segments: Vec<(Offset, u64, i64)> =
-        log.segments.iter().map(|segment| (segment.base, segment.bytes, segment.max_timestamp.unwrap().0)).collect();
+        log.segments().iter().map(|segment| (segment.base, segment.bytes, segment.max_timestamp.unwrap().0)).collect();
     assert!(segments.len() > 5);
     let keep = |before, bytes| log.start_to_keep(Retention { before, bytes }, Offset(0));
     assert_eq!(keep(None, None), Offset(0));
@@ -309,11 +309,11 @@ fn timestamps_do_not_begin_segments_faster_than_the_disk_takes_them() {
     for offset in 0..300 {
         world.append(&batch(Offset(offset), 1, 100, 2_000 * offset, &mut random));
     }
-    assert_eq!((world.log.segments.len(), world.log.extra_unsynced_segments()), (SEGMENTS_UNSYNCED_OWN + 200, 200));
+    assert_eq!((world.log.segments().len(), world.log.extra_unsynced_segments()), (SEGMENTS_UNSYNCED_OWN + 200, 200));
     assert!(world.log.memory_bytes() < 2 << 20, "{}", world.log.memory_bytes());
     world.flush();
     world.append(&batch(Offset(300), 1, 100, 600_000, &mut random));
-    assert_eq!(world.log.segments.last().unwrap().base, Offset(300));
+    assert_eq!(world.log.segments().last().unwrap().base, Offset(300));
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn beyond_its_small_segments_a_log_ends_one_for_its_age_only_when_its_bytes_pay_
             world.append(&batch(Offset(offset), 1, bytes, 2_000 * offset, &mut random));
             world.flush();
         }
-        world.log.segments.len() - SEGMENTS_SMALL_OWN
+        world.log.segments().len() - SEGMENTS_SMALL_OWN
     };
     assert_eq!(append(0..100, 100), 4);
     assert_eq!(append(100..104, 65 << 10), 4 + 3);
@@ -342,7 +342,7 @@ fn a_segment_ends_when_its_first_record_is_old() {
     }
     world.flush();
     let image = image(&mut world.log);
-    let bases = |log: &PartitionLog| log.segments.iter().map(|segment| segment.base.0).collect::<Vec<_>>();
+    let bases = |log: &PartitionLog| log.segments().iter().map(|segment| segment.base.0).collect::<Vec<_>>();
     assert_eq!(bases(&world.log), [0, 4, 6]);
     // Also after a start.
     let mut world = World::restore(world.disk, 1 << 30, image, 1).expect("no damage");

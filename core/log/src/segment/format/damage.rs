@@ -7,11 +7,9 @@ use std::{fmt, ops::Range};
 
 use kauri_base::{
     ids::{GroupId, Offset},
-    io::{DiskError, Exit, FileName, SegmentFile},
+    io::{DiskError, Exit, FileName},
     limits::SEGMENT_CHUNK_BYTES,
 };
-
-use super::checksums;
 
 /// A file of a segment does not hold what was written to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,48 +69,24 @@ impl std::error::Error for Damage {}
 
 impl Damage {
     /// Something is wrong with a file as a whole.
-    pub(super) fn whole(file: FileName, kind: DamageKind) -> Self {
+    pub(crate) fn whole(file: FileName, kind: DamageKind) -> Self {
         Self { file, offset: 0, bytes: 0, kind }
     }
 
     /// A chunk of a segment.
-    pub(super) fn chunk(file: FileName, chunk: usize, kind: DamageKind) -> Self {
+    pub(crate) fn chunk(file: FileName, chunk: usize, kind: DamageKind) -> Self {
         Self::chunks(file, chunk..chunk + 1, kind)
     }
 
-    pub(super) fn chunks(file: FileName, chunks: Range<usize>, kind: DamageKind) -> Self {
+    pub(crate) fn chunks(file: FileName, chunks: Range<usize>, kind: DamageKind) -> Self {
         let bytes = |chunks: usize| (chunks * SEGMENT_CHUNK_BYTES) as u64;
         Self { file, offset: bytes(chunks.start), bytes: bytes(chunks.len()), kind }
-    }
-
-    /// An entry of a side file.
-    pub(super) fn entry(file: FileName, number: usize, kind: DamageKind) -> Self {
-        let offset = checksums::entry_offset(number);
-        Self { file, offset, bytes: checksums::ENTRY_BYTES as u64, kind }
     }
 
     /// The group and the base offset of the segment.
     pub fn segment(&self) -> (GroupId, Offset) {
         let FileName::Segment { group, base, .. } = self.file else { unreachable!("damage of a segment's files") };
         (group, base)
-    }
-
-    /// Chunks of the segment that are lost, or whose checksums are: numbers of [`SEGMENT_CHUNK_BYTES`] each, from the
-    /// first byte of its file on. `None` if nothing of the segment can be told to be sound.
-    pub fn lost_chunks(&self) -> Option<Range<u64>> {
-        let FileName::Segment { kind, .. } = self.file else { unreachable!("damage of a segment's files") };
-        let end = self.offset + self.bytes;
-        match kind {
-            SegmentFile::Log if self.bytes > 0 => {
-                let chunk = SEGMENT_CHUNK_BYTES as u64;
-                Some(self.offset / chunk..end.div_ceil(chunk))
-            }
-            SegmentFile::Checksums if self.bytes > 0 && self.offset >= checksums::entry_offset(0) => {
-                let entry = |at: u64| (at - checksums::entry_offset(0)) / checksums::ENTRY_BYTES as u64;
-                Some(entry(self.offset)..entry(end))
-            }
-            SegmentFile::Log | SegmentFile::Checksums => None,
-        }
     }
 }
 

@@ -15,14 +15,11 @@ use kauri_base::{
 };
 use kauri_protocol::records::HEADER_BYTES;
 
-use super::{
-    batch::{BatchHeader, batches},
-    position::Position,
-    selection::Selection,
-};
+use super::selection::Selection;
+use crate::segment::format::{BatchHeader, Position, batches};
 
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(crate) struct Tail {
     pieces: VecDeque<Piece>,
     /// Size of the next chunk.
     chunk_bytes: usize,
@@ -67,14 +64,14 @@ struct Run {
 }
 
 /// One batch as it is appended.
-pub(super) struct Arrival {
-    pub(super) header: Bytes,
-    pub(super) body: Bytes,
+pub(crate) struct Arrival {
+    pub(crate) header: Bytes,
+    pub(crate) body: Bytes,
     /// Bytes of the allocations that `header` and `body` keep alive.
-    pub(super) allocation_bytes: usize,
-    pub(super) position: Position,
-    pub(super) base_offset: Offset,
-    pub(super) at: Monotonic,
+    pub(crate) allocation_bytes: usize,
+    pub(crate) position: Position,
+    pub(crate) base_offset: Offset,
+    pub(crate) at: Monotonic,
 }
 
 impl Arrival {
@@ -95,24 +92,24 @@ impl Default for Tail {
 
 impl Tail {
     /// Memory kept alive.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// The first offset in memory; `None` if no batch is.
-    pub(super) fn first_offset(&self) -> Option<Offset> {
+    pub(crate) fn first_offset(&self) -> Option<Offset> {
         self.pieces.front().map(|piece| piece.base_offset)
     }
 
     /// When the first byte at or behind `position` came in, or an earlier one that was read or written with it.
-    pub(super) fn since(&self, position: Position) -> Option<Monotonic> {
+    pub(crate) fn since(&self, position: Position) -> Option<Monotonic> {
         self.pieces.get(self.piece_behind(position)).map(|piece| match &piece.storage {
             Storage::Chunk(chunk) => chunk.since(position),
             Storage::Shared { since, .. } => *since,
         })
     }
 
-    pub(super) fn append(&mut self, arrival: Arrival) {
+    pub(crate) fn append(&mut self, arrival: Arrival) {
         if let Some(last) = self.pieces.back() {
             assert_eq!(last.end, arrival.position, "the tail has no gap");
         }
@@ -120,7 +117,7 @@ impl Tail {
     }
 
     /// The next batch begins a new segment, and with it a new chunk. That is small, because the segment may stay small.
-    pub(super) fn begin_segment(&mut self) {
+    pub(crate) fn begin_segment(&mut self) {
         self.seal();
         self.chunk_bytes = TAIL_CHUNK_BYTES_MIN;
     }
@@ -180,7 +177,7 @@ impl Tail {
     }
 
     /// The bytes of a range, shared.
-    pub(super) fn slices(&mut self, range: Range<Position>) -> Vec<Bytes> {
+    pub(crate) fn slices(&mut self, range: Range<Position>) -> Vec<Bytes> {
         let mut slices = Vec::new();
         let first = self.piece_behind(range.start);
         for piece in self.pieces.range_mut(first..) {
@@ -199,14 +196,14 @@ impl Tail {
     }
 
     /// Where the batch begins that holds the byte at `position`, and its base offset; `None` if it is not in memory.
-    pub(super) fn batch_at(&self, position: Position) -> Option<(Position, Offset)> {
+    pub(crate) fn batch_at(&self, position: Position) -> Option<(Position, Offset)> {
         let piece = self.pieces.get(self.piece_behind(position)).filter(|piece| piece.start <= position)?;
         Some(piece.batch_at(position))
     }
 
     /// The first batch in memory that ends behind `from`, ends before `until` begins, and has a timestamp of at least
     /// `timestamp`.
-    pub(super) fn find_timestamp(&self, from: Offset, until: Offset, timestamp: i64) -> Option<Offset> {
+    pub(crate) fn find_timestamp(&self, from: Offset, until: Offset, timestamp: i64) -> Option<Offset> {
         let first = self.pieces.partition_point(|piece| piece.base_offset <= from).saturating_sub(1);
         self.pieces
             .range(first..)
@@ -218,7 +215,7 @@ impl Tail {
     }
 
     /// Gives `selection` the batches in memory from the one that holds `from` on, until it wants no more.
-    pub(super) fn select(&mut self, from: Offset, selection: &mut Selection) {
+    pub(crate) fn select(&mut self, from: Offset, selection: &mut Selection) {
         let first = self.pieces.partition_point(|piece| piece.base_offset <= from).saturating_sub(1);
         for piece in self.pieces.range_mut(first..) {
             self.bytes += piece.freeze();
@@ -235,7 +232,7 @@ impl Tail {
 
     /// Drops the oldest pieces that end at or before `synced` until at most `keep` bytes are held. The free rest of a
     /// chunk goes with it.
-    pub(super) fn release(&mut self, synced: Position, keep: usize) {
+    pub(crate) fn release(&mut self, synced: Position, keep: usize) {
         while self.bytes > keep && self.pieces.front().is_some_and(|piece| piece.end <= synced) {
             let piece = self.pieces.pop_front().expect("the front was looked at");
             self.bytes -= piece.charge;

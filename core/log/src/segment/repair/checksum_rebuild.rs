@@ -14,11 +14,9 @@ use kauri_base::{
 };
 use kauri_protocol::records::{self, HEADER_BYTES};
 
-use super::{
-    batch::BatchHeader,
-    checksums::ChunkEntry,
-    file::{CHUNK, Segment, chunks_in},
-    index::Stretch,
+use crate::segment::{
+    format::{BatchHeader, CHUNK, ChunkEntry, Stretch, chunks_in},
+    store::Segment,
 };
 
 /// Bytes of a batch before those that its checksum covers, which begin with the attributes.
@@ -26,10 +24,10 @@ const UNCOVERED_BYTES: u64 = 21;
 
 /// A walk over the batches of a segment, chunk by chunk.
 #[derive(Debug)]
-pub(super) struct Rebuild {
-    pub(super) segment: usize,
+pub(crate) struct Rebuild {
+    pub(crate) segment: usize,
     /// The next chunk to be given.
-    pub(super) chunk: usize,
+    pub(crate) chunk: usize,
     /// The first chunk whose checksum is lost, and the first behind it whose is not.
     first: usize,
     end: usize,
@@ -53,7 +51,7 @@ struct Open {
 
 /// What came of a chunk.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(crate) enum Step {
     More,
     /// The entries of the chunks that were lost.
     Done(Vec<(usize, ChunkEntry)>),
@@ -65,7 +63,7 @@ pub(super) enum Step {
 
 impl Rebuild {
     /// For the first chunks of a segment whose checksums are lost; `None` if none are.
-    pub(super) fn new(number: usize, segment: &Segment) -> Option<Self> {
+    pub(crate) fn new(number: usize, segment: &Segment) -> Option<Self> {
         let first = segment.marks.first_unknown()?;
         let end = (first..).find(|chunk| segment.marks.knows_checksum(*chunk)).expect("a segment ends");
         // A batch that begins in the first of them is known only by the one before.
@@ -88,12 +86,12 @@ impl Rebuild {
     }
 
     /// The chunks that it is for.
-    pub(super) fn lost(&self) -> Range<usize> {
+    pub(crate) fn lost(&self) -> Range<usize> {
         self.first..self.end
     }
 
     /// The next chunk, which has its checksum if that is known.
-    pub(super) fn take(&mut self, segment: &Segment, bytes: &Bytes) -> Step {
+    pub(crate) fn take(&mut self, segment: &Segment, bytes: &Bytes) -> Step {
         let start = self.chunk as u64 * CHUNK;
         let mut stretch: Option<Stretch> = None;
         let mut at = start.max(if self.batch.is_some() || !self.header.is_empty() { start } else { self.place });

@@ -14,7 +14,7 @@ pub(super) const BLOCK: u64 = 4 << 10;
 
 /// The last block of a file of `length` bytes, as far as the file goes and copied out of what was written last; nothing
 /// if that does not reach back to its beginning.
-pub(super) fn edge(written: &[Bytes], length: u64) -> Bytes {
+pub(crate) fn edge(written: &[Bytes], length: u64) -> Bytes {
     let mut missing = usize::try_from(length % BLOCK).expect("less than a block");
     let mut parts: Vec<&[u8]> = Vec::new();
     for slice in written.iter().rev() {

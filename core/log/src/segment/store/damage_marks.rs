@@ -4,12 +4,18 @@
 //! whoever reads the chunk and finds it sound, or by a repair that is durable. Marks live in memory only: damage that a
 //! restart forgets is found again where it was found before.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
-use super::rescue::Rescued;
+use bytes::Bytes;
+use kauri_base::ids::Offset;
+
+use crate::segment::format::BatchHeader;
 
 #[derive(Debug, Default)]
-pub(super) struct Marks {
+pub(crate) struct Marks {
     /// Chunks whose bytes are not what their checksum says, or cannot be read.
     data: BTreeSet<usize>,
     /// Chunks of which nothing says what their checksum is.
@@ -22,21 +28,21 @@ pub(super) struct Marks {
     suspect: bool,
     /// Earlier chunks are discarded, so their damage does not matter.
     first: usize,
-    pub(super) rescued: Rescued,
+    pub(crate) rescued: Rescued,
 }
 
 impl Marks {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.data.is_empty() && self.unknown.is_empty() && !self.has_lost_entries() && !self.suspect
     }
 
     /// Chunks that readers do not get.
-    pub(super) fn chunks(&self) -> usize {
+    pub(crate) fn chunks(&self) -> usize {
         self.data.union(&self.unknown).count()
     }
 
     /// The first marked chunk from `chunk` on.
-    pub(super) fn next_marked(&self, chunk: usize) -> Option<usize> {
+    pub(crate) fn next_marked(&self, chunk: usize) -> Option<usize> {
         let data = self.data.range(chunk..).next();
         let unknown = self.unknown.range(chunk..).next();
         data.into_iter().chain(unknown).min().copied()
@@ -44,7 +50,7 @@ impl Marks {
 
     /// The first chunks whose bytes are damaged, from `chunk` on: at most `most` that follow one another, of all of which
     /// the checksum is known, or of none.
-    pub(super) fn damaged_run(&self, chunk: usize, most: usize, is_known: bool) -> Option<Range<usize>> {
+    pub(crate) fn damaged_run(&self, chunk: usize, most: usize, is_known: bool) -> Option<Range<usize>> {
         let is_one = |chunk: &usize| self.data.contains(chunk) && self.knows_checksum(*chunk) == is_known;
         let first = *self.data.range(chunk..).find(|chunk| is_one(chunk))?;
         let more = (first..first + most).take_while(is_one).count();
@@ -52,11 +58,11 @@ impl Marks {
     }
 
     /// Whether the bytes of one of these chunks are damaged.
-    pub(super) fn has_damaged_bytes(&self, chunks: Range<usize>) -> bool {
+    pub(crate) fn has_damaged_bytes(&self, chunks: Range<usize>) -> bool {
         self.data.range(chunks).next().is_some()
     }
 
-    pub(super) fn damage(&mut self, chunk: usize) {
+    pub(crate) fn damage(&mut self, chunk: usize) {
         if chunk >= self.first {
             self.data.insert(chunk);
         }
@@ -69,7 +75,7 @@ impl Marks {
     }
 
     /// The bytes of a chunk are what they should be.
-    pub(super) fn is_sound(&mut self, chunk: usize) {
+    pub(crate) fn is_sound(&mut self, chunk: usize) {
         if self.data.remove(&chunk) && self.data.is_empty() {
             self.rescued = Rescued::default();
         }
@@ -81,12 +87,12 @@ impl Marks {
         }
     }
 
-    pub(super) fn knows_checksum(&self, chunk: usize) -> bool {
+    pub(crate) fn knows_checksum(&self, chunk: usize) -> bool {
         !self.unknown.contains(&chunk)
     }
 
     /// The first chunk of which nothing says what its checksum is.
-    pub(super) fn first_unknown(&self) -> Option<usize> {
+    pub(crate) fn first_unknown(&self) -> Option<usize> {
         self.unknown.first().copied()
     }
 
@@ -96,11 +102,11 @@ impl Marks {
     }
 
     /// The side file has to be looked at.
-    pub(super) fn suspect(&mut self) {
+    pub(crate) fn suspect(&mut self) {
         self.suspect = true;
     }
 
-    pub(super) fn is_suspect(&self) -> bool {
+    pub(crate) fn is_suspect(&self) -> bool {
         self.suspect
     }
 
@@ -113,25 +119,33 @@ impl Marks {
         self.entries.insert(entry);
     }
 
-    pub(super) fn lose_header(&mut self) {
+    pub(crate) fn lose_header(&mut self) {
         self.header = true;
     }
 
-    pub(super) fn has_lost_entries(&self) -> bool {
+    pub(crate) fn has_lost_entries(&self) -> bool {
         self.header || !self.entries.is_empty()
     }
 
-    pub(super) fn has_lost_header(&self) -> bool {
+    pub(crate) fn has_lost_header(&self) -> bool {
         self.header
     }
 
-    pub(super) fn lost_entries(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn lost_entries(&self) -> impl Iterator<Item = usize> {
         self.entries.iter().copied()
     }
 
     /// Entries of this range are in the side file again, and the header, if it begins with the first.
-    pub(super) fn restored(&mut self, entries: Range<usize>) {
+    pub(crate) fn restored(&mut self, entries: Range<usize>) {
         self.header &= entries.start > 0;
         self.entries.retain(|entry| !entries.contains(entry));
     }
+}
+
+/// What was rescued of one segment.
+#[derive(Debug, Default)]
+pub(crate) struct Rescued {
+    pub(crate) batches: BTreeMap<Offset, (BatchHeader, Bytes)>,
+    /// By chunk: the bytes of all copies that the last rescue had. Only more bytes can rescue more.
+    pub(crate) attempts: BTreeMap<usize, usize>,
 }

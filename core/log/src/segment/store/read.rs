@@ -15,12 +15,12 @@ use kauri_base::{
 use kauri_protocol::records::HEADER_BYTES;
 
 use super::{
-    batch::BatchHeader,
-    checksums::{self, Salvaged},
-    damage::{Damage, DamageKind, ReadError},
-    discarded::Discarded,
-    file::{CHUNK, Segment, chunks_in},
+    file::Segment,
+    operations::read_bytes,
     selection::{Allowance, Batches, Selection},
+};
+use crate::segment::format::{
+    BatchHeader, CHUNK, Damage, DamageKind, Discarded, ReadError, Salvaged, checksums, chunks_in,
 };
 
 /// A read to be carried out, and how to make batches of what it returns. Every plan must be given back to the log that
@@ -28,14 +28,14 @@ use super::{
 #[derive(Debug)]
 #[must_use]
 pub struct ReadPlan {
-    pub(super) file: FileName,
+    pub(crate) file: FileName,
     group: GroupId,
-    pub(super) base: Offset,
+    pub(crate) base: Offset,
     offset: u64,
     length: usize,
     content: Content,
-    pub(super) from: Offset,
-    pub(super) goal: Goal,
+    pub(crate) from: Offset,
+    pub(crate) goal: Goal,
 }
 
 /// What a read returns.
@@ -53,7 +53,7 @@ enum Content {
 
 /// What a read looks for.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Goal {
+pub(crate) enum Goal {
     /// Batches from the one that holds the offset on.
     Batches(Allowance),
     /// The first batch from there on with a timestamp of at least this that ends before `upper` begins.
@@ -61,7 +61,7 @@ pub(super) enum Goal {
 }
 
 /// What was found in the bytes of a read.
-pub(super) enum Scan {
+pub(crate) enum Scan {
     Found(Batches),
     /// What the side file says.
     Learnt(Salvaged),
@@ -80,7 +80,7 @@ pub(super) enum Scan {
 
 impl ReadPlan {
     /// A read of `segment` from the batch at `place` on; at least `needed` bytes of it. `None` if these are damaged.
-    pub(super) fn new(segment: &Segment, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<Self> {
+    pub(crate) fn new(segment: &Segment, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<Self> {
         if segment.discarded.place > 0 && from < segment.first_offset() {
             return None;
         }
@@ -113,7 +113,7 @@ impl ReadPlan {
     }
 
     /// A read of whole chunks of a compacted file; the batch at `place` is where to begin looking.
-    pub(super) fn of_part(
+    pub(crate) fn of_part(
         file: FileName,
         group: GroupId,
         span: Range<u64>,
@@ -142,7 +142,7 @@ impl ReadPlan {
     }
 
     /// A read of the side file of a segment, for what it says and nothing else.
-    pub(super) fn to_learn(segment: &Segment) -> Self {
+    pub(crate) fn to_learn(segment: &Segment) -> Self {
         Self::of_side_file(segment, segment.base, Goal::Batches(Allowance::one_batch(segment.base)))
     }
 
@@ -157,7 +157,7 @@ impl ReadPlan {
     }
 
     /// Chunks of the segment that are read.
-    pub(super) fn chunks(&self) -> Range<usize> {
+    pub(crate) fn chunks(&self) -> Range<usize> {
         chunks_in(self.offset)..chunks_in(self.offset + self.length as u64 + CHUNK - 1)
     }
 
@@ -166,20 +166,15 @@ impl ReadPlan {
         matches!(self.content, Content::SideFile)
     }
 
-    pub(super) fn scan(&self, result: Result<DiskOutput, DiskError>) -> Result<Scan, ReadError> {
+    pub(crate) fn scan(&self, result: Result<DiskOutput, DiskError>) -> Result<Scan, ReadError> {
         if self.is_of_side_file() {
             // What cannot be read, or is not there, is as lost as what is damaged.
-            let bytes = match result {
-                Ok(DiskOutput::Read(bytes)) => bytes,
-                Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
-                Err(_) => Bytes::new(),
-            };
+            let bytes = result.map(read_bytes).unwrap_or_default();
             let salvaged = checksums::salvage(self.group, self.base, &bytes);
             return Ok(Scan::Learnt(salvaged.map_err(|kind| Damage::whole(self.file, kind))?));
         }
-        let bytes = match result {
-            Ok(DiskOutput::Read(bytes)) => bytes,
-            Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
+        let bytes = match result.map(read_bytes) {
+            Ok(bytes) => bytes,
             Err(error) => return Err(ReadError::Disk { file: self.file, error }),
         };
         if bytes.len() != self.length {
@@ -283,7 +278,33 @@ impl ReadPlan {
     }
 
     /// For a batch that was looked for at a place and is not there.
-    pub(super) fn no_batch(&self, place: u64) -> Damage {
+    pub(crate) fn no_batch(&self, place: u64) -> Damage {
         Damage { file: self.file, offset: place, bytes: HEADER_BYTES as u64, kind: DamageKind::NoBatch }
     }
+}
+
+/// A fetch from one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Read {
+    pub from: Offset,
+    /// High watermark or last stable offset: no batch that ends behind it is returned.
+    pub upper: Offset,
+    pub max_bytes: usize,
+    /// The first batch is returned even if it is larger than `max_bytes`.
+    pub at_least_one: bool,
+}
+
+#[derive(Debug)]
+#[must_use]
+pub enum ReadResult {
+    /// The first batch holds the offset that was asked for.
+    Ready(Batches),
+    /// Carry out the plan, then call [`PartitionLog::complete_read`].
+    NeedsDisk(ReadPlan),
+    /// There is nothing (yet) below the upper bound.
+    Empty,
+    /// Below the log start offset, or above the next offset.
+    OutOfRange,
+    /// On disk, and known to be damaged: to be tried again when it is repaired.
+    Damaged,
 }

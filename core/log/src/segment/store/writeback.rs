@@ -18,17 +18,14 @@ use kauri_base::{
 };
 
 use super::{
-    LogSettings,
-    checksums::{self, Closing},
-    file::{CHUNK, Segment},
-    last_block::edge,
+    file::{LogSettings, Segment},
     operations::Operations,
-    position::Position,
     tail::Tail,
 };
+use crate::segment::format::{CHUNK, Closing, Position, checksums, edge};
 
 #[derive(Debug)]
-pub(super) struct Writeback {
+pub(crate) struct Writeback {
     group: GroupId,
     /// Behind the last byte that is on disk or on its way there; may lie ahead of the appended bytes while what is
     /// proven is appended again.
@@ -42,7 +39,7 @@ pub(super) struct Writeback {
     data: Data,
     data_operations: Operations,
     /// Entries that are worth a write.
-    pub(super) prove_chunks: usize,
+    pub(crate) prove_chunks: usize,
     proof: Proof,
     proof_operations: Operations,
     /// The directories above the segments are durable.
@@ -98,7 +95,7 @@ struct Entries {
 
 impl Writeback {
     /// `synced` is where the files end, and `edge` what stands in the block there.
-    pub(super) fn new(settings: &LogSettings, synced: Position, edge: Bytes, directories_synced: bool) -> Self {
+    pub(crate) fn new(settings: &LogSettings, synced: Position, edge: Bytes, directories_synced: bool) -> Self {
         Self {
             group: settings.group,
             prove_chunks: settings.prove_chunks,
@@ -115,20 +112,20 @@ impl Writeback {
         }
     }
 
-    pub(super) fn synced(&self) -> Position {
+    pub(crate) fn synced(&self) -> Position {
         self.synced
     }
 
-    pub(super) fn edge(&self) -> &Bytes {
+    pub(crate) fn edge(&self) -> &Bytes {
         &self.edge
     }
 
-    pub(super) fn disk_full(&self) -> bool {
+    pub(crate) fn disk_full(&self) -> bool {
         self.disk_full
     }
 
     /// A segment that is proven up to here was opened.
-    pub(super) fn adopt(&mut self, disk_end: Position) {
+    pub(crate) fn adopt(&mut self, disk_end: Position) {
         assert!(disk_end >= self.synced, "segments follow one another");
         self.synced = disk_end;
         self.edge = Bytes::new();
@@ -136,7 +133,7 @@ impl Writeback {
     }
 
     /// The segment whose last block is written again along with the next bytes.
-    pub(super) fn rewrites(&self, segments: &[Segment]) -> Option<usize> {
+    pub(crate) fn rewrites(&self, segments: &[Segment]) -> Option<usize> {
         let next = segments.partition_point(|segment| segment.end() <= self.synced);
         let grows = segments.get(next)?.start < self.synced;
         if !grows && planted!(EndLeftInDoubt) {
@@ -152,7 +149,7 @@ impl Writeback {
     }
 
     /// The first segments were let go, of which nothing is written any more.
-    pub(super) fn segments_gone(&mut self, count: usize) {
+    pub(crate) fn segments_gone(&mut self, count: usize) {
         let renumber = |segment: &mut usize| {
             *segment = segment.checked_sub(count).expect("a segment stays while it is written");
         };
@@ -167,16 +164,16 @@ impl Writeback {
     }
 
     /// Whether nothing is under way, and nothing follows what was.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         matches!((&self.data, &self.proof), (Data::Idle, Proof::Idle))
     }
 
-    pub(super) fn in_flight(&self) -> bool {
+    pub(crate) fn in_flight(&self) -> bool {
         !self.data_operations.is_empty() || !self.proof_operations.is_empty()
     }
 
     /// Bytes on their way to the disk.
-    pub(super) fn writing(&self) -> u64 {
+    pub(crate) fn writing(&self) -> u64 {
         match &self.data {
             Data::Idle => 0,
             Data::Writing { job, .. } | Data::Syncing(job) => job.target - self.synced,
@@ -185,7 +182,7 @@ impl Writeback {
 
     /// Starts a write of about `budget` bytes if none is under way, and whatever follows earlier ones; returns the
     /// bytes of the write.
-    pub(super) fn poll(
+    pub(crate) fn poll(
         &mut self,
         segments: &[Segment],
         tail: &mut Tail,
@@ -293,7 +290,7 @@ impl Writeback {
     }
 
     /// Returns false if the operation is not one of these. [`Writeback::poll`] must follow.
-    pub(super) fn handle(
+    pub(crate) fn handle(
         &mut self,
         segments: &mut [Segment],
         id: OperationId,
@@ -326,7 +323,7 @@ impl Writeback {
     }
 
     /// For a log that is removed: its operations are waited for, and lead to no further ones.
-    pub(super) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub(crate) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
         let operation = self.data_operations.take(id).or_else(|| self.proof_operations.take(id));
         let Some(operation) = operation else { return Ok(false) };
         match result {

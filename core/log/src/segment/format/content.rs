@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use kauri_base::ids::Offset;
 use kauri_protocol::records;
 
-use super::{checksums::Closing, file::CHUNK};
+use super::position::CHUNK;
 
 /// What replicas of a partition agree on: those with the same next offset, that count from the same place, have the same
 /// value.
@@ -28,14 +28,14 @@ static CHUNK_SHIFT: LazyLock<[u32; 32]> =
 
 /// The CRC of everything up to a place between two chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ContentCrc(u32);
+pub(crate) struct ContentCrc(u32);
 
 impl ContentCrc {
-    pub(super) fn new(crc: u32) -> Self {
+    pub(crate) fn new(crc: u32) -> Self {
         Self(crc)
     }
 
-    pub(super) fn append_chunk(&mut self, crc: u32) {
+    pub(crate) fn append_chunk(&mut self, crc: u32) {
         let shifted = CHUNK_SHIFT.iter().enumerate().filter(|(bit, _)| self.0 >> bit & 1 == 1);
         self.0 = shifted.fold(crc, |sum, (_, shift)| sum ^ shift);
     }
@@ -46,11 +46,11 @@ impl ContentCrc {
     }
 
     /// With the unfinished chunk of a segment behind it.
-    pub(super) fn with_rest(self, rest: Closing) -> Self {
+    pub(crate) fn with_rest(self, rest: Closing) -> Self {
         Self(records::combine(self.0, rest.crc, rest.bytes as usize))
     }
 
-    pub(super) fn value(self) -> u32 {
+    pub(crate) fn value(self) -> u32 {
         self.0
     }
 }
@@ -78,6 +78,14 @@ pub(super) fn without_end(whole: u32, behind: u32, bytes: usize) -> u32 {
     let (rest, made_of) = reduce(&basis, whole ^ behind, 0);
     assert_eq!(rest, 0, "every CRC comes from another one");
     made_of
+}
+
+/// The rest of a closed segment behind its last full chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Closing {
+    /// Less than a chunk.
+    pub(crate) bytes: u32,
+    pub(crate) crc: u32,
 }
 
 #[cfg(test)]

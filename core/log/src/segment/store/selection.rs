@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use kauri_base::ids::Offset;
 
-use super::batch::BatchHeader;
+use crate::segment::format::BatchHeader;
 
 /// Batches, in order, as slices that are shared and not copied: concatenated they are what a client gets. A slice may
 /// hold many batches or a part of one.
@@ -24,10 +24,10 @@ pub struct Batches {
 
 /// What a read may return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Allowance {
-    pub(super) upper: Offset,
-    pub(super) max_bytes: usize,
-    pub(super) at_least_one: bool,
+pub(crate) struct Allowance {
+    pub(crate) upper: Offset,
+    pub(crate) max_bytes: usize,
+    pub(crate) at_least_one: bool,
 }
 
 impl Allowance {
@@ -39,20 +39,20 @@ impl Allowance {
 
 /// Decides batch by batch, and collects the slices of those it wants.
 #[derive(Debug)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     allowance: Allowance,
     wanted_bytes: usize,
     batches: Batches,
 }
 
 impl Selection {
-    pub(super) fn new(allowance: Allowance) -> Self {
+    pub(crate) fn new(allowance: Allowance) -> Self {
         Self { allowance, wanted_bytes: 0, batches: Batches::default() }
     }
 
     /// Whether the next batch belongs to the result; if so its slices must be given to [`Selection::take`]. After the
     /// first "no" nothing more may be offered.
-    pub(super) fn wants(&mut self, batch: &BatchHeader) -> bool {
+    pub(crate) fn wants(&mut self, batch: &BatchHeader) -> bool {
         let first_of_all = self.wanted_bytes == 0 && self.allowance.at_least_one;
         let fits = self.wanted_bytes + batch.bytes <= self.allowance.max_bytes || first_of_all;
         let wanted = fits && batch.next_offset <= self.allowance.upper;
@@ -63,22 +63,22 @@ impl Selection {
         wanted
     }
 
-    pub(super) fn take(&mut self, slice: Bytes) {
+    pub(crate) fn take(&mut self, slice: Bytes) {
         self.batches.bytes += slice.len();
         self.batches.slices.push(slice);
     }
 
     /// An allocation of this size has slices among those that were taken. To be called once for each.
-    pub(super) fn hold(&mut self, allocation_bytes: usize) {
+    pub(crate) fn hold(&mut self, allocation_bytes: usize) {
         self.batches.held_bytes += allocation_bytes;
     }
 
     /// How many slices were taken.
-    pub(super) fn taken(&self) -> usize {
+    pub(crate) fn taken(&self) -> usize {
         self.batches.slices.len()
     }
 
-    pub(super) fn finish(self) -> Batches {
+    pub(crate) fn finish(self) -> Batches {
         assert_eq!(self.batches.bytes, self.wanted_bytes, "every wanted batch was taken");
         self.batches
     }

@@ -6,20 +6,28 @@
 //! The layout (version 2) is in docs/reference/segment-format.md. Entries take 32 bytes and never straddle a sector. The last
 //! entry of a closed segment, and no other, is for less than a full chunk, possibly none.
 
+use std::ops::Range;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use kauri_base::{
     ids::{GroupId, Offset},
+    io::{FileName, SegmentFile},
     limits::{SEGMENT_BYTES_MAX, SEGMENT_CHUNK_BYTES},
 };
 
-use super::{damage::DamageKind, discarded::Discarded, index::Stretch};
+use super::{
+    content::Closing,
+    damage::{Damage, DamageKind},
+    discarded::Discarded,
+    index::Stretch,
+};
 
-pub(super) const HEADER_BYTES: usize = 32;
+pub(crate) const HEADER_BYTES: usize = 32;
 pub(super) const ENTRY_BYTES: usize = 32;
 /// What of an entry says something about its chunk.
 pub(super) const ENTRY_FIELDS_BYTES: usize = 24;
 /// No segment needs a longer side file: a segment passes [`SEGMENT_BYTES_MAX`] by less than its last batch.
-pub(super) const FILE_BYTES_MAX: u64 =
+pub(crate) const FILE_BYTES_MAX: u64 =
     (HEADER_BYTES as u64) + (SEGMENT_BYTES_MAX * 2 / SEGMENT_CHUNK_BYTES as u64 + 1) * ENTRY_BYTES as u64;
 
 const MAGIC: [u8; 4] = *b"KCRC";
@@ -31,40 +39,32 @@ const NO_BATCH: u32 = u32::MAX;
 /// A bit beside the position: a control batch begins in the chunk.
 const HAS_CONTROL: u32 = 1 << 31;
 
-/// The rest of a closed segment behind its last full chunk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Closing {
-    /// Less than a chunk.
-    pub(super) bytes: u32,
-    pub(super) crc: u32,
-}
-
 /// What is recorded of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ChunkEntry {
-    pub(super) bytes: u32,
-    pub(super) crc: u32,
+pub(crate) struct ChunkEntry {
+    pub(crate) bytes: u32,
+    pub(crate) crc: u32,
     /// The batches that begin in it, if any do.
-    pub(super) stretch: Option<Stretch>,
+    pub(crate) stretch: Option<Stretch>,
 }
 
 /// What a side file proves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Proof {
-    pub(super) discarded: Discarded,
+pub(crate) struct Proof {
+    pub(crate) discarded: Discarded,
     /// The full chunks, from the first on.
-    pub(super) chunks: Vec<ChunkEntry>,
+    pub(crate) chunks: Vec<ChunkEntry>,
     /// Present if the segment was closed.
-    pub(super) closing: Option<ChunkEntry>,
+    pub(crate) closing: Option<ChunkEntry>,
 }
 
 impl ChunkEntry {
-    pub(super) fn closing(&self) -> Closing {
+    pub(crate) fn closing(&self) -> Closing {
         Closing { bytes: self.bytes, crc: self.crc }
     }
 
     /// The fields that entries of side files and of images share: 24 bytes.
-    pub(super) fn encode(&self, out: &mut BytesMut) {
+    pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.bytes);
         out.put_u32_le(self.crc);
         match self.stretch {
@@ -83,7 +83,7 @@ impl ChunkEntry {
     }
 
     /// The entry of chunk `number` from its [`ENTRY_FIELDS_BYTES`]; `None` if they make no sense.
-    pub(super) fn decode(number: usize, fields: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(number: usize, fields: &[u8]) -> Option<Self> {
         let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
         let (bytes, crc, place, offset_delta) = (u32_at(0), u32_at(4), u32_at(8), u32_at(12));
         let max_timestamp = i64::from_le_bytes(fields[16..24].try_into().expect("eight bytes"));
@@ -101,17 +101,17 @@ impl ChunkEntry {
 }
 
 impl Proof {
-    pub(super) fn entries(&self) -> usize {
+    pub(crate) fn entries(&self) -> usize {
         self.chunks.len() + usize::from(self.closing.is_some())
     }
 
     /// Bytes of the segment that are proven.
-    pub(super) fn segment_bytes(&self) -> u64 {
+    pub(crate) fn segment_bytes(&self) -> u64 {
         (self.chunks.len() * SEGMENT_CHUNK_BYTES) as u64 + self.closing.map_or(0, |closing| u64::from(closing.bytes))
     }
 
     /// Forgets what is behind so many full chunks, unless `closed` says that the closing entry is to be kept.
-    pub(super) fn shorten(&mut self, chunks: usize, closed: bool) {
+    pub(crate) fn shorten(&mut self, chunks: usize, closed: bool) {
         self.chunks.truncate(chunks);
         if !closed {
             self.closing = None;
@@ -119,17 +119,17 @@ impl Proof {
     }
 
     /// Bytes of the side file that hold it.
-    pub(super) fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         entry_offset(self.entries())
     }
 }
 
 /// Where an entry stands in the side file.
-pub(super) fn entry_offset(number: usize) -> u64 {
+pub(crate) fn entry_offset(number: usize) -> u64 {
     (HEADER_BYTES + number * ENTRY_BYTES) as u64
 }
 
-pub(super) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) -> Bytes {
+pub(crate) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) -> Bytes {
     let mut header = BytesMut::with_capacity(HEADER_BYTES);
     header.put_slice(&MAGIC);
     header.put_u16_le(VERSION);
@@ -150,7 +150,7 @@ pub(super) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) 
 }
 
 /// The entries of one write, for the chunks from number `first` on.
-pub(super) fn encode_entries(group: GroupId, base: Offset, first: usize, entries: &[ChunkEntry]) -> Bytes {
+pub(crate) fn encode_entries(group: GroupId, base: Offset, first: usize, entries: &[ChunkEntry]) -> Bytes {
     let mut out = BytesMut::with_capacity(entries.len() * ENTRY_BYTES);
     for (number, entry) in (first..).zip(entries) {
         let start = out.len();
@@ -164,17 +164,17 @@ pub(super) fn encode_entries(group: GroupId, base: Offset, first: usize, entries
 
 /// What of a side file can be believed, whatever is wrong with the rest: every entry proves itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Salvaged {
-    pub(super) has_header: bool,
-    pub(super) discarded: Discarded,
+pub(crate) struct Salvaged {
+    pub(crate) has_header: bool,
+    pub(crate) discarded: Discarded,
     /// By number.
-    pub(super) entries: Vec<Option<ChunkEntry>>,
+    pub(crate) entries: Vec<Option<ChunkEntry>>,
 }
 
 impl Salvaged {
     /// The entries of a side file of which so many are known to have been synced, with gaps filled by entries that say
     /// nothing; `rest`: the bytes that a closing entry among them is for. Also the numbers of those gaps.
-    pub(super) fn fill(&self, recorded: usize, rest: Option<u32>) -> (Proof, Vec<usize>) {
+    pub(crate) fn fill(&self, recorded: usize, rest: Option<u32>) -> (Proof, Vec<usize>) {
         let (mut proof, mut lost) = (Proof { discarded: self.discarded, ..Proof::default() }, Vec::new());
         let closing = rest.map(|_| recorded - 1);
         for number in 0..recorded.max(self.entries.len()) {
@@ -200,7 +200,7 @@ impl Salvaged {
 }
 
 /// Reads a side file that may be damaged. An error says that it is one of a version that is not known.
-pub(super) fn salvage(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Salvaged, DamageKind> {
+pub(crate) fn salvage(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Salvaged, DamageKind> {
     let header = decode_header(group, base, bytes);
     if let Err(kind @ DamageKind::ChecksumVersion { .. }) = header {
         return Err(kind);
@@ -211,7 +211,7 @@ pub(super) fn salvage(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Salv
 }
 
 /// Reads a whole side file. An error says what is wrong, and with which entry if it is one.
-pub(super) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Proof, (Option<usize>, DamageKind)> {
+pub(crate) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Proof, (Option<usize>, DamageKind)> {
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
     let mut valid =
         entries.enumerate().filter_map(|(number, entry)| Entry::decode(group, base, number, entry)).peekable();
@@ -258,7 +258,7 @@ impl Entry {
     }
 }
 
-pub(super) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Discarded, DamageKind> {
+pub(crate) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Discarded, DamageKind> {
     let header = bytes.get(..HEADER_BYTES).ok_or(DamageKind::ChecksumHeader)?;
     let (fields, check) = header.split_at(HEADER_BYTES - 4);
     if fields[..4] != MAGIC || crc32c::crc32c(fields).to_le_bytes() != check {
@@ -287,4 +287,43 @@ fn entry_check(group: GroupId, base: Offset, number: usize, fields: &[u8]) -> u3
 
 fn number_u32(number: usize) -> u32 {
     u32::try_from(number).expect("a segment has fewer than 2^32 chunks")
+}
+
+/// Base offset and file position of the first batch of a segment that is not discarded, according to its side file.
+pub fn first_batch(group: GroupId, base: Offset, side_file: &[u8]) -> (Offset, usize) {
+    let discarded = decode_header(group, base, side_file).unwrap_or_default();
+    (base.plus(discarded.offset_delta), discarded.place as usize)
+}
+
+/// A segment whose bytes, as far as its proof goes, need not be written again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ProvenSegment {
+    pub(crate) base: Offset,
+    pub(crate) proof: Proof,
+}
+
+impl Damage {
+    /// An entry of a side file.
+    pub(crate) fn entry(file: FileName, number: usize, kind: DamageKind) -> Self {
+        let offset = entry_offset(number);
+        Self { file, offset, bytes: ENTRY_BYTES as u64, kind }
+    }
+
+    /// Chunks of the segment that are lost, or whose checksums are: numbers of [`SEGMENT_CHUNK_BYTES`] each, from the
+    /// first byte of its file on. `None` if nothing of the segment can be told to be sound.
+    pub fn lost_chunks(&self) -> Option<Range<u64>> {
+        let FileName::Segment { kind, .. } = self.file else { unreachable!("damage of a segment's files") };
+        let end = self.offset + self.bytes;
+        match kind {
+            SegmentFile::Log if self.bytes > 0 => {
+                let chunk = SEGMENT_CHUNK_BYTES as u64;
+                Some(self.offset / chunk..end.div_ceil(chunk))
+            }
+            SegmentFile::Checksums if self.bytes > 0 && self.offset >= entry_offset(0) => {
+                let entry = |at: u64| (at - entry_offset(0)) / ENTRY_BYTES as u64;
+                Some(entry(self.offset)..entry(end))
+            }
+            SegmentFile::Log | SegmentFile::Checksums => None,
+        }
+    }
 }

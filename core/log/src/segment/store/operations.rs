@@ -1,15 +1,16 @@
 //! The disk operations one part of a partition waits for.
 
+use bytes::Bytes;
 use kauri_base::{
     ids::OperationId,
     io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Operations(Vec<Operation>);
+pub(crate) struct Operations(Vec<Operation>);
 
 #[derive(Debug)]
-pub(super) struct Operation {
+pub(crate) struct Operation {
     id: OperationId,
     verb: &'static str,
     place: Place,
@@ -22,7 +23,7 @@ enum Place {
 }
 
 impl Operations {
-    pub(super) fn start(&mut self, action: DiskAction, effects: &mut Effects, ids: &mut OperationIds) {
+    pub(crate) fn start(&mut self, action: DiskAction, effects: &mut Effects, ids: &mut OperationIds) {
         let (verb, place) = match &action {
             DiskAction::Create { file, .. } => ("creation", Place::File(*file)),
             DiskAction::Write { file, .. } => ("write", Place::File(*file)),
@@ -41,22 +42,22 @@ impl Operations {
     }
 
     /// The operation with this id, which is over; `None` if it is not one of these.
-    pub(super) fn take(&mut self, id: OperationId) -> Option<Operation> {
+    pub(crate) fn take(&mut self, id: OperationId) -> Option<Operation> {
         let place = self.0.iter().position(|operation| operation.id == id)?;
         Some(self.0.swap_remove(place))
     }
 
-    pub(super) fn holds(&self, id: OperationId) -> bool {
+    pub(crate) fn holds(&self, id: OperationId) -> bool {
         self.0.iter().any(|operation| operation.id == id)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
 impl Operation {
-    pub(super) fn failed(&self, error: DiskError) -> Exit {
+    pub(crate) fn failed(&self, error: DiskError) -> Exit {
         let file = match self.place {
             Place::File(file) => file.path(),
             Place::Directory(directory) => format!("{}/", directory.path()),
@@ -65,7 +66,13 @@ impl Operation {
     }
 
     /// For operations whose failure ends the process.
-    pub(super) fn check(&self, result: Result<DiskOutput, DiskError>) -> Result<DiskOutput, Exit> {
+    pub(crate) fn check(&self, result: Result<DiskOutput, DiskError>) -> Result<DiskOutput, Exit> {
         result.map_err(|error| self.failed(error))
     }
+}
+
+/// The bytes of a completed read.
+pub(crate) fn read_bytes(output: DiskOutput) -> Bytes {
+    let DiskOutput::Read(bytes) = output else { unreachable!("a read returns bytes") };
+    bytes
 }

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use kauri_base::{ids::Offset, limits::SEGMENT_SALVAGE_BYTES};
 use kauri_protocol::records::BatchView;
 
-use super::batch::BatchHeader;
+use crate::segment::format::BatchHeader;
 
 /// `copies` start at the chunk's first byte. They may end early, and hold zeros for unreadable pages. `first` is the
 /// position and base offset of the first batch that starts in the chunk. Returns `None` if a batch is intact in no copy.
-pub(super) fn merge(
+pub(crate) fn merge(
     copies: &[&[u8]],
     length: usize,
     first: Option<(usize, Offset)>,

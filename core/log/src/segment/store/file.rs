@@ -4,72 +4,65 @@
 //! `disk_rest_crc` cover all of them. While the write-ahead log is replayed, `disk_bytes` may lie ahead of `bytes`: then
 //! appended bytes are compared with what is proven and not written again.
 
+use std::ops::Range;
+
 use kauri_base::{
-    ids::{GroupId, Offset},
+    ids::{GroupId, Offset, ReplicaId},
     io::{FileName, SegmentFile},
     limits::SEGMENT_CHUNK_BYTES,
 };
 
-use super::{
-    LogSettings,
-    batch::BatchHeader,
-    checksums::{self, ChunkEntry, Closing, Proof, Salvaged},
-    content::ContentCrc,
-    damage::{Damage, DamageKind},
-    damage_marks::Marks,
-    discarded::Discarded,
-    image::SegmentImage,
-    index::Index,
-    position::Position,
+use super::damage_marks::Marks;
+use crate::segment::format::{
+    BatchHeader, CHUNK, ChunkEntry, Closing, ContentCrc, Damage, DamageKind, Discarded, Entry, Index, Position, Proof,
+    Salvaged, SegmentImage, Stretch, checksums, chunks_in,
 };
 
-pub(super) const CHUNK: u64 = SEGMENT_CHUNK_BYTES as u64;
-
 #[derive(Debug)]
-pub(super) struct Segment {
-    pub(super) group: GroupId,
-    pub(super) base: Offset,
+pub(crate) struct Segment {
+    pub(crate) group: GroupId,
+    pub(crate) base: Offset,
     /// Where its file begins in the bytes of the partition.
-    pub(super) start: Position,
+    pub(crate) start: Position,
     /// Bytes appended, in this life of the process.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// The offset behind the last appended batch.
-    pub(super) next_offset: Offset,
-    pub(super) index: Index,
+    pub(crate) next_offset: Offset,
+    pub(crate) index: Index,
     /// Largest timestamp and the base offset of the first batch that has it.
-    pub(super) max_timestamp: Option<(i64, Offset)>,
+    pub(crate) max_timestamp: Option<(i64, Offset)>,
     /// Largest timestamp of the first batch.
-    pub(super) first_timestamp: Option<i64>,
+    pub(crate) first_timestamp: Option<i64>,
     /// Nothing is appended any more.
-    pub(super) rolled: bool,
+    pub(crate) rolled: bool,
     /// Checksums and index are here. If not, the segment is closed and they are only in its side file.
-    pub(super) known: bool,
+    pub(crate) known: bool,
     /// CRCs of full chunks: all that were appended in full, and all that are proven.
     crcs: Vec<u32>,
     /// CRC of the appended bytes behind the last full chunk.
     rest_crc: u32,
-    pub(super) disk_bytes: u64,
+    pub(crate) disk_bytes: u64,
     /// CRC of the bytes on disk behind the last full chunk there.
     disk_rest_crc: u32,
     /// Entries of the side file that are synced.
-    pub(super) proven_chunks: usize,
+    pub(crate) proven_chunks: usize,
     /// The side file's last entry, once that is synced.
-    pub(super) proven_closing: Option<Closing>,
+    pub(crate) proven_closing: Option<Closing>,
     /// Both files exist and their directory was synced since.
-    pub(super) created: bool,
+    pub(crate) created: bool,
     /// What of it is damaged.
-    pub(super) marks: Marks,
-    pub(super) discarded: Discarded,
+    pub(crate) marks: Marks,
+    pub(crate) discarded: Discarded,
     /// CRC of all its bytes, when it is closed and the last walk over it found them whole.
-    pub(super) digest: Option<u32>,
+    pub(crate) digest: Option<u32>,
     /// Plans for reads of it that were not given back.
-    pub(super) reads: usize,
+    pub(crate) reads: usize,
     /// Sweeps for evictable indexes since its batches were read last.
-    pub(super) idle_sweeps: u32,
+    pub(crate) idle_sweeps: u32,
 }
 
 impl Segment {
-    pub(super) fn new(group: GroupId, base: Offset, start: Position) -> Self {
+    pub(crate) fn new(group: GroupId, base: Offset, start: Position) -> Self {
         Self {
             group,
             base,
@@ -97,7 +90,7 @@ impl Segment {
     }
 
     /// A segment whose bytes, as far as proven, are on disk and will be appended again.
-    pub(super) fn proven(group: GroupId, base: Offset, start: Position, proof: Proof) -> Self {
+    pub(crate) fn proven(group: GroupId, base: Offset, start: Position, proof: Proof) -> Self {
         let mut segment = Self::new(group, base, start);
         segment.discard(proof.discarded);
         Self {
@@ -112,7 +105,7 @@ impl Segment {
     }
 
     /// A segment as an image describes it; `proof` is what its side file holds today, which may prove more.
-    pub(super) fn restored(
+    pub(crate) fn restored(
         group: GroupId,
         image: &SegmentImage,
         start: Position,
@@ -142,7 +135,7 @@ impl Segment {
     }
 
     /// A closed segment of an image whose side file is read when somebody needs it.
-    pub(super) fn settled(group: GroupId, image: &SegmentImage, start: Position, next_offset: Offset) -> Self {
+    pub(crate) fn settled(group: GroupId, image: &SegmentImage, start: Position, next_offset: Offset) -> Self {
         let bytes = u64::from(image.bytes);
         let rest = u32::try_from(bytes % CHUNK).expect("less than a chunk");
         Self {
@@ -161,12 +154,12 @@ impl Segment {
     }
 
     /// Length of the side file of a segment that is closed.
-    pub(super) fn side_file_bytes(&self) -> u64 {
+    pub(crate) fn side_file_bytes(&self) -> u64 {
         checksums::entry_offset(chunks_in(self.disk_bytes) + 1)
     }
 
     /// Takes in the side file of a segment that was settled; what of it is lost is marked.
-    pub(super) fn learn(&mut self, found: &Salvaged) {
+    pub(crate) fn learn(&mut self, found: &Salvaged) {
         self.marks.looked_at();
         if self.known {
             return;
@@ -186,17 +179,17 @@ impl Segment {
     }
 
     /// The reverse of [`Segment::learn`].
-    pub(super) fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         (self.known, self.crcs, self.index) = (false, Vec::new(), Index::default());
     }
 
     /// Memory that [`Segment::evict`] frees.
-    pub(super) fn index_bytes(&self) -> usize {
+    pub(crate) fn index_bytes(&self) -> usize {
         self.crcs.capacity() * size_of::<u32>() + self.index.bytes()
     }
 
     /// These entries of the side file are not there.
-    pub(super) fn lose(&mut self, entries: &[usize], has_header: bool) {
+    pub(crate) fn lose(&mut self, entries: &[usize], has_header: bool) {
         for entry in entries {
             self.marks.lose_entry(*entry);
             // A closing entry may be for nothing, and then says nothing.
@@ -210,7 +203,7 @@ impl Segment {
     }
 
     /// What was recorded of a chunk is known again.
-    pub(super) fn find_again(&mut self, chunk: usize, entry: ChunkEntry) {
+    pub(crate) fn find_again(&mut self, chunk: usize, entry: ChunkEntry) {
         if self.marks.knows_checksum(chunk) {
             return;
         }
@@ -227,31 +220,31 @@ impl Segment {
         self.marks.learn_checksum(chunk);
     }
 
-    pub(super) fn log_file(&self) -> FileName {
+    pub(crate) fn log_file(&self) -> FileName {
         FileName::Segment { group: self.group, base: self.base, kind: SegmentFile::Log }
     }
 
-    pub(super) fn checksum_file(&self) -> FileName {
+    pub(crate) fn checksum_file(&self) -> FileName {
         FileName::Segment { group: self.group, base: self.base, kind: SegmentFile::Checksums }
     }
 
-    pub(super) fn files(&self) -> [FileName; 2] {
+    pub(crate) fn files(&self) -> [FileName; 2] {
         [self.log_file(), self.checksum_file()]
     }
 
     /// Behind the last appended byte.
-    pub(super) fn end(&self) -> Position {
+    pub(crate) fn end(&self) -> Position {
         self.start + self.bytes
     }
 
     /// Behind the last byte on disk.
-    pub(super) fn disk_end(&self) -> Position {
+    pub(crate) fn disk_end(&self) -> Position {
         self.start + self.disk_bytes
     }
 
     /// Whether the next batch, of `bytes`, up to `last_offset` and with this largest timestamp, begins a new segment.
     /// Without a timestamp, age is no reason.
-    pub(super) fn ends_before(
+    pub(crate) fn ends_before(
         &self,
         bytes: u64,
         last_offset: Offset,
@@ -277,7 +270,7 @@ impl Segment {
 
     /// Adds a batch's bytes to the checksums, comparing with the proven ones; `content` is told each chunk they fill.
     /// The first `present` bytes of the batch were here before the batch was known, because a write ended within it.
-    pub(super) fn append(
+    pub(crate) fn append(
         &mut self,
         slices: [&[u8]; 2],
         present: usize,
@@ -335,7 +328,7 @@ impl Segment {
     }
 
     /// The appended bytes behind the last full chunk.
-    pub(super) fn rest(&self) -> Closing {
+    pub(crate) fn rest(&self) -> Closing {
         assert!(self.known, "a segment that is settled is behind everything that asks for its end");
         Closing { bytes: u32::try_from(self.bytes % CHUNK).expect("less than a chunk"), crc: self.rest_crc }
     }
@@ -345,12 +338,12 @@ impl Segment {
     }
 
     /// The CRC of a full chunk.
-    pub(super) fn chunk_crc(&self, chunk: usize) -> u32 {
+    pub(crate) fn chunk_crc(&self, chunk: usize) -> u32 {
         self.crcs[chunk]
     }
 
     /// Takes over a checksum that nothing vouches for.
-    pub(super) fn believe(&mut self, chunk: usize, crc: u32) {
+    pub(crate) fn believe(&mut self, chunk: usize, crc: u32) {
         if let Some(known) = self.crcs.get_mut(chunk) {
             *known = crc;
         }
@@ -362,13 +355,13 @@ impl Segment {
     }
 
     /// Entries of the side file, as far as their batches were appended in this life of the process.
-    pub(super) fn recorded_entries(&self) -> usize {
+    pub(crate) fn recorded_entries(&self) -> usize {
         let closed = self.proven_closing.is_some() && self.bytes == self.disk_bytes;
         self.proven_chunks.min(self.full_chunks()) + usize::from(closed)
     }
 
     /// One of them.
-    pub(super) fn side_entry(&self, number: usize) -> ChunkEntry {
+    pub(crate) fn side_entry(&self, number: usize) -> ChunkEntry {
         if number < self.proven_chunks { self.entry(number) } else { self.rest_entry(self.bytes, self.rest_crc) }
     }
 
@@ -385,7 +378,7 @@ impl Segment {
     }
 
     /// The first `length` bytes, all of which are on disk: all bytes, or the end of what is on disk.
-    pub(super) fn image(&self, length: u64) -> SegmentImage {
+    pub(crate) fn image(&self, length: u64) -> SegmentImage {
         assert!(length > 0 && length <= self.disk_bytes && length <= self.bytes, "an image names what is on disk");
         let full = chunks_in(length);
         let proven = self.proven_chunks.min(full);
@@ -408,7 +401,7 @@ impl Segment {
     }
 
     /// The bytes up to `disk_bytes` of the file are synced; `rest_crc` covers those behind the last full chunk.
-    pub(super) fn synced(&mut self, disk_bytes: u64, rest_crc: u32) {
+    pub(crate) fn synced(&mut self, disk_bytes: u64, rest_crc: u32) {
         assert!(disk_bytes > self.disk_bytes && disk_bytes <= self.bytes, "a sync covers what was written");
         self.disk_bytes = disk_bytes;
         self.disk_rest_crc = rest_crc;
@@ -416,7 +409,7 @@ impl Segment {
 
     /// Entries that the side file does not hold yet, from number [`Segment::proven_chunks`] on: of full chunks on disk,
     /// and the one that closes the segment if that is due. None at all if they are fewer than `worth` and close nothing.
-    pub(super) fn unproven(&self, worth: usize) -> (Vec<ChunkEntry>, Option<Closing>) {
+    pub(crate) fn unproven(&self, worth: usize) -> (Vec<ChunkEntry>, Option<Closing>) {
         let full = chunks_in(self.disk_bytes);
         let closes = self.rolled && self.disk_bytes == self.bytes;
         if self.proven_closing.is_some() || !closes && full - self.proven_chunks < worth {
@@ -430,17 +423,17 @@ impl Segment {
     }
 
     /// Bytes of the file that the synced side file proves.
-    pub(super) fn proven_bytes(&self) -> u64 {
+    pub(crate) fn proven_bytes(&self) -> u64 {
         self.proven_chunks as u64 * CHUNK + self.proven_closing.map_or(0, |closing| u64::from(closing.bytes))
     }
 
     /// Where the chunk begins that is damaged next, at or behind `from`; `u64::MAX` if none is known to be.
-    pub(super) fn sound_until(&self, from: u64) -> u64 {
+    pub(crate) fn sound_until(&self, from: u64) -> u64 {
         self.marks.next_marked(chunks_in(from)).map_or(u64::MAX, |chunk| chunk as u64 * CHUNK)
     }
 
     /// The CRCs that verify a read from `from` (on a chunk boundary) to `to` (on one, or the end of what is on disk).
-    pub(super) fn checksums(&self, from: u64, to: u64) -> Vec<u32> {
+    pub(crate) fn checksums(&self, from: u64, to: u64) -> Vec<u32> {
         assert!(self.known, "the side file is read first");
         assert!(from.is_multiple_of(CHUNK) && from < to && to <= self.disk_bytes, "a read covers what is on disk");
         assert!(self.sound_until(from) >= to, "damaged chunks are not read");
@@ -451,9 +444,86 @@ impl Segment {
         }
         crcs
     }
+
+    /// Chunks on disk, the unfinished one included.
+    pub(crate) fn disk_chunks(&self) -> usize {
+        chunks_in(self.disk_bytes + CHUNK - 1)
+    }
+
+    /// Bytes of a chunk that are on disk.
+    pub(crate) fn chunk_bytes(&self, chunk: usize) -> u64 {
+        (self.disk_bytes - chunk as u64 * CHUNK).min(CHUNK)
+    }
+
+    /// The checksum of what is on disk of a chunk; `None` if it is lost.
+    pub(crate) fn checksum_of(&self, chunk: usize) -> Option<u32> {
+        assert!(self.known, "the side file is read first");
+        self.marks.knows_checksum(chunk).then(|| self.stored_checksum(chunk))
+    }
+
+    /// As [`Segment::checksum_of`], with a placeholder if it is lost.
+    pub(crate) fn stored_checksum(&self, chunk: usize) -> u32 {
+        if chunk < chunks_in(self.disk_bytes) { self.chunk_crc(chunk) } else { self.disk_rest_crc() }
+    }
+
+    pub(crate) fn discard(&mut self, discarded: Discarded) {
+        self.discarded = discarded;
+        self.marks.ignore_before(discarded.first_chunk());
+    }
+
+    /// Base offset of the first batch that is not discarded.
+    pub(crate) fn first_offset(&self) -> Offset {
+        self.base.plus(self.discarded.offset_delta)
+    }
+
+    /// Chunks that are finished: full ones, and the last of a segment that is closed.
+    pub(crate) fn finished_chunks(&self) -> usize {
+        let on_disk = if self.proven_closing.is_some() { self.disk_chunks() } else { chunks_in(self.disk_bytes) };
+        if planted!(ScrubSkipsLastChunk) {
+            return on_disk.saturating_sub(1);
+        }
+        on_disk
+    }
+
+    /// Marks entries of the side file that are not what is known.
+    pub(crate) fn compare_side_file(&mut self, found: &Salvaged, entries: usize) -> Option<usize> {
+        let is_other = |number: &usize| {
+            let known = self.side_entry(*number);
+            let found = found.entries.get(*number).copied().flatten();
+            found.is_none_or(|found| (found.bytes, found.crc) != (known.bytes, known.crc))
+        };
+        let known = (0..entries).filter(|entry| self.marks.knows_checksum(*entry));
+        let lost: Vec<usize> = known.filter(is_other).collect();
+        lost.iter().for_each(|entry| self.marks.lose_entry(*entry));
+        let has_header = found.has_header && found.discarded == self.discarded;
+        if !has_header {
+            self.marks.lose_header();
+        }
+        lost.first().copied().or((!has_header).then_some(0))
+    }
+
+    /// The indexed batch boundaries before and behind the chunks.
+    pub(crate) fn span(&self, chunks: &Range<usize>) -> (Entry, Entry) {
+        let entry = |stretch: Stretch| stretch.entry(self.base);
+        (
+            self.index.before_chunk(chunks.start).map_or(Entry { offset: self.base, place: 0 }, entry),
+            self.index.stretch_from(chunks.end).map_or(Entry { offset: self.next_offset, place: self.bytes }, entry),
+        )
+    }
 }
 
-/// Full chunks in so many bytes of a file.
-pub(super) fn chunks_in(bytes: u64) -> usize {
-    usize::try_from(bytes / CHUNK).expect("a segment is smaller than 4 GiB")
+/// What is fixed while a log is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogSettings {
+    pub group: GroupId,
+    /// What it compacts is its own: another replica of the group may have left something in the same place.
+    pub replica: ReplicaId,
+    /// The offset of the first batch that will be appended.
+    pub start: Offset,
+    /// A segment rolls before a batch would take it past this size.
+    pub segment_bytes: u64,
+    /// A segment rolls before a batch whose timestamp is so much later than that of its first one, in milliseconds.
+    pub segment_ms: i64,
+    /// Entries are written to a side file when so many wait, or when they close it.
+    pub prove_chunks: usize,
 }

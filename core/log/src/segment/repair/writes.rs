@@ -12,17 +12,16 @@ use kauri_base::{
     io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
 };
 
-use super::{
-    checksums,
-    file::{CHUNK, Segment},
-    operations::Operations,
+use crate::segment::{
+    format::{CHUNK, checksums},
+    store::{Operations, Segment},
 };
 
 /// Side files are written again in whole blocks of this size, as far as their entries are known.
 const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct Mending {
+pub(crate) struct Mending {
     stage: Stage,
     operations: Operations,
     /// The last write found no room: nothing begins by itself until somebody asks for it.
@@ -66,12 +65,12 @@ impl Stage {
 }
 
 impl Mending {
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         matches!(self.stage, Stage::Idle)
     }
 
     /// Whether what was last begun found no room.
-    pub(super) fn disk_full(&self) -> bool {
+    pub(crate) fn disk_full(&self) -> bool {
         self.disk_full
     }
 
@@ -80,17 +79,17 @@ impl Mending {
         self.disk_full = false;
     }
 
-    pub(super) fn in_flight(&self) -> bool {
+    pub(crate) fn in_flight(&self) -> bool {
         !self.operations.is_empty()
     }
 
     /// Whether something of this segment is being written again.
-    pub(super) fn is_in(&self, segment: usize) -> bool {
+    pub(crate) fn is_in(&self, segment: usize) -> bool {
         self.stage.mend().is_some_and(|mend| mend.segment == segment)
     }
 
     /// The first segments were let go, none of them one that is being repaired.
-    pub(super) fn segments_gone(&mut self, count: usize) {
+    pub(crate) fn segments_gone(&mut self, count: usize) {
         match &mut self.stage {
             Stage::Idle => {}
             Stage::Wanted(mend, _) | Stage::Writing(mend) | Stage::Syncing(mend) | Stage::SyncingDirectory(mend) => {
@@ -100,7 +99,7 @@ impl Mending {
     }
 
     /// Whether a chunk is being written again.
-    pub(super) fn is_mending(&self, segment: usize, chunk: usize) -> bool {
+    pub(crate) fn is_mending(&self, segment: usize, chunk: usize) -> bool {
         self.stage.mend().is_some_and(|mend| {
             mend.segment == segment && matches!(&mend.what, What::Chunks(chunks) if chunks.contains(&chunk))
         })
@@ -115,7 +114,7 @@ impl Mending {
         self.stage = Stage::Wanted(mend, bytes);
     }
 
-    pub(super) fn poll(&mut self, group: GroupId, segments: &[Segment], effects: &mut Effects, ids: &mut OperationIds) {
+    pub(crate) fn poll(&mut self, group: GroupId, segments: &[Segment], effects: &mut Effects, ids: &mut OperationIds) {
         if !self.operations.is_empty() {
             return;
         }
@@ -147,12 +146,12 @@ impl Mending {
         };
     }
 
-    pub(super) fn owns(&self, id: OperationId) -> bool {
+    pub(crate) fn owns(&self, id: OperationId) -> bool {
         self.operations.holds(id)
     }
 
     /// An operation that is [owned](Self::owns) is over. [`Mending::poll`] must follow.
-    pub(super) fn handle(
+    pub(crate) fn handle(
         &mut self,
         segments: &mut [Segment],
         id: OperationId,
@@ -181,7 +180,7 @@ impl Mending {
     }
 
     /// For a log that is removed: what is under way is waited for, and leads to nothing.
-    pub(super) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(crate) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match result {
             Err(DiskError::Full) => Ok(()),

@@ -12,14 +12,11 @@ use kauri_base::{
 };
 
 use super::{
-    Content,
     batch::{BatchHeader, batches},
     checksums::{ChunkEntry, ENTRY_FIELDS_BYTES},
-    content::{self, ContentCrc},
-    file::{CHUNK, chunks_in},
+    content::{Content, ContentCrc, without_end},
     last_block::BLOCK,
-    log_start::Begin,
-    position::Position,
+    position::{Begin, CHUNK, Position, chunks_in},
 };
 
 const VERSION: u16 = 2;
@@ -35,54 +32,54 @@ const HAS_TIMESTAMP: u32 = 2;
 /// A partition's log at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogImage {
-    pub(super) log_start: Offset,
+    pub(crate) log_start: Offset,
     /// Where the first segment begins.
-    pub(super) begin: Begin,
+    pub(crate) begin: Begin,
     /// Base offset of the first batch that is not wholly in the files: of the tail's first one, or the log's end.
-    pub(super) next_offset: Offset,
+    pub(crate) next_offset: Offset,
     /// Of all bytes up to the last full chunk of the last segment.
-    pub(super) content_crc: ContentCrc,
+    pub(crate) content_crc: ContentCrc,
     /// Of everything, tail included.
-    pub(super) content: Content,
-    pub(super) segments: Vec<SegmentImage>,
+    pub(crate) content: Content,
+    pub(crate) segments: Vec<SegmentImage>,
     /// Bytes of the tail's first batch that are in the files.
-    pub(super) overlap: u32,
+    pub(crate) overlap: u32,
     /// Up to where batches are applied, if not all of them are.
-    pub(super) applied: Option<AppliedImage>,
+    pub(crate) applied: Option<AppliedImage>,
     /// What stands in the last block of the last segment already, unless that is closed.
-    pub(super) edge: Bytes,
+    pub(crate) edge: Bytes,
     /// Batches that are not wholly in the files, back to back.
-    pub(super) tail: Vec<Bytes>,
+    pub(crate) tail: Vec<Bytes>,
     /// Batches are missing before what is here only because they were let go since: nothing else is behind. Never written.
-    pub(super) only_trimmed: bool,
+    pub(crate) only_trimmed: bool,
 }
 
 /// What is on disk of one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SegmentImage {
-    pub(super) base: Offset,
+pub(crate) struct SegmentImage {
+    pub(crate) base: Offset,
     /// Synced bytes.
-    pub(super) bytes: u32,
+    pub(crate) bytes: u32,
     /// Largest timestamp and the base offset of the first batch that has it.
-    pub(super) max_timestamp: Option<(i64, Offset)>,
+    pub(crate) max_timestamp: Option<(i64, Offset)>,
     /// Largest timestamp of the first batch.
-    pub(super) first_timestamp: i64,
+    pub(crate) first_timestamp: i64,
     /// The side file is complete.
-    pub(super) closed: bool,
+    pub(crate) closed: bool,
     /// Full chunks whose entries are in the side file.
-    pub(super) proven_chunks: u32,
+    pub(crate) proven_chunks: u32,
     /// Entries of the others, the unfinished one included.
-    pub(super) entries: Vec<ChunkEntry>,
+    pub(crate) entries: Vec<ChunkEntry>,
 }
 
 /// Where the state machine is, if its batches are here already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct AppliedImage {
-    pub(super) next_offset: Offset,
+pub(crate) struct AppliedImage {
+    pub(crate) next_offset: Offset,
     /// In the bytes of the partition.
-    pub(super) position: u64,
+    pub(crate) position: u64,
     /// CRC of the bytes before it in its chunk, if it is known.
-    pub(super) rest_crc: Option<u32>,
+    pub(crate) rest_crc: Option<u32>,
 }
 
 /// These bytes are no image of a log.
@@ -110,7 +107,7 @@ pub enum LogImageError {
 
 impl SegmentImage {
     /// The unfinished chunk, if its entry is not in the side file.
-    pub(super) fn rest(&self) -> Option<ChunkEntry> {
+    pub(crate) fn rest(&self) -> Option<ChunkEntry> {
         self.entries.last().copied().filter(|entry| (entry.bytes as usize) < SEGMENT_CHUNK_BYTES)
     }
 }
@@ -342,23 +339,23 @@ impl LogImage {
     }
 
     /// The CRC of the bytes of the last segment behind its last full chunk, as it follows from that of everything.
-    pub(super) fn rest_crc(&self) -> u32 {
+    pub(crate) fn rest_crc(&self) -> u32 {
         let tail = self.tail.concat();
         let behind = &tail[self.overlap as usize..];
-        let on_disk = content::without_end(self.content.crc, crc32c::crc32c(behind), behind.len());
+        let on_disk = without_end(self.content.crc, crc32c::crc32c(behind), behind.len());
         let rest = self.segments.last().map_or(0, |last| u64::from(last.bytes) % CHUNK);
         self.content_crc.rest_of(on_disk, usize::try_from(rest).expect("less than a chunk"))
     }
 
     /// Whether the files that it names end there.
-    pub(super) fn ends_at(&self, end: Position) -> bool {
+    pub(crate) fn ends_at(&self, end: Position) -> bool {
         let on_disk: u64 = self.segments.iter().map(|segment| u64::from(segment.bytes)).sum();
         end == self.begin.position + on_disk
     }
 
     /// How many of the first segments nobody appends to or compares with any more: all that is known of them is in
     /// their side files, which are read when it is needed.
-    pub(super) fn settled(&self) -> usize {
+    pub(crate) fn settled(&self) -> usize {
         let compared_from = self.applied.map_or(u64::MAX, |applied| applied.position);
         let before_last = self.segments.len().saturating_sub(1);
         let mut end = self.begin.position.0;
@@ -370,7 +367,7 @@ impl LogImage {
     }
 
     /// The tail, batch by batch. What is small beside the allocation it lies in is copied out of it later.
-    pub(super) fn tail_batches(&self) -> impl Iterator<Item = (BatchHeader, Bytes)> + use<> {
+    pub(crate) fn tail_batches(&self) -> impl Iterator<Item = (BatchHeader, Bytes)> + use<> {
         let tail = match self.tail.as_slice() {
             [] => Bytes::new(),
             [one] => one.clone(),
@@ -378,6 +375,59 @@ impl LogImage {
         };
         let places: Vec<_> = batches(&tail).map(|batch| batch.expect("an image holds whole batches")).collect();
         places.into_iter().map(move |(place, header)| (header, tail.slice(place..place + header.bytes)))
+    }
+
+    /// The offset of the first batch that is here, or of the next one.
+    pub fn begin(&self) -> Offset {
+        self.begin.offset
+    }
+
+    /// Forgets what lies before an offset, at which a segment begins, behind so many bytes of the partition: a replica let it
+    /// go after this image was taken. If the log was shorter then, the write-ahead log leads its state machine there.
+    pub fn trim(&mut self, before: Offset, position: u64) {
+        if before <= self.begin.offset {
+            return;
+        }
+        let position = Position(position);
+        self.segments.drain(..self.segments.partition_point(|segment| segment.base < before));
+        if !self.segments.is_empty() {
+            self.begin = Begin { offset: before, position, ..self.begin };
+            return;
+        }
+        let end = self.content;
+        let mut tail = Bytes::from(self.tail.concat());
+        let counted = if before > end.next_offset {
+            let applied = AppliedImage { next_offset: end.next_offset, position: end.bytes, rest_crc: None };
+            self.only_trimmed = self.applied.is_none();
+            self.applied.get_or_insert(applied);
+            self.content = Content { next_offset: before, bytes: position.0, counted_from: position.0, crc: 0 };
+            self.content_crc = ContentCrc::default();
+            tail.clear();
+            position
+        } else {
+            let is_behind = |batch: Result<(usize, BatchHeader), _>| {
+                let (place, header) = batch.expect("an image holds whole batches");
+                (header.base_offset >= before).then_some(place)
+            };
+            let begin = batches(&tail).find_map(is_behind).unwrap_or(tail.len());
+            tail = tail.slice(begin..);
+            self.content_crc = ContentCrc::new(without_end(end.crc, crc32c::crc32c(&tail), tail.len()));
+            self.begin.counted
+        };
+        self.begin = Begin { offset: before, position, counted };
+        self.next_offset = before;
+        (self.overlap, self.edge) = (0, Bytes::new());
+        self.tail = if tail.is_empty() { Vec::new() } else { vec![tail] };
+    }
+
+    /// Whether the state machine has yet to come to the first batch: the log began anew.
+    pub fn begins_ahead(&self) -> bool {
+        self.applied.is_some_and(|applied| applied.next_offset < self.begin.offset)
+    }
+
+    /// Base offsets of the segments that it names.
+    pub fn segments(&self) -> impl Iterator<Item = Offset> + '_ {
+        self.segments.iter().map(|segment| segment.base)
     }
 }
 

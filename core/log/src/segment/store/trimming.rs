@@ -12,7 +12,7 @@ use kauri_base::{
 use super::operations::Operations;
 
 #[derive(Debug, Default)]
-pub(super) struct Trimming {
+pub(crate) struct Trimming {
     /// A start may look for them still.
     named: Vec<FileName>,
     /// All of those are before a place that is being recorded.
@@ -26,7 +26,7 @@ pub(super) struct Trimming {
 
 impl Trimming {
     /// Files that checkpoints may name.
-    pub(super) fn add(&mut self, files: impl IntoIterator<Item = FileName>) {
+    pub(crate) fn add(&mut self, files: impl IntoIterator<Item = FileName>) {
         let before = self.named.len();
         self.named.extend(files);
         self.is_told &= self.named.len() == before;
@@ -36,49 +36,49 @@ impl Trimming {
     }
 
     /// Files that no checkpoint names, and whose names may be wanted again.
-    pub(super) fn add_useless(&mut self, files: impl IntoIterator<Item = FileName>) {
+    pub(crate) fn add_useless(&mut self, files: impl IntoIterator<Item = FileName>) {
         self.useless.extend(files);
         self.holds_writes |= !self.useless.is_empty();
     }
 
     /// Whether it has to be recorded where the log begins, so that files can go. Says so once.
-    pub(super) fn wants_record(&mut self) -> bool {
+    pub(crate) fn wants_record(&mut self) -> bool {
         let waits = self.waits_for_record();
         self.is_told = true;
         waits
     }
 
     /// Whether nobody was told yet that files wait.
-    pub(super) fn waits_for_record(&self) -> bool {
+    pub(crate) fn waits_for_record(&self) -> bool {
         !self.is_told && !self.named.is_empty()
     }
 
     /// It is durable that the log begins at this offset or behind it.
-    pub(super) fn recorded(&mut self, begin: Offset) {
+    pub(crate) fn recorded(&mut self, begin: Offset) {
         let is_before = |file: &mut FileName| matches!(file, FileName::Segment { base, .. } if *base < begin);
         self.useless.extend(self.named.extract_if(.., is_before));
     }
 
-    pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
+    pub(crate) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         for file in self.useless.drain(..) {
             self.operations.start(DiskAction::Remove { file }, effects, ids);
         }
     }
 
-    pub(super) fn holds_writes(&self) -> bool {
+    pub(crate) fn holds_writes(&self) -> bool {
         self.holds_writes
     }
 
-    pub(super) fn in_flight(&self) -> bool {
+    pub(crate) fn in_flight(&self) -> bool {
         !self.operations.is_empty()
     }
 
-    pub(super) fn owns(&self, id: OperationId) -> bool {
+    pub(crate) fn owns(&self, id: OperationId) -> bool {
         self.operations.holds(id)
     }
 
     /// An operation that is [owned](Self::owns) is over.
-    pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(crate) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         self.operations.take(id).expect("the caller asked whose it is").check(result)?;
         self.holds_writes &= self.in_flight() || !self.useless.is_empty();
         Ok(())

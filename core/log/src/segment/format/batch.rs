@@ -1,0 +1,122 @@
+//! The few fields of a record batch header that storage needs, read in place.
+//!
+//! Batches were validated before they were proposed; here a header either comes from our own memory, where a wrong
+//! field is a broken invariant, or from a disk read whose checksum matched, where it is damage.
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::{LeaderEpoch, Offset},
+    limits::{BATCH_BYTES_MAX, BATCH_SHARED_BYTES_MIN},
+};
+use kauri_protocol::records::{self, BatchError, HEADER_BYTES};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BatchHeader {
+    pub(crate) base_offset: Offset,
+    /// The offset behind the last one of the batch.
+    pub(crate) next_offset: Offset,
+    pub(crate) leader_epoch: LeaderEpoch,
+    /// Milliseconds since 1970.
+    pub(crate) max_timestamp: i64,
+    pub(crate) is_control: bool,
+    /// Length of the whole batch, header included.
+    pub(crate) bytes: usize,
+}
+
+/// No batch begins like this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NoBatch;
+
+impl BatchHeader {
+    /// The header at the beginning of `bytes`; `None` if they are too few to tell.
+    pub(crate) fn read(bytes: &[u8]) -> Result<Option<Self>, NoBatch> {
+        let header = match records::BatchHeader::parse(bytes) {
+            Ok(header) => header,
+            Err(BatchError::Truncated { .. }) if bytes.len() < HEADER_BYTES => return Ok(None),
+            Err(_) => return Err(NoBatch),
+        };
+        Self::of(&header).map(Some)
+    }
+
+    /// What storage needs of a header.
+    pub(crate) fn of(header: &records::BatchHeader) -> Result<Self, NoBatch> {
+        if header.base_offset < 0 || header.last_offset() == i64::MAX {
+            return Err(NoBatch);
+        }
+        Ok(Self {
+            base_offset: Offset(header.base_offset),
+            next_offset: Offset(header.next_offset()),
+            leader_epoch: LeaderEpoch(header.partition_leader_epoch),
+            max_timestamp: header.max_timestamp,
+            is_control: header.attributes.is_control(),
+            bytes: header.batch_bytes,
+        })
+    }
+}
+
+/// The batches in `bytes`, with the place of each; ends before the first that is not complete.
+pub(crate) fn batches(bytes: &[u8]) -> impl Iterator<Item = Result<(usize, BatchHeader), (usize, NoBatch)>> {
+    let mut at = 0;
+    std::iter::from_fn(move || match BatchHeader::read(&bytes[at..]) {
+        Ok(Some(header)) if header.bytes <= bytes.len() - at => {
+            let place = at;
+            at += header.bytes;
+            Some(Ok((place, header)))
+        }
+        Ok(_) => None,
+        Err(no_batch) => {
+            let place = at;
+            at = bytes.len();
+            Some(Err((place, no_batch)))
+        }
+    })
+}
+
+/// One applied batch. The fields repeat what the header says; a difference is a broken invariant.
+#[derive(Clone, Debug)]
+pub struct AppliedBatch {
+    /// The header's [`HEADER_BYTES`], base offset and leader epoch already set.
+    pub header: Bytes,
+    /// Everything behind the header.
+    pub body: Bytes,
+    pub base_offset: Offset,
+    /// Offsets the batch takes: last offset delta + 1.
+    pub records: u32,
+    /// Milliseconds since 1970.
+    pub max_timestamp: i64,
+    pub leader_epoch: LeaderEpoch,
+    /// Bytes that `header` and `body` keep alive, for example the frame they came in; what is charged for a batch that
+    /// is shared and not copied.
+    pub allocation_bytes: usize,
+}
+
+pub(crate) fn check_header(batch: &AppliedBatch) {
+    let header = BatchHeader::read(&batch.header).ok().flatten().expect("an applied batch has a header");
+    assert_eq!(batch.header.len(), HEADER_BYTES, "the header is a slice of its own");
+    let said = BatchHeader {
+        is_control: header.is_control,
+        base_offset: batch.base_offset,
+        next_offset: batch.base_offset.plus(batch.records),
+        leader_epoch: batch.leader_epoch,
+        max_timestamp: batch.max_timestamp,
+        bytes: batch.header.len() + batch.body.len(),
+    };
+    assert_eq!(header, said, "the header says what the caller says");
+    assert!(header.bytes <= BATCH_BYTES_MAX, "larger batches are refused before they are proposed");
+}
+
+/// A batch that lies in an allocation with others, as it is appended. It keeps nothing of that allocation: a small one
+/// is copied by the tail anyway, and one that the tail would share is copied here.
+pub(crate) fn applied_batch(header: BatchHeader, bytes: &Bytes) -> AppliedBatch {
+    let own = if bytes.len() < BATCH_SHARED_BYTES_MIN { bytes.clone() } else { Bytes::copy_from_slice(bytes) };
+    let records = header.next_offset.0 - header.base_offset.0;
+    AppliedBatch {
+        header: own.slice(..HEADER_BYTES),
+        body: own.slice(HEADER_BYTES..),
+        base_offset: header.base_offset,
+        records: u32::try_from(records).expect("a batch has at most 2^31 offsets"),
+        max_timestamp: header.max_timestamp,
+        leader_epoch: header.leader_epoch,
+        allocation_bytes: own.len(),
+    }
+}

@@ -1,0 +1,29 @@
+//! The data formats of segments, checksum files and log images. Pure data: nothing here starts I/O.
+
+mod batch;
+pub(super) mod checksums;
+mod content;
+mod damage;
+mod discarded;
+mod image;
+mod index;
+pub(super) mod last_block;
+mod position;
+
+pub use self::{
+    batch::AppliedBatch,
+    checksums::first_batch,
+    content::Content,
+    damage::{Damage, DamageKind, ReadError, RecoveryError},
+    image::{LogImage, LogImageError},
+};
+pub(super) use self::{
+    batch::{BatchHeader, applied_batch, batches, check_header},
+    checksums::{ChunkEntry, Proof, ProvenSegment, Salvaged},
+    content::{Closing, ContentCrc},
+    discarded::Discarded,
+    image::{AppliedImage, SegmentImage},
+    index::{Entry, Index, Stretch},
+    last_block::edge,
+    position::{Begin, CHUNK, Position, chunks_in},
+};

@@ -1,0 +1,343 @@
+//! Whole chunks, each verified by itself: for repair, for other replicas, and for whoever looks for damage.
+//!
+//! Invariant: a chunk is marked when its bytes do not have the checksum that was recorded for them, or cannot be read,
+//! and the mark is taken away when they do; bytes that leave here were verified. What replicas ask each other for is
+//! named by its position in the bytes of the partition, which are the same on all of them wherever segments begin.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::Offset,
+    io::{DiskAction, DiskError, DiskOutput, FileName, SegmentFile},
+    limits::{SEGMENT_CHUNK_BYTES, SEGMENT_SALVAGE_BYTES},
+};
+
+use super::writes::Mending;
+use crate::segment::{
+    format::{CHUNK, Damage, DamageKind, Position, ReadError, chunks_in},
+    store::{ReadPlan, Segment, Segments, Tail, read_bytes},
+};
+
+/// A read of whole chunks of one segment. Must be given back to its log, as a [`ReadPlan`].
+#[derive(Debug)]
+#[must_use]
+pub struct ChunkPlan {
+    file: FileName,
+    base: Offset,
+    chunks: Range<usize>,
+    length: usize,
+    /// `None`: not known.
+    checksums: Vec<Option<u32>>,
+    /// They are read piece by piece, because they cannot be read as a whole.
+    salvage: Option<Salvage>,
+}
+
+/// What was read of chunks piece by piece.
+#[derive(Debug, Default)]
+struct Salvage {
+    /// From the first byte on; zeros for what cannot be read.
+    bytes: Vec<u8>,
+    /// The first error that was met.
+    error: Option<DiskError>,
+}
+
+/// What a [`ChunkPlan`] found.
+#[derive(Debug)]
+pub struct ChunkRead {
+    pub base: Offset,
+    pub chunks: Range<usize>,
+    pub bytes: Bytes,
+    /// The first chunk that is damaged, if one is; chunks of which no checksum is known count as neither.
+    pub damage: Option<ReadError>,
+}
+
+/// A read for another replica.
+#[derive(Debug)]
+#[must_use]
+pub enum ServePlan {
+    /// Of the side file, without which nothing can be verified.
+    Learn {
+        plan: ReadPlan,
+        position: u64,
+        length: usize,
+        care: Care,
+    },
+    Chunks {
+        plan: ChunkPlan,
+        position: u64,
+        length: usize,
+        care: Care,
+    },
+}
+
+/// What another replica gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Care {
+    Verified,
+    /// Whatever can be read: who asks finds out what of it is sound.
+    AsItIs,
+}
+
+/// Bytes for another replica.
+#[derive(Debug)]
+pub enum Serving {
+    /// At least one, and fewer than were asked for where a segment ends.
+    Ready(Vec<Bytes>),
+    NeedsDisk(ServePlan),
+    /// They are not here, or damaged here, too.
+    Unavailable,
+}
+
+impl ChunkPlan {
+    /// Pins a segment whose checksums are loaded.
+    pub(crate) fn new(segments: &mut Segments, number: usize, chunks: Range<usize>) -> Self {
+        segments.lend(number);
+        let segment = &segments[number];
+        assert!(segment.known, "the side file is read first");
+        let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
+        let start = chunks.start as u64 * CHUNK;
+        assert!(start < end, "the chunks are on disk");
+        Self {
+            file: segment.log_file(),
+            base: segment.base,
+            length: usize::try_from(end - start).expect("a read is bounded"),
+            checksums: chunks.clone().map(|chunk| segment.checksum_of(chunk)).collect(),
+            chunks,
+            salvage: None,
+        }
+    }
+
+    /// With checksums that were read just now, of a segment that may not be known.
+    pub(super) fn with(segment: &Segment, chunks: Range<usize>, checksums: &[u32]) -> Self {
+        let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
+        Self {
+            file: segment.log_file(),
+            base: segment.base,
+            length: usize::try_from(end - chunks.start as u64 * CHUNK).expect("a read is bounded"),
+            checksums: checksums.iter().copied().map(Some).collect(),
+            chunks,
+            salvage: None,
+        }
+    }
+
+    pub fn action(&self) -> DiskAction {
+        let offset = self.chunks.start as u64 * CHUNK;
+        match &self.salvage {
+            None => DiskAction::Read { file: self.file, offset, length: self.length },
+            Some(salvage) => {
+                let length = self.piece_bytes(salvage);
+                DiskAction::Read { file: self.file, offset: offset + salvage.bytes.len() as u64, length }
+            }
+        }
+    }
+
+    /// How much is read next of what cannot be read as a whole.
+    fn piece_bytes(&self, salvage: &Salvage) -> usize {
+        (self.length - salvage.bytes.len()).min(SEGMENT_SALVAGE_BYTES)
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.length
+    }
+
+    pub(crate) fn file(&self) -> FileName {
+        self.file
+    }
+
+    /// Reads page by page, so that an unreadable page costs only its own bytes.
+    pub(super) fn in_pieces(self) -> Self {
+        Self { salvage: Some(Salvage::default()), ..self }
+    }
+
+    pub(crate) fn complete(
+        self,
+        segments: &mut Segments,
+        mending: &Mending,
+        result: Result<DiskOutput, DiskError>,
+    ) -> ChunkRead {
+        segments.given_back(self.file);
+        let Self { file, base, chunks, length, checksums, salvage: _ } = self;
+        let number = segments.segment_of(base);
+        let segment = &mut segments[number];
+        assert_eq!(segment.base, base, "a segment stays while it is read");
+        let bytes = match result.map(read_bytes) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                chunks.clone().for_each(|chunk| segment.marks.damage(chunk));
+                let damage = Some(ReadError::Disk { file, error });
+                return ChunkRead { base, chunks, bytes: Bytes::new(), damage };
+            }
+        };
+        let mut damage = None;
+        for (place, (chunk, checksum)) in chunks.clone().zip(checksums).enumerate() {
+            let whole = place * SEGMENT_CHUNK_BYTES..((place + 1) * SEGMENT_CHUNK_BYTES).min(length);
+            let found = bytes.get(whole);
+            // Whoever repairs a chunk says when it is sound.
+            if mending.is_mending(number, chunk) {
+                continue;
+            }
+            match (found, checksum) {
+                (Some(found), Some(checksum)) if segment.discarded.verifies(chunk, found, checksum) => {
+                    segment.marks.is_sound(chunk);
+                }
+                (Some(_), None) => {}
+                (found, _) => {
+                    segment.marks.damage(chunk);
+                    let kind = if found.is_some() { DamageKind::ChunkChecksum } else { DamageKind::ReadShort };
+                    damage.get_or_insert(Damage::chunk(file, chunk, kind).into());
+                }
+            }
+        }
+        ChunkRead { base, chunks, bytes, damage }
+    }
+
+    #[expect(clippy::result_large_err, reason = "the plan moves once for each read of the disk")]
+    pub(crate) fn complete_piece(
+        mut self,
+        segments: &mut Segments,
+        mending: &Mending,
+        result: Result<DiskOutput, DiskError>,
+    ) -> Result<ChunkRead, Self> {
+        let Some(mut salvage) = self.salvage.take() else { return Ok(self.complete(segments, mending, result)) };
+        let start = salvage.bytes.len();
+        let end = start + self.piece_bytes(&salvage);
+        match result.map(read_bytes) {
+            Ok(bytes) => salvage.bytes.extend_from_slice(&bytes),
+            Err(error) => {
+                salvage.error = salvage.error.or(Some(error));
+                let (number, chunk) = (segments.segment_of(self.base), self.chunks.start + start / SEGMENT_CHUNK_BYTES);
+                if !mending.is_mending(number, chunk) {
+                    segments[number].marks.damage(chunk);
+                }
+            }
+        }
+        salvage.bytes.resize(end, 0);
+        if end < self.length {
+            self.salvage = Some(salvage);
+            return Err(self);
+        }
+        let bytes = Bytes::from(salvage.bytes);
+        let Some(error) = salvage.error else {
+            return Ok(self.complete(segments, mending, Ok(DiskOutput::Read(bytes))));
+        };
+        segments.given_back(self.file);
+        let damage = Some(ReadError::Disk { file: self.file, error });
+        Ok(ChunkRead { base: self.base, chunks: self.chunks, bytes, damage })
+    }
+}
+
+impl ServePlan {
+    pub fn action(&self) -> DiskAction {
+        match self {
+            Self::Learn { plan, .. } => plan.action(),
+            Self::Chunks { plan, .. } => plan.action(),
+        }
+    }
+
+    pub(crate) fn file(&self) -> FileName {
+        match self {
+            Self::Learn { plan, .. } => plan.file,
+            Self::Chunks { plan, .. } => plan.file,
+        }
+    }
+}
+
+fn chunks_of(offset: u64, bytes: u64) -> Range<usize> {
+    chunks_in(offset)..chunks_in(offset + bytes + CHUNK - 1)
+}
+
+pub(crate) fn serve(segments: &mut Segments, tail: &mut Tail, position: u64, length: usize, care: Care) -> Serving {
+    let at = Position(position);
+    let Some(number) = segments.segment_at(position).filter(|_| length > 0) else { return Serving::Unavailable };
+    let segment = &segments[number];
+    let place = at - segment.start;
+    if place >= segment.disk_bytes {
+        let end = (at + length as u64).min(segment.end());
+        return Serving::Ready(tail.slices(at..end));
+    }
+    if !segment.known {
+        segments.lend(number);
+        let segment = &segments[number];
+        let plan = ReadPlan::to_learn(segment);
+        return Serving::NeedsDisk(ServePlan::Learn { plan, position, length, care });
+    }
+    let first = chunks_in(place);
+    let end = (place + length as u64).min(segment.disk_bytes);
+    let chunks = first..chunks_in(end + CHUNK - 1);
+    let marked = segment.marks.next_marked(first).filter(|_| care == Care::Verified);
+    let sound = marked.unwrap_or(usize::MAX).min(chunks.end);
+    if sound <= first {
+        return Serving::Unavailable;
+    }
+    let mut plan = ChunkPlan::new(segments, number, first..sound);
+    plan.salvage = (care == Care::AsItIs).then(Salvage::default);
+    Serving::NeedsDisk(ServePlan::Chunks { plan, position, length, care })
+}
+
+/// A read met damage: what it was to read is not handed out again until it is repaired.
+pub(crate) fn mark_unread(segments: &mut Segments, mending: &Mending, plan: &ReadPlan, error: &ReadError) {
+    let number = segments.segment_of(plan.base);
+    let segment = &mut segments[number];
+    assert_eq!(segment.base, plan.base, "a segment stays while it is read");
+    let FileName::Segment { kind: SegmentFile::Log, .. } = plan.file else { return };
+    let chunks = match error {
+        ReadError::Disk { .. } => plan.chunks(),
+        ReadError::Damaged(damage) => match damage.kind {
+            DamageKind::ChunkChecksum => chunks_of(damage.offset, damage.bytes),
+            DamageKind::ReadShort => chunks_in(damage.offset)..plan.chunks().end,
+            // The bytes are what was written; what is wrong is not on the disk.
+            DamageKind::ChunkRegenerated
+            | DamageKind::SegmentRegenerated
+            | DamageKind::SegmentOrder { .. }
+            | DamageKind::Short { .. }
+            | DamageKind::Missing
+            | DamageKind::NoBatch
+            | DamageKind::ChecksumHeader
+            | DamageKind::ChecksumOwner
+            | DamageKind::ChecksumVersion { .. }
+            | DamageKind::ChecksumEntry
+            | DamageKind::ChecksumBehindClosing
+            | DamageKind::ChecksumContradiction
+            | DamageKind::SegmentUnknown
+            | DamageKind::CompactedEnd => return,
+        },
+    };
+    let first = chunks.start;
+    for chunk in first..chunks.end {
+        if !mending.is_mending(number, chunk) {
+            segment.marks.damage(chunk);
+        }
+    }
+}
+
+impl ChunkRead {
+    /// The requested bytes of this read, extended from the tail.
+    pub(crate) fn served(
+        self,
+        segments: &Segments,
+        tail: &mut Tail,
+        position: u64,
+        length: usize,
+        care: Care,
+    ) -> Serving {
+        let segment = &segments[segments.segment_of(self.base)];
+        let start = segment.start + self.chunks.start as u64 * CHUNK;
+        let skip = usize::try_from(Position(position) - start).expect("inside the first chunk");
+        let is_refused = self.damage.is_some() && care == Care::Verified && !planted!(RepairUnverified);
+        let is_discarded = Position(position) - segment.start < u64::from(segment.discarded.verified_from);
+        if is_refused || is_discarded || self.bytes.len() <= skip {
+            return Serving::Unavailable;
+        }
+        let bytes = self.bytes.slice(skip..self.bytes.len().min(skip + length));
+        let at = Position(position) + bytes.len() as u64;
+        let missing = (length - bytes.len()) as u64;
+        let end = (at + missing).min(segment.end());
+        let mut slices = vec![bytes];
+        // What lies behind may be in memory.
+        if at < end && at >= segment.disk_end() {
+            slices.extend(tail.slices(at..end));
+        }
+        Serving::Ready(slices)
+    }
+}

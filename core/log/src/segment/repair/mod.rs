@@ -1,0 +1,24 @@
+//! Finds and repairs damage in segments, which it borrows from the store.
+
+mod checksum_rebuild;
+mod chunks;
+pub(super) mod merge;
+mod planner;
+mod rescue;
+mod scrub;
+mod want;
+mod writes;
+
+pub use self::{
+    chunks::{Care, ChunkPlan, ChunkRead, ServePlan, Serving},
+    planner::Look,
+    scrub::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
+    want::{Mended, Want},
+};
+pub(super) use self::{
+    chunks::{mark_unread, serve},
+    planner::RepairPlanner,
+    rescue::{plan_rescue, read_rescued, rescue_batches},
+    want::still_damaged,
+    writes::Mending,
+};

@@ -1,0 +1,155 @@
+//! Chooses the next step of a log's repair, and owns the rebuild of lost checksums.
+//!
+//! Invariant: no step starts while a repair write is in flight, and at most one rebuild runs.
+
+use kauri_base::{
+    io::{DiskError, DiskOutput},
+    limits::{SEGMENT_CHUNK_BYTES, SEGMENT_REPAIR_CHUNKS_MAX},
+};
+
+use super::{
+    checksum_rebuild::{Rebuild, Step},
+    chunks::ChunkPlan,
+    writes::Mending,
+};
+use crate::segment::{
+    format::{CHUNK, chunks_in},
+    store::{ReadPlan, Segments},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct RepairPlanner {
+    rebuild: Option<Rebuild>,
+}
+
+/// What to do next about damage.
+#[derive(Debug)]
+#[must_use]
+pub enum Look {
+    /// A side file; what it says is marked by [`PartitionLog::complete_read`].
+    Learn(ReadPlan),
+    /// Bytes from which entries of a side file are found out: for [`PartitionLog::complete_rebuild`].
+    Rebuild(ChunkPlan),
+    Chunks {
+        plan: ChunkPlan,
+        /// Behind the chunks: where to look next.
+        position: u64,
+        /// There is no damage behind them.
+        is_last: bool,
+    },
+    /// Something is being written; or there is no damage left.
+    Nothing,
+}
+
+impl RepairPlanner {
+    /// Renumbers the rebuild after the first `count` segments were removed.
+    pub(crate) fn segments_gone(&mut self, count: usize) {
+        if let Some(rebuild) = &mut self.rebuild {
+            match rebuild.segment.checked_sub(count) {
+                Some(segment) => rebuild.segment = segment,
+                None => self.rebuild = None,
+            }
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.rebuild.is_none()
+    }
+
+    pub(crate) fn look_again(&mut self, segments: &mut Segments, mending: &mut Mending, from: u64) -> Look {
+        if !mending.is_idle() {
+            return Look::Nothing;
+        }
+        mending.try_again();
+        if let Some(number) = segments.iter().position(|segment| segment.marks.is_suspect()) {
+            segments.lend(number);
+            return Look::Learn(ReadPlan::to_learn(&segments[number]));
+        }
+        if let Some(look) = look_at_damage(segments, from, true) {
+            return look;
+        }
+        self.rebuild_plan(segments).or_else(|| look_at_damage(segments, from, false)).unwrap_or(Look::Nothing)
+    }
+
+    /// Goes on with finding out what a side file said.
+    fn rebuild_plan(&mut self, segments: &mut Segments) -> Option<Look> {
+        if self.rebuild.is_none() {
+            let mut segments = segments.iter().enumerate();
+            self.rebuild = segments.find_map(|(number, segment)| {
+                let rebuild = Rebuild::new(number, Some(segment).filter(|segment| segment.known)?)?;
+                (!segment.marks.has_damaged_bytes(rebuild.chunk..rebuild.lost().end + 1)).then_some(rebuild)
+            });
+        }
+        let rebuild = self.rebuild.as_ref()?;
+        let (number, chunk) = (rebuild.segment, rebuild.chunk);
+        let end = segments[number].disk_chunks().min(chunk + SEGMENT_REPAIR_CHUNKS_MAX);
+        if chunk >= end {
+            self.rebuild = None;
+            return None;
+        }
+        Some(Look::Rebuild(ChunkPlan::new(segments, number, chunk..end)))
+    }
+
+    pub(crate) fn complete_rebuild(
+        &mut self,
+        segments: &mut Segments,
+        mending: &Mending,
+        plan: ChunkPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) -> Option<usize> {
+        let read = plan.complete(segments, mending, result);
+        let rebuild = self.rebuild.as_mut()?;
+        let segment = &mut segments[rebuild.segment];
+        if read.damage.is_some() || segment.base != read.base || rebuild.chunk != read.chunks.start {
+            // Chunks whose checksums are known are repaired first.
+            self.rebuild = None;
+            return Some(0);
+        }
+        let mut rest = read.bytes;
+        while !rest.is_empty() {
+            let chunk = rest.split_to(rest.len().min(SEGMENT_CHUNK_BYTES));
+            match rebuild.take(segment, &chunk) {
+                Step::More => {}
+                Step::Done(entries) => {
+                    let found = entries.iter().filter(|(chunk, _)| !segment.marks.knows_checksum(*chunk)).count();
+                    entries.into_iter().for_each(|(chunk, entry)| segment.find_again(chunk, entry));
+                    self.rebuild = None;
+                    return Some(found);
+                }
+                Step::Early => {
+                    self.rebuild = None;
+                    return Some(0);
+                }
+                Step::Unproven => {
+                    for chunk in rebuild.lost() {
+                        segment.marks.damage(chunk);
+                    }
+                    self.rebuild = None;
+                    return Some(0);
+                }
+            }
+        }
+        None
+    }
+}
+
+fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<Look> {
+    // One at a time: a read that meets a sector which cannot be read says nothing about the chunks around it, and two
+    // replicas that ask each other for all of them could both be unable to help.
+    let run = |from: u64| {
+        segments.iter().enumerate().find_map(|(number, segment)| {
+            let first = chunks_in(from.saturating_sub(segment.start.0) + CHUNK - 1);
+            Some((number, segment.marks.damaged_run(first, 1, is_known)?))
+        })
+    };
+    let (number, chunks) = run(from).or_else(|| run(0))?;
+    let segment = &segments[number];
+    if !segment.known {
+        let plan = ReadPlan::to_learn(segment);
+        segments.lend(number);
+        return Some(Look::Learn(plan));
+    }
+    let position = (segment.start + chunks.end as u64 * CHUNK).0;
+    let is_last = run(position).is_none();
+    Some(Look::Chunks { plan: ChunkPlan::new(segments, number, chunks), position, is_last })
+}

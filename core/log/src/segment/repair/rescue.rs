@@ -1,0 +1,143 @@
+//! Keeps the intact batches of a chunk readable when the chunk cannot be repaired.
+//!
+//! The chunk's checksum cannot verify them. So each batch needs its own CRC, the leader epoch that the replicated state
+//! names, and an offset that follows from the index through its neighbours.
+//!
+//! Invariant: only consumers get rescued batches, from memory. The file stays as it is and marked, so a replica that comes
+//! back can still repair all of it.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use bytes::Bytes;
+use kauri_base::ids::{LeaderEpoch, Offset};
+use kauri_protocol::records::HEADER_BYTES;
+
+use super::{
+    chunks::{ChunkPlan, ChunkRead},
+    merge::{distinct, intact_batch},
+    want::Want,
+};
+use crate::segment::{
+    compacted::Compacted,
+    format::{BatchHeader, CHUNK, Entry, chunks_in},
+    store::{Allowance, Batches, Read, Segments, Selection, Tail},
+};
+
+/// Of the batches around one chunk. A rescue holds that much for each copy.
+const SPAN_BYTES_MAX: u64 = 4 << 20;
+
+fn copied_bytes(want: &Want) -> usize {
+    want.copies.iter().map(Bytes::len).sum()
+}
+
+/// Walks forwards from `first` if that `is_anchored`, and backwards from `end`. They are the two ends of every source.
+fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offset) -> Vec<(BatchHeader, Bytes)> {
+    let length = sources.first().map_or(0, Bytes::len);
+    let headers = |at: usize| sources.iter().filter_map(move |source| BatchHeader::read(source.get(at..)?).ok()?);
+    let intact = |at, offset| {
+        let versions = distinct(sources.iter().filter_map(|source| intact_batch(source, at, offset)));
+        let [(batch, _)] = &versions[..] else { return None };
+        Some((BatchHeader::read(batch).ok()??, batch.clone()))
+    };
+    let mut found = Vec::new();
+    let (mut at, mut offset, mut verified) = (0, first.offset, 0);
+    while is_anchored && let Some(mut header) = headers(at).find(|header| header.base_offset == offset) {
+        // The header of a damaged batch only says where to look next.
+        if let Some(batch) = intact(at, offset).filter(|(header, _)| header.next_offset <= end) {
+            header = batch.0;
+            verified = at + header.bytes;
+            found.push(batch);
+        }
+        (at, offset) = (at + header.bytes, header.next_offset);
+    }
+    // The earliest start wins, because a record may contain something that looks like a batch.
+    let mut by_end = BTreeMap::new();
+    for at in verified..length {
+        for header in headers(at) {
+            by_end.entry((at + header.bytes, header.next_offset)).or_insert((at, header.base_offset));
+        }
+    }
+    let mut next = (length, end);
+    while let Some(&(at, offset)) = by_end.get(&next) {
+        found.extend(intact(at, offset).filter(|(header, _)| header.next_offset == next.1 && offset >= first.offset));
+        next = (at, offset);
+    }
+    found
+}
+
+pub(crate) fn plan_rescue(segments: &mut Segments, want: &Want) -> Option<ChunkPlan> {
+    let segment = &segments[segments.segment_at(want.position)?];
+    let (first, end) = segment.span(&want.chunks);
+    let is_new = segment.marks.rescued.attempts.get(&want.chunks.start).is_none_or(|had| *had < copied_bytes(want));
+    if !is_new || segment.marks.first_unknown().is_some() || end.place.checked_sub(first.place)? > SPAN_BYTES_MAX {
+        return None;
+    }
+    let chunks = chunks_in(first.place)..chunks_in(end.place + CHUNK - 1).min(segment.disk_chunks());
+    Want { chunks, ..want.clone() }.plan_salvage(segments)
+}
+
+pub(crate) fn rescue_batches(
+    segments: &mut Segments,
+    tail: &mut Tail,
+    log_start: Offset,
+    want: &Want,
+    read: &ChunkRead,
+    epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
+    budget: &mut usize,
+) -> Option<Vec<Range<Offset>>> {
+    let number = segments.segment_at(want.position)?;
+    let segment = &mut segments[number];
+    let (first, end) = segment.span(&want.chunks);
+    let read_from = read.chunks.start as u64 * CHUNK;
+    let mut own = read.bytes.to_vec();
+    if end.place > segment.disk_bytes && read_from + own.len() as u64 == segment.disk_bytes {
+        own.extend(tail.slices(segment.disk_end()..segment.start + end.place).concat());
+    }
+    let own = own.get(first.place.checked_sub(read_from)? as usize..(end.place - read_from) as usize)?;
+    let at = (want.chunks.start as u64 * CHUNK - first.place) as usize;
+    let sources =
+        want.copies.iter().map(|copy| Some([own.get(..at)?, copy, own.get(at + copy.len()..)?].concat().into()));
+    let sources: Vec<Bytes> = sources.collect::<Option<_>>()?;
+
+    // A misdirected write of another partition's first sector could have the right offset. So the first chunk must be
+    // intact, or two copies of it must agree.
+    let is_anchored = match want.chunks.start {
+        0 => distinct(sources.iter().map(|source| source.get(..HEADER_BYTES))).len() < sources.len(),
+        _ => first.place > 0 || segment.marks.next_marked(0) != Some(0),
+    };
+    let rescued = &mut segment.marks.rescued;
+    rescued.attempts.insert(want.chunks.start, copied_bytes(want));
+    for (header, batch) in intact_batches(&sources, first, is_anchored, end.offset) {
+        if epoch_at(Offset(header.next_offset.0 - 1)) == Some(header.leader_epoch)
+            && !rescued.batches.contains_key(&header.base_offset)
+            && let Some(left) = budget.checked_sub(batch.len())
+        {
+            *budget = left;
+            rescued.batches.insert(header.base_offset, (header, Bytes::copy_from_slice(&batch)));
+        }
+    }
+    let (mut lost, mut next) = (Vec::new(), first.offset.max(log_start));
+    for (_, (header, _)) in rescued.batches.range(first.offset..end.offset) {
+        lost.push(next..header.base_offset);
+        next = next.max(header.next_offset);
+    }
+    lost.push(next..end.offset);
+    lost.retain(|offsets| !offsets.is_empty());
+    Some(lost)
+}
+
+/// The rescued batch that holds the first offset of the read, if there is one.
+pub(crate) fn read_rescued(segments: &Segments, compacted: &Compacted, read: Read) -> Option<Batches> {
+    let Read { from, upper, max_bytes, at_least_one } = read;
+    let (_, (header, batch)) =
+        segments.get(segments.segment_of(from))?.marks.rescued.batches.range(..=from).next_back()?;
+    if from >= header.next_offset || from < compacted.until() {
+        return None;
+    }
+    let mut selection = Selection::new(Allowance { upper, max_bytes, at_least_one });
+    if selection.wants(header) {
+        selection.take(batch.clone());
+        selection.hold(batch.len());
+    }
+    Some(selection.finish())
+}

@@ -1,0 +1,263 @@
+//! A walk over everything that is finished on disk, to find damage before a reader does.
+//!
+//! For each segment its side file, then its chunks, a few at a time, then what is on disk of a chunk that still grows.
+//! Invariant: walking teaches the log nothing but damage: what it needs of a segment that nobody reads is kept only
+//! until the walk leaves it. A segment that was found whole has a digest, which other replicas are asked to confirm.
+
+use kauri_base::{
+    ids::{GroupId, Offset},
+    io::{DiskAction, DiskError, DiskOutput, FileName},
+    limits::SEGMENT_REPAIR_CHUNKS_MAX,
+};
+
+use super::{chunks::ChunkPlan, writes::Mending};
+use crate::segment::{
+    compacted::{Compacted, PartPlan},
+    format::{CHUNK, ContentCrc, Damage, DamageKind, ReadError, checksums, chunks_in},
+    store::{Segments, read_bytes},
+};
+
+/// Where a walk over a partition stands.
+#[derive(Debug, Default)]
+pub struct ScrubCursor {
+    /// Base offset of the segment that is walked; segments before it are done.
+    base: Option<Offset>,
+    /// The checksums of its chunks, once its side file was read.
+    checksums: Option<Vec<u32>>,
+    chunk: usize,
+    /// Of the compacted file, which comes first.
+    compacted_chunk: usize,
+    /// The unfinished chunk was read.
+    has_rest: bool,
+    crc: ContentCrc,
+    is_whole: bool,
+}
+
+/// Where the walk over all partitions goes on after a restart. Every value is valid, and the default is the beginning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubPosition {
+    pub group: GroupId,
+    /// The base offset of a segment, or the negated number of a chunk of the compacted file.
+    pub place: i64,
+}
+
+/// A read of the walk.
+#[derive(Debug)]
+#[must_use]
+pub enum ScrubPlan {
+    Side { file: FileName, group: GroupId, base: Offset, entries: usize },
+    Chunks(ChunkPlan),
+    Compacted(PartPlan),
+}
+
+/// A closed segment that was found whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SegmentDigest {
+    /// Where it begins in the bytes of the partition.
+    pub position: u64,
+    pub bytes: u64,
+    /// CRC-32C of all of them.
+    pub crc: u32,
+}
+
+/// What a step of the walk found.
+#[derive(Debug, Default)]
+pub struct Scrubbed {
+    pub damage: Option<ReadError>,
+    pub digest: Option<SegmentDigest>,
+}
+
+impl ScrubCursor {
+    /// Continues with the segment, or the chunk of the compacted file, at which a walk was.
+    pub fn at(ScrubPosition { place, .. }: ScrubPosition) -> Self {
+        let compacted_chunk = usize::try_from(place.saturating_neg()).unwrap_or(0);
+        Self { base: (place > 0).then_some(Offset(place)), compacted_chunk, ..Self::default() }
+    }
+
+    pub fn position(&self, group: GroupId) -> ScrubPosition {
+        ScrubPosition { group, place: self.base.map_or(-(self.compacted_chunk as i64), |base| base.0) }
+    }
+
+    /// Whether the walk has finished all segments with records before this offset.
+    pub fn has_passed(&self, offset: Offset) -> bool {
+        self.base.is_some_and(|base| base >= offset)
+    }
+
+    pub(crate) fn next_read(&mut self, segments: &mut Segments, compacted: &mut Compacted) -> Option<ScrubPlan> {
+        if self.base.is_none()
+            && let Some((plan, next)) = compacted.scrub_part(self.compacted_chunk)
+        {
+            self.compacted_chunk = next;
+            return Some(ScrubPlan::Compacted(plan));
+        }
+        self.scrub_segments(segments)
+    }
+
+    fn scrub_segments(&mut self, segments: &mut Segments) -> Option<ScrubPlan> {
+        loop {
+            let number = match self.base {
+                None => 0,
+                Some(base) => segments.partition_point(|segment| segment.base < base),
+            };
+            let segment = segments.get(number).filter(|segment| segment.created)?;
+            let finished = segment.finished_chunks();
+            if self.base == Some(segment.base)
+                && let Some(known) = &self.checksums
+            {
+                self.chunk = self.chunk.max(segment.discarded.first_chunk());
+                self.is_whole &= segment.discarded.place == 0;
+                let end = finished.min(known.len()).min(self.chunk + SEGMENT_REPAIR_CHUNKS_MAX);
+                if self.chunk >= end {
+                    let chunks = segment.disk_chunks();
+                    let grows = segment.proven_closing.is_none() && !segment.disk_bytes.is_multiple_of(CHUNK);
+                    if !self.has_rest && grows && segment.marks.is_empty() {
+                        // Its checksum is that of now: it may have grown since the side file was read.
+                        self.has_rest = true;
+                        return Some(ScrubPlan::Chunks(ChunkPlan::new(segments, number, chunks - 1..chunks)));
+                    }
+                    *self = Self { base: Some(Offset(segment.base.0 + 1)), ..Self::default() };
+                    continue;
+                }
+                let chunks = self.chunk..end;
+                let plan = ChunkPlan::with(segment, chunks.clone(), &known[chunks]);
+                segments.lend(number);
+                return Some(ScrubPlan::Chunks(plan));
+            }
+            let (file, group, base) = (segment.checksum_file(), segment.group, segment.base);
+            *self = Self { base: Some(base), is_whole: true, ..Self::default() };
+            if segment.known && !segment.marks.is_empty() {
+                // It is being repaired, and looked at with every step of that.
+                *self = Self { base: Some(Offset(base.0 + 1)), ..Self::default() };
+                continue;
+            }
+            let entries = if segment.known { segment.recorded_entries() } else { chunks_in(segment.bytes) + 1 };
+            segments.lend(number);
+            return Some(ScrubPlan::Side { file, group, base, entries });
+        }
+    }
+
+    pub(crate) fn complete(
+        &mut self,
+        segments: &mut Segments,
+        mending: &Mending,
+        compacted: &mut Compacted,
+        plan: ScrubPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) -> Scrubbed {
+        match plan {
+            ScrubPlan::Side { file, group, base, entries } => {
+                segments.given_back(file);
+                self.scrub_side_file(segments, (file, group, base), entries, result)
+            }
+            ScrubPlan::Chunks(plan) => self.scrub_chunks(segments, mending, plan, result),
+            ScrubPlan::Compacted(plan) => {
+                Scrubbed { damage: compacted.complete_part_scrub(&plan, result), digest: None }
+            }
+        }
+    }
+
+    fn scrub_side_file(
+        &mut self,
+        segments: &mut Segments,
+        (file, group, base): (FileName, GroupId, Offset),
+        entries: usize,
+        result: Result<DiskOutput, DiskError>,
+    ) -> Scrubbed {
+        let (bytes, error) = match result.map(read_bytes) {
+            Ok(bytes) => (bytes, None),
+            Err(error) => (bytes::Bytes::new(), Some(ReadError::Disk { file, error })),
+        };
+        let found = match checksums::salvage(group, base, &bytes) {
+            Ok(found) => found,
+            Err(kind) => {
+                *self = Self { base: Some(Offset(base.0 + 1)), ..Self::default() };
+                return Scrubbed { damage: Some(Damage::whole(file, kind).into()), digest: None };
+            }
+        };
+        let number = segments.segment_of(base);
+        let segment = &mut segments[number];
+        assert_eq!(segment.base, base, "a segment stays while it is read");
+        let lost = if segment.known {
+            segment.compare_side_file(&found, entries)
+        } else {
+            let rest = u32::try_from(segment.bytes % CHUNK).expect("less than a chunk");
+            let (proof, lost) = found.fill(chunks_in(segment.bytes) + 1, Some(rest));
+            if lost.is_empty() && found.has_header && found.discarded.place == 0 {
+                self.checksums = Some(proof.chunks.iter().chain(&proof.closing).map(|entry| entry.crc).collect());
+                None
+            } else {
+                segment.learn(&found);
+                lost.first().copied().or((!found.has_header).then_some(0))
+            }
+        };
+        if segment.known && segment.marks.first_unknown().is_none() {
+            let all = 0..segment.finished_chunks();
+            self.checksums = Some(all.filter_map(|chunk| segment.checksum_of(chunk)).collect());
+        } else if self.checksums.is_none() {
+            *self = Self { base: Some(Offset(base.0 + 1)), ..Self::default() };
+        }
+        let damage = lost.map(|entry| Damage::entry(file, entry, DamageKind::ChecksumEntry).into());
+        Scrubbed { damage: error.or(damage), digest: None }
+    }
+
+    fn scrub_chunks(
+        &mut self,
+        segments: &mut Segments,
+        mending: &Mending,
+        plan: ChunkPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) -> Scrubbed {
+        let read = plan.complete(segments, mending, result);
+        let segment = &mut segments.iter_mut().find(|segment| segment.base == read.base);
+        let segment = segment.as_mut().expect("a segment stays while it is read");
+        let known = self.checksums.as_ref().expect("chunks are read when their checksums are known");
+        if self.has_rest {
+            return Scrubbed { damage: read.damage, digest: None };
+        }
+        for chunk in read.chunks.clone() {
+            if (chunk as u64 + 1) * CHUNK <= segment.disk_bytes {
+                self.crc.append_chunk(known[chunk]);
+            }
+        }
+        self.chunk = read.chunks.end;
+        self.is_whole &= read.damage.is_none();
+        let is_closed = segment.proven_closing.is_some() && self.chunk == segment.disk_chunks();
+        if !is_closed || !self.is_whole {
+            return Scrubbed { damage: read.damage, digest: None };
+        }
+        let rest = usize::try_from(segment.disk_bytes % CHUNK).expect("less than a chunk");
+        let last = if rest > 0 { known[self.chunk - 1] } else { 0 };
+        let crc = kauri_protocol::records::combine(self.crc.value(), last, rest);
+        segment.digest = Some(crc);
+        let digest = SegmentDigest { position: segment.start.0, bytes: segment.disk_bytes, crc };
+        Scrubbed { damage: None, digest: Some(digest) }
+    }
+}
+
+impl ScrubPlan {
+    pub fn action(&self) -> DiskAction {
+        match self {
+            Self::Side { file, .. } => DiskAction::Read { file: *file, offset: 0, length: self.bytes() },
+            Self::Chunks(plan) => plan.action(),
+            Self::Compacted(plan) => plan.action(),
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Side { entries, .. } => {
+                usize::try_from(checksums::entry_offset(*entries)).expect("a side file has a largest length")
+            }
+            Self::Chunks(plan) => plan.bytes(),
+            Self::Compacted(plan) => plan.bytes(),
+        }
+    }
+
+    pub(crate) fn file(&self) -> FileName {
+        match self {
+            Self::Side { file, .. } => *file,
+            Self::Chunks(plan) => plan.file(),
+            Self::Compacted(plan) => plan.file,
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! What of a log's files is to be repaired, and whether what another replica sent is what was lost.
+//!
+//! Invariant: bytes from elsewhere are installed only if they have the checksum that is recorded here, or if two copies agree
+//! where that says nothing. The order is:
+//! look at the damaged place once more (a read may have gone wrong), fetch what is still damaged, write it where it was.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use kauri_base::{ids::Offset, limits::SEGMENT_CHUNK_BYTES};
+use kauri_protocol::records::HEADER_BYTES;
+
+use super::{
+    chunks::{ChunkPlan, ChunkRead},
+    merge::merge,
+    writes::Mending,
+};
+use crate::segment::{
+    format::{CHUNK, Discarded},
+    store::Segments,
+};
+
+/// Damaged bytes that follow one another, all of one segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Want {
+    pub chunks: Range<usize>,
+    /// In the bytes of the partition.
+    pub position: u64,
+    pub bytes: usize,
+    /// Copies that agree with no other one so far, if nothing here says what the bytes were.
+    pub witnesses: Vec<Bytes>,
+    /// What could be read, here first, of bytes whose checksums are known: each of these copies is damaged somewhere, and
+    /// may end early.
+    pub copies: Vec<Bytes>,
+    /// So many of the first bytes are [discarded](super::discarded) and need not be fetched. Zeros take their place.
+    pub skipped: usize,
+    /// What the repair will discard.
+    pub(crate) discard: Option<Discarded>,
+}
+
+impl Want {
+    /// Whether [`PartitionLog::skip_deleted`] succeeded.
+    pub fn discards(&self) -> bool {
+        self.discard.is_some()
+    }
+
+    pub(crate) fn skip_deleted(
+        &mut self,
+        segments: &Segments,
+        needed_from: Offset,
+        peer_begin: Option<(Offset, u64)>,
+    ) -> bool {
+        let Some(discarded) = self.discardable(segments, needed_from, peer_begin) else { return false };
+        self.skipped = discarded.skipped(self.chunks.start, self.bytes);
+        self.discard = Some(discarded);
+        self.witnesses.extend(self.copies.first().filter(|own| own.len() == self.bytes).cloned());
+        true
+    }
+
+    fn discardable(
+        &self,
+        segments: &Segments,
+        needed_from: Offset,
+        peer_begin: Option<(Offset, u64)>,
+    ) -> Option<Discarded> {
+        let segment = Some(&segments[segments.segment_at(self.position)?]).filter(|segment| segment.known)?;
+        let chunk = self.chunks.start;
+        if self.chunks.len() != 1 {
+            return None;
+        }
+        let position_of = |place: u32| (segment.start + u64::from(place)).0;
+        let indexed = segment.index.stretch_from(chunk + 1);
+        let indexed = indexed.map(|next| (segment.base.plus(next.offset_delta), position_of(next.place)));
+        // The peer's boundary must leave room for the first batch that starts in this chunk.
+        let first = segment.index.of_chunk(chunk).map(|first| position_of(first.place));
+        let cuts_header =
+            |position: u64| first.is_some_and(|first| (first + 1..first + HEADER_BYTES as u64).contains(&position));
+        let peer_begin = peer_begin.filter(|(_, position)| !cuts_header(*position));
+        let is_usable = |(offset, position): &(Offset, u64)| {
+            (segment.base < *offset && segment.first_offset() <= *offset && *offset <= needed_from)
+                && (self.position + (self.skipped as u64) < *position && *position <= segment.end().0)
+        };
+        // The end of an earlier discard may lie in this chunk, with deleted bytes before it that are still verified.
+        let own = (segment.first_offset(), position_of(segment.discarded.place));
+        let (offset, position) = indexed.into_iter().chain(peer_begin).chain([own]).find(is_usable)?;
+        let place = position - segment.start.0;
+        // The recorded checksum covers only what is on disk.
+        let verified_from = place.min(chunk as u64 * CHUNK + self.bytes as u64).max(place / CHUNK * CHUNK);
+        Some(Discarded {
+            place: u32::try_from(place).ok()?,
+            offset_delta: u32::try_from(offset.0 - segment.base.0).ok()?,
+            verified_from: u32::try_from(verified_from).ok()?,
+            crc: 0,
+        })
+    }
+
+    pub(crate) fn plan_salvage(&self, segments: &mut Segments) -> Option<ChunkPlan> {
+        let number = segments.segment_at(self.position)?;
+        let segment = Some(&segments[number]).filter(|segment| segment.known)?;
+        if self.chunks.end > segment.disk_chunks() {
+            return None;
+        }
+        Some(ChunkPlan::new(segments, number, self.chunks.clone()).in_pieces())
+    }
+
+    pub(crate) fn mend(&self, segments: &mut Segments, mending: &mut Mending, bytes: &Bytes, only: bool) -> Mended {
+        let Some(number) = segments.segment_at(self.position) else { return Mended::Moot };
+        let segment = &mut segments[number];
+        let is_one = self.chunks.end <= segment.disk_chunks() && segment.known;
+        let sizes = self.chunks.clone().filter(|_| is_one).map(|chunk| segment.chunk_bytes(chunk));
+        let sizes: Vec<u64> = sizes.collect();
+        // An unfinished chunk may have grown since.
+        let fits = sizes.iter().sum::<u64>() == bytes.len() as u64;
+        if !mending.is_idle() || !fits {
+            return Mended::Moot;
+        }
+        let agrees = |witness: &Bytes| witness.get(self.skipped..) == bytes.get(self.skipped..);
+        let mut rest = bytes.clone();
+        for (chunk, size) in self.chunks.clone().zip(sizes) {
+            let found = rest.split_to(usize::try_from(size).expect("at most a chunk"));
+            if planted!(RepairUnverified) {
+                segment.believe(chunk, crc32c::crc32c(&found));
+            }
+            // Without the discarded bytes, the recorded checksum cannot verify the rest.
+            match segment.checksum_of(chunk).filter(|_| !self.discards()) {
+                Some(crc) if !segment.discarded.verifies(chunk, &found, crc) => return Mended::Mismatch,
+                Some(_) => {}
+                None if only || self.skipped == bytes.len() || self.witnesses.iter().any(agrees) => {}
+                None => return Mended::NeedsWitness,
+            }
+        }
+        if let Some(discarded) = self.discard {
+            let crc = segment.stored_checksum(self.chunks.start);
+            segment.discard(discarded.with_rest_of(self.chunks.start, bytes, crc));
+            // A crash before the new header is durable leaves the chunk damaged, and the repair repeats.
+            segment.marks.lose_header();
+        }
+        mending.mend_chunks(number, segment, self.chunks.clone(), vec![bytes.clone()]);
+        Mended::Accepted
+    }
+
+    pub(crate) fn merge(&self, segments: &Segments) -> Option<Bytes> {
+        let segment = Some(&segments[segments.segment_at(self.position)?]).filter(|segment| segment.known)?;
+        if self.chunks.end > segment.disk_chunks() || self.copies.iter().any(|copy| copy.len() > self.bytes) {
+            return None;
+        }
+        let mut merged = Vec::with_capacity(self.bytes);
+        for chunk in self.chunks.clone() {
+            let crc = segment.checksum_of(chunk)?;
+            let length = usize::try_from(segment.chunk_bytes(chunk)).expect("at most a chunk");
+            let place = |copy: &Bytes| merged.len().min(copy.len())..(merged.len() + length).min(copy.len());
+            let copies: Vec<&[u8]> = self.copies.iter().map(|copy| &copy[place(copy)]).collect();
+            let indexed = segment.index.of_chunk(chunk).map(|first| (first.place, first.offset_delta));
+            let first = indexed.map(|first| first.max((segment.discarded.place, segment.discarded.offset_delta)));
+            let first = first.map(|(place, delta)| (place as usize % SEGMENT_CHUNK_BYTES, segment.base.plus(delta)));
+            let chunk = merge(&copies, length, first, |bytes| segment.discarded.verifies(chunk, bytes, crc))?;
+            merged.extend(chunk);
+        }
+        Some(merged.into())
+    }
+}
+
+/// What became of bytes that another replica sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mended {
+    /// They are on their way to the disk.
+    Accepted,
+    /// They are not what was lost.
+    Mismatch,
+    /// Nothing here says what was lost: another copy must say the same.
+    NeedsWitness,
+    /// What is wanted has changed meanwhile.
+    Moot,
+}
+
+pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<Want> {
+    let segment = &segments[segments.segment_of(read.base)];
+    let run = |is_known| segment.marks.damaged_run(read.chunks.start, read.chunks.len(), is_known);
+    let chunks = run(true).filter(|run| run.start < read.chunks.end).or_else(|| run(false))?;
+    let chunks = chunks.start..chunks.end.min(read.chunks.end);
+    if chunks.is_empty() {
+        return None;
+    }
+    let bytes: u64 = chunks.clone().map(|chunk| segment.chunk_bytes(chunk)).sum();
+    let position = (segment.start + chunks.start as u64 * CHUNK).0;
+    let skip = (chunks.start - read.chunks.start) * SEGMENT_CHUNK_BYTES;
+    let own = read.bytes.slice(skip.min(read.bytes.len())..);
+    let is_known = segment.marks.knows_checksum(chunks.start);
+    let bytes = usize::try_from(bytes).expect("a few chunks");
+    let own: Vec<Bytes> = if own.len() < bytes { Vec::new() } else { vec![own.slice(..bytes)] };
+    let (copies, witnesses) = if is_known { (own, Vec::new()) } else { (Vec::new(), own) };
+    let skipped = segment.discarded.skipped(chunks.start, bytes);
+    Some(Want { chunks, position, bytes, witnesses, copies, skipped, discard: None })
+}

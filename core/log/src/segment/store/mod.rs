@@ -1,0 +1,32 @@
+//! The owners of a log's batches: the list of segments, the tail in memory, and their reads, writes and removals.
+
+mod damage_marks;
+mod file;
+mod operations;
+mod read;
+mod reader;
+mod segments;
+mod selection;
+mod snapshot_batches;
+mod tail;
+mod trimming;
+mod writeback;
+
+pub use self::{
+    file::LogSettings,
+    read::{Read, ReadPlan, ReadResult},
+    selection::Batches,
+    snapshot_batches::AheadError,
+};
+pub(super) use self::{
+    file::Segment,
+    operations::{Operations, read_bytes},
+    read::{Goal, Scan},
+    reader::Reader,
+    segments::Segments,
+    selection::{Allowance, Selection},
+    snapshot_batches::{Behind, check_ahead, pass_over},
+    tail::{Arrival, Tail},
+    trimming::Trimming,
+    writeback::Writeback,
+};
