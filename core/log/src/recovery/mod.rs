@@ -27,7 +27,8 @@ use kauri_base::{
 
 use self::{
     decision::{Checksum, Decision, Header, Proof, decide},
-    reader::{Next, Reader, Stretch, Tail},
+    reader::{Next, Reader, Stretch},
+    repair::Tail,
     survey::{Findings, Survey},
 };
 pub use self::{

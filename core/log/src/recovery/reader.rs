@@ -19,13 +19,13 @@ use super::{
     damaged,
     decision::{Checksum, Decision, Header as HeaderState, Proof},
     not_readable_by_this_build,
-    repair::rebuild,
+    repair::{Tail, rebuild},
     window::Window,
 };
 use crate::{
     record::{PayloadState, RecoveredRecord},
     recovery::Rules,
-    wal::format::{Directory, DirectoryError, Extent, HEADER_BYTES, Header, HeaderError, Item, PreviousWrite},
+    wal::format::{Directory, DirectoryError, HEADER_BYTES, Header, HeaderError, Item},
 };
 
 /// Writes of one file that follow each other without a gap.
@@ -35,16 +35,6 @@ pub(super) struct Stretch {
     pub(super) start: u64,
     /// Exact: a write ends here.
     pub(super) end: u64,
-}
-
-/// The end of what was read: what the next write must name.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Tail {
-    /// The last write; 0 before the first.
-    pub(super) number: WriteNumber,
-    pub(super) previous: PreviousWrite,
-    pub(super) directory: Bytes,
-    pub(super) directory_extent: Extent,
 }
 
 #[derive(Debug)]

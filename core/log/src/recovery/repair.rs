@@ -4,10 +4,20 @@
 //! gives the number and the rest. Invariant: a header comes out only if its CRC is the one that the next write names, so
 //! it is the one that was written, to the last bit.
 
+use bytes::Bytes;
 use kauri_base::ids::{FileSequence, WriteNumber};
 
-use super::reader::Tail;
 use crate::wal::format::{Directory, Extent, Header, PreviousWrite};
+
+/// The end of what was read: what the next write must name.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tail {
+    /// The last write; 0 before the first.
+    pub(super) number: WriteNumber,
+    pub(super) previous: PreviousWrite,
+    pub(super) directory: Bytes,
+    pub(super) directory_extent: Extent,
+}
 
 /// The header of the write behind `tail`, which lies at `offset` of `file` and is not the first of that file.
 /// `directory`: the copy that `next` has of it. `file_bytes`: as other headers of the file say.
