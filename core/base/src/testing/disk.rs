@@ -505,7 +505,9 @@ fn parent(directory: Directory) -> Directory {
     if matches!(directory, Directory::Group(_)) { Directory::Groups } else { Directory::Root }
 }
 
-/// The directories between a file and the root.
+/// The directories between a file and the root, except `wal/`: the driver creates that durably at startup.
 fn ancestors(file: FileName) -> impl Iterator<Item = Directory> {
-    [file.directory(), parent(file.directory())].into_iter().filter(|directory| *directory != Directory::Root)
+    [file.directory(), parent(file.directory())]
+        .into_iter()
+        .filter(|directory| !matches!(directory, Directory::Root | Directory::Wal))
 }

@@ -97,8 +97,7 @@ fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recov
 }
 
 /// Visits every seventh byte at the start of each block, and a few others. Returns how many bits each visit represents.
-pub(super) fn for_some_bits(machine: &Machine, mut check: impl FnMut(FileName, usize, u8)) -> usize {
-    const STEP: usize = 37;
+pub(super) fn for_some_bits(machine: &Machine, step: usize, mut check: impl FnMut(FileName, usize, u8)) -> usize {
     let mut bits = Vec::new();
     let mut random = machine.random.clone();
     for file in machine.wal_files() {
@@ -112,8 +111,8 @@ pub(super) fn for_some_bits(machine: &Machine, mut check: impl FnMut(FileName, u
             }
         }
     }
-    sample(bits, STEP).for_each(|(file, byte, bit)| check(file, byte, bit));
-    stride(STEP)
+    sample(bits.into_iter().rev(), step).for_each(|(file, byte, bit)| check(file, byte, bit));
+    stride(step)
 }
 
 #[test]
@@ -121,7 +120,7 @@ fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
     for seed in sample(0..2, 2) {
         let machine = settled(seed);
         let (mut reported, mut entries, mut harmless) = (0, 0, 0);
-        let weight = for_some_bits(&machine, |file, byte, bit| {
+        let weight = for_some_bits(&machine, 37, |file, byte, bit| {
             match flip(&machine, file, byte, bit, Recovery::new(CONFIG, true, None)) {
                 Outcome::Reported => reported += 1,
                 Outcome::EntryReported => entries += 1,
@@ -179,13 +178,18 @@ fn a_sector_that_cannot_be_read_costs_payloads_or_ends_the_start() {
 fn a_table_that_takes_damage_for_a_torn_write_is_caught() {
     let machine = settled(1);
     let mut silent = 0;
-    let weight = for_some_bits(&machine, |file, byte, bit| {
+    let is_sample = stride(2) > 1;
+    for_some_bits(&machine, 1, |file, byte, bit| {
+        // Few flips expose the bug, so a sample skips zero bytes and stops early instead of taking every nth flip.
+        if is_sample && (silent > 10 || machine.disk.content(file)[byte] == 0) {
+            return;
+        }
         let recovery = Recovery::with_damage_taken_for_torn(CONFIG);
         if matches!(flip(&machine, file, byte, bit, recovery), Outcome::Silent) {
             silent += 1;
         }
     });
-    assert!(silent * weight > 10, "only {silent} flips cost records silently");
+    assert!(silent > 10, "only {silent} flips cost records silently");
 }
 
 #[test]

@@ -5,7 +5,10 @@ use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, FileSequence, NodeId, Uuid},
     io::{Effects, Exit, FileName, OperationIds},
     rng::Stream,
-    testing::disk::{Crash, Disk},
+    testing::{
+        disk::{Crash, Disk},
+        sample,
+    },
 };
 
 use super::MODES;
@@ -70,7 +73,7 @@ fn every_start_is_counted_and_the_directory_keeps_its_id() {
 fn a_crash_at_every_operation_leaves_the_old_identity_or_the_new_one() {
     let cluster = ClusterId(Uuid([9; 16]));
     for mode in MODES {
-        for seed in 0..20 {
+        for seed in sample(0..20, 7) {
             for operations in 0..18 {
                 let mut random = Stream::new(seed, NODE, "power", operations);
                 let mut disk = Disk::default();

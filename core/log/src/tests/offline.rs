@@ -48,7 +48,7 @@ fn an_intact_log_has_no_findings_and_every_record_is_told() {
 fn it_finds_what_stops_recovery_and_what_recovery_has_to_put_together_again() {
     let machine = settled(1);
     let (mut found, mut repaired, mut clean) = (0, 0, 0);
-    let weight = for_some_bits(&machine, |file, byte, bit| {
+    let weight = for_some_bits(&machine, 37, |file, byte, bit| {
         let mut damaged = machine.clone();
         damaged.disk.flip_bit(file, byte, bit);
         let findings = findings(&damaged);

@@ -192,7 +192,7 @@ impl Node {
 
 #[test]
 fn the_newest_record_of_each_key_stays_whatever_the_order_of_passes() {
-    for seed in 0..30 {
+    for seed in sample(0..30, 7) {
         let mut node = Node::new(seed);
         for round in 0..6 {
             node.write(30, 1 + seed % 9 * 7);
@@ -493,7 +493,7 @@ fn retention_counts_all_bytes_of_batches_that_are_larger_than_a_chunk() {
 
 #[test]
 fn retention_may_advance_during_a_pass() {
-    for seed in 0..100 {
+    for seed in sample(0..100, 11) {
         let mut node = Node::new(seed);
         node.write(30, 60);
         let first = node.decide(false).unwrap();

@@ -180,8 +180,8 @@ proptest! {
         length in any::<prop::sample::Index>(),
         cut in any::<bool>(),
     ) {
-        let (_, _, image) = written();
-        let mut bytes = encoded(&image);
+        static ENCODED: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(|| encoded(&written().2));
+        let mut bytes = ENCODED.clone();
         let range = if head_only { 200 } else { bytes.len() };
         for (place, byte) in changes {
             let place = place.index(range);

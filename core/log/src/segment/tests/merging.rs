@@ -30,7 +30,7 @@ fn one_intact_copy_of_each_batch_is_enough() {
 
 #[test]
 fn any_byte_of_a_header_may_be_damaged() {
-    for byte in 0..HEADER_BYTES {
+    for byte in sample(0..HEADER_BYTES, 3) {
         let damage = |[one, other]: &mut [Vec<u8>; 2]| {
             one[FIRST + BATCH + byte] ^= 0x10;
             other[0] ^= 1;

@@ -25,7 +25,7 @@ use kauri_base::{
     testing::{
         cases,
         disk::{Crash, Disk},
-        sample,
+        noise, sample,
     },
     time::Monotonic,
 };
@@ -74,7 +74,8 @@ fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rn
         producer: NO_PRODUCER,
         record_count: records as i32,
     };
-    let mut body = Vec::with_capacity(bytes);
+    // Golden bytes and regression seeds depend on the draws for smaller batches.
+    let mut body = if bytes > 1 << 20 { noise(rng, bytes) } else { Vec::with_capacity(bytes) };
     while body.len() < bytes - HEADER_BYTES {
         body.extend_from_slice(&rng.next_u64().to_le_bytes());
     }
@@ -213,7 +214,7 @@ impl World {
         while from < self.log.next_offset() {
             let read = self.read_from(from);
             let batches = self.read(read)?;
-            all.extend(bytes_of(&batches));
+            batches.slices.iter().for_each(|slice| all.extend_from_slice(slice));
             from = batches.next_offset.expect("a read returns at least one batch");
         }
         Ok(all)

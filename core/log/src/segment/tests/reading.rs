@@ -111,7 +111,7 @@ fn a_cold_read_is_bounded_unless_one_batch_is_larger() {
     world.append_all(&batches);
     world.flush();
     world.log.release(0);
-    for batch in &batches {
+    for batch in sample(&batches, 151) {
         let read = world.read_from(batch.base_offset);
         let mut result = world.log.read(read);
         while let ReadResult::NeedsDisk(plan) = result {

@@ -176,7 +176,7 @@ fn lost_checksums_are_found_out_from_the_batches() {
         |bytes| bytes.resize(4 << 20, 7),
     ];
     for change in damage {
-        for place in 0..3 {
+        for place in sample(0..3, 3) {
             assert_eq!(repair_after(|disk, bases| disk.corrupt(checksum_file(bases[place]), change)), 0);
         }
     }

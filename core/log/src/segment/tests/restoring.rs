@@ -128,7 +128,7 @@ fn what_a_torn_write_takes_with_it_is_written_again() {
 /// another segment, nobody writes that block again, and a power loss may take it.
 #[test]
 fn the_end_of_a_segment_that_does_not_grow_any_more_survives_an_unfinished_write() {
-    for seed in 0..40 {
+    for seed in sample(0..40, 7) {
         let batches = batches_of(&[700; 60], seed);
         let mut world = World::new(1 << 30, seed);
         let synced = 5 + seed as usize;
