@@ -111,7 +111,7 @@ pub(super) fn for_some_bits(machine: &Machine, step: usize, mut check: impl FnMu
             }
         }
     }
-    sample(bits.into_iter().rev(), step).for_each(|(file, byte, bit)| check(file, byte, bit));
+    sample(bits, step).for_each(|(file, byte, bit)| check(file, byte, bit));
     stride(step)
 }
 
@@ -180,8 +180,8 @@ fn a_table_that_takes_damage_for_a_torn_write_is_caught() {
     let mut silent = 0;
     let is_sample = stride(2) > 1;
     for_some_bits(&machine, 1, |file, byte, bit| {
-        // Few flips expose the bug, so a sample skips zero bytes and stops early instead of taking every nth flip.
-        if is_sample && (silent > 10 || machine.disk.content(file)[byte] == 0) {
+        // Few flips expose the bug, so the sample is the first header of each file.
+        if is_sample && byte >= HEADER_BYTES {
             return;
         }
         let recovery = Recovery::with_damage_taken_for_torn(CONFIG);
