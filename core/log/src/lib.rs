@@ -1,5 +1,5 @@
-//! Durable bytes: the WAL that all groups of a shard share, its recovery, checkpoints, the segments of partitions, and who this data
-//! directory belongs to.
+//! Storage: the WAL that a shard's groups share, its recovery, checkpoints, partition segments and the directory's
+//! identity.
 //!
 //! Knows records, files and checksums; knows neither Raft's rules nor Kafka's APIs. Reaches the disk only through
 //! [`kauri_base::io::Effects`], so that a simulated disk sees every operation in its real order.

@@ -1,7 +1,7 @@
 //! Reads one entry's payload back from the WAL or a checkpoint.
 //!
-//! Owns the way from an [`EntryLocation`] to a read operation and from the bytes to a checked payload. Invariant:
-//! bytes leave only if they are the payload of this very group, index and term. Issues nothing itself.
+//! Turns an [`EntryLocation`] into a read operation and verifies the result. Invariant: a payload is returned only if
+//! it belongs to the requested group, index and term.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -57,7 +57,7 @@ impl EntryRead {
         (length > 0).then_some(DiskAction::Read { file: file.name(), offset, length })
     }
 
-    /// Context and data, from what the operation read (nothing for an empty payload).
+    /// Verifies the payload and splits it into context and data.
     ///
     /// # Errors
     ///

@@ -1,8 +1,7 @@
-//! What the WAL stores: one record per fact that must survive a crash.
+//! The records of the WAL.
 //!
-//! Owns the shape of records as the rest of the core sees them, and where an entry's payload lies on disk. Does not
-//! own their encoding (that is [`super::wal`]) nor their meaning: `creation`, `state`, `checkpoint` and `build` are
-//! opaque bytes here.
+//! Defines the records and the locations of entry payloads. [`super::wal`] encodes them. `creation`, `state`,
+//! `checkpoint` and `build` are opaque here.
 //!
 //! Invariant: records of one group are replayed in the order they were appended. An entry replaces every entry of its
 //! group with the same or a higher index that came before it; nothing else truncates.
@@ -13,12 +12,12 @@ use kauri_base::{
     io::FileName,
 };
 
-/// One fact to keep.
+/// A fact that must survive a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalRecord {
     /// A Raft entry. Truncates its group's log from its index on.
     Entry(EntryRecord),
-    /// A Raft hard state; the newest one of a group counts.
+    /// A Raft hard state. The group's newest one wins.
     HardState {
         group: GroupId,
         replica: ReplicaId,
@@ -30,18 +29,18 @@ pub enum WalRecord {
     /// The payload of an entry whose copy on this disk was damaged, fetched from another replica: same index, term
     /// and payload as the entry it repairs. Truncates nothing.
     Fill(EntryRecord),
-    /// A replica came to be on this node.
+    /// A replica was created on this node.
     Create { group: GroupId, replica: ReplicaId, creation: Bytes },
-    /// A replica is gone from this node for good.
+    /// A replica was permanently removed from this node.
     Destroy { group: GroupId, replica: ReplicaId },
-    /// The group's state was replaced by a transferred one.
+    /// A snapshot replaced the group's state.
     Switch { group: GroupId, replica: ReplicaId, state: Bytes },
-    /// Apply of the entry at `index` failed in this build; the replica is held there.
+    /// This build failed to apply the entry at `index`, so the replica stops before it.
     Quarantine { group: GroupId, replica: ReplicaId, index: LogIndex, build: Bytes },
-    /// A checkpoint, and everything it names, is on disk.
+    /// Commits a checkpoint whose files are all durable.
     CheckpointDone { checkpoint: Bytes },
-    /// Segments that begin before this offset are no part of the partition's log any more, whatever a checkpoint names.
-    /// `position`: the bytes of the partition before it.
+    /// Removes the segments that start below `before`, even if a checkpoint lists them. `position` is that offset's
+    /// byte position in the partition.
     Trim { group: GroupId, replica: ReplicaId, before: Offset, position: u64 },
     /// A state transfer stores batches ahead of the replica's state. The newest record of a replica counts.
     Fetched { group: GroupId, replica: ReplicaId, origin: BatchOrigin },
@@ -84,7 +83,6 @@ pub struct EntryRecord {
     pub data: Bytes,
 }
 
-/// Raft's type of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     Normal,
@@ -109,7 +107,7 @@ impl EntryFile {
     }
 }
 
-/// Where the payload of an entry lies.
+/// The location of an entry's payload on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryLocation {
     pub file: EntryFile,
@@ -124,7 +122,7 @@ pub struct EntryLocation {
 /// One record as recovery found it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredRecord {
-    /// The write it belongs to. Records of one write are all there or none is.
+    /// The WAL write that holds the record. Writes are atomic.
     pub write: WriteNumber,
     /// Entries carry their payload if it is intact, and none if it is damaged.
     pub record: WalRecord,
@@ -134,22 +132,21 @@ pub struct RecoveredRecord {
     pub payload: PayloadState,
 }
 
-/// Whether a payload is what was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadState {
     Intact,
-    /// It was durable, and its checksum does not hold any more. Group, index, term, length and CRC are known.
+    /// The payload was durable and now fails its checksum. Group, index, term, length and CRC are still known.
     Damaged,
 }
 
-/// What the WAL tells about its progress.
+/// The WAL's progress reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalEvent {
-    /// Where an entry (or fill) lies, told when its write is laid out, before it is durable.
+    /// The location of an entry or fill. Reported before the write is durable.
     Placed { group: GroupId, index: LogIndex, term: Term, location: EntryLocation },
     /// Every write up to this one is on disk.
     Durable(WriteNumber),
-    /// No room for another WAL file: what is queued still fits, but produce must stop until [`WalEvent::Room`].
+    /// No space for another WAL file. Queued writes still fit, but produce requests must wait for [`WalEvent::Room`].
     Full,
     /// There is room again.
     Room,

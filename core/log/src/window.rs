@@ -1,11 +1,9 @@
 //! Reads of files in bounded pieces.
 //!
-//! Invariant: at most one piece is held and one read is under way. A piece is as long as the window was made for, or as
-//! the one range asked for if that is longer; callers ask for long ranges only after a checksum vouched for the length.
-//! Does not interpret what is read, nor decide what a failed read means.
+//! Invariant: at most one buffer is held and one read is in flight. A read has the window's size, or that of a longer
+//! requested range. Callers verify a length's checksum before they request it.
 //!
-//! On demand, a piece that the device cannot read is read block by block, and zeros stand for what cannot be read at all:
-//! for callers who check what they get, or ask first whether it could be read.
+//! Optionally, a failed read is retried block by block, with zeros for unreadable blocks.
 
 use std::ops::Range;
 
@@ -21,14 +19,14 @@ pub(super) struct Window {
     piece: Option<Piece>,
     wanted: Option<Wanted>,
     failed: Option<(FileName, DiskError)>,
-    /// How pieces that cannot be read are read, if they are.
+    /// Set if failed reads are retried block by block.
     rescue: Option<Rescue>,
 }
 
 #[derive(Debug)]
 struct Rescue {
     block_bytes: usize,
-    /// Blocks that may fail yet, before the device counts as broken.
+    /// The number of further bad blocks to tolerate.
     left: usize,
 }
 
@@ -48,7 +46,7 @@ struct Wanted {
     offset: u64,
     length: usize,
     operation: Option<OperationId>,
-    /// It is read block by block.
+    /// Set while retrying block by block.
     blocks: Option<Blocks>,
 }
 
@@ -59,7 +57,7 @@ struct Blocks {
     unreadable: Vec<(Range<u64>, DiskError)>,
 }
 
-/// What [`Window::bytes`] has.
+/// The result of [`Window::bytes`].
 pub(super) enum Fetched {
     /// Fewer than asked for only at the end of the file.
     Bytes(Bytes),
@@ -70,17 +68,17 @@ pub(super) enum Fetched {
 }
 
 impl Window {
-    /// `piece_bytes`: what is read at once.
+    /// `piece_bytes` is the size of one read.
     pub(super) fn new(piece_bytes: usize) -> Self {
         Self { piece_bytes, piece: None, wanted: None, failed: None, rescue: None }
     }
 
-    /// Pieces that cannot be read are read in blocks of so many bytes, until so many blocks could not be read.
+    /// Retries failed reads in blocks of `block_bytes`, tolerating `blocks_max` bad blocks.
     pub(super) fn with_rescue(self, block_bytes: usize, blocks_max: usize) -> Self {
         Self { rescue: Some(Rescue { block_bytes, left: blocks_max }), ..self }
     }
 
-    /// Why some of these bytes, which were just returned, are zeros instead of what is on the disk.
+    /// The error, if the range that was just returned has zeros for unreadable blocks.
     pub(super) fn unreadable(&self, offset: u64, length: usize) -> Option<DiskError> {
         let end = offset + length as u64;
         let unreadable = self.piece.iter().flat_map(|piece| &piece.unreadable);
@@ -120,7 +118,7 @@ impl Window {
         let file = wanted.file;
         let (offset, length) = wanted.next_read();
         effects.disk.push(DiskOperation { id, action: DiskAction::Read { file, offset, length } });
-        // Not needed while the next one is on its way.
+        // Free the old buffer during the read.
         self.piece = None;
     }
 
@@ -178,14 +176,14 @@ impl Window {
         true
     }
 
-    /// The read that failed last, for who ends because of it.
+    /// Takes the last read error.
     pub(super) fn take_failure(&mut self) -> Option<(FileName, DiskError)> {
         self.failed.take()
     }
 }
 
 impl Wanted {
-    /// What the next operation reads.
+    /// The offset and length of the next read.
     fn next_read(&self) -> (u64, usize) {
         let Some(blocks) = &self.blocks else { return (self.offset, self.length) };
         let at = self.offset + blocks.bytes.len() as u64;

@@ -1,10 +1,9 @@
-//! The bytes of a checkpoint file, version 1. The same in words: docs/reference/checkpoint-format.md.
+//! The checkpoint file format, version 1. See docs/reference/checkpoint-format.md.
 //!
-//! A file is: header, one frame for each group, a closing frame. A frame is its length, its CRC and its body. The record
-//! in the WAL that makes a checkpoint count names the file's length and the CRC of all of its bytes. All numbers are
-//! little-endian.
+//! A file has a header, one frame per group, and a closing frame. A frame has a length, a CRC and a body. The WAL
+//! record that commits a checkpoint holds the file's length and CRC. Numbers are little-endian.
 //!
-//! Invariant: nothing of a frame is believed before its checksum held. Does not read, write or decide anything.
+//! Invariant: a frame is used only after its checksum was verified. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -19,23 +18,21 @@ pub(crate) const VERSION: u16 = 1;
 pub(crate) const HEADER_BYTES: usize = 64;
 /// Length, CRC and kind of a frame.
 pub(crate) const FRAME_HEADER_BYTES: usize = 9;
-/// The header of an image file.
 pub(crate) const IMAGE_HEADER_BYTES: usize = 40;
 
 const MAGIC: [u8; 8] = *b"KauriCKP";
 const IMAGE_MAGIC: [u8; 8] = *b"KauriIMG";
-/// Where a header's own CRC stands.
+/// Byte offset of the CRC within a header.
 const CRC_AT: usize = 12;
 const DONE_VERSION: u8 = 1;
 
 const FRAME_GROUP: u8 = 1;
 const FRAME_CLOSING: u8 = 2;
 
-/// A place in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WalPosition {
     pub file: FileSequence,
-    /// This write and those behind it lie in `file` or a later one.
+    /// This write and all later ones are in `file` or a later file.
     pub write: WriteNumber,
 }
 
@@ -43,22 +40,22 @@ pub struct WalPosition {
 pub(crate) struct Header {
     pub(crate) key: WalKey,
     pub(crate) number: CheckpointNumber,
-    /// What of the WAL is needed beside this checkpoint.
+    /// WAL replay starts here after the checkpoint is loaded.
     pub(crate) from: WalPosition,
     pub(crate) scrub: ScrubPosition,
 }
 
-/// What the record in the WAL says about a checkpoint.
+/// The WAL record that commits a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckpointDone {
     pub number: CheckpointNumber,
-    /// Of the whole file.
+    /// Length of the file in bytes.
     pub length: u64,
     pub crc: u32,
     pub from: WalPosition,
 }
 
-/// Why bytes are not what they should be.
+/// Why a checkpoint or image file cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     #[error("there is no header of a checkpoint")]
@@ -75,7 +72,6 @@ pub enum FormatError {
     Kind(u8),
 }
 
-/// What a frame holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
     /// An encoded [`super::GroupSection`].
@@ -86,7 +82,7 @@ pub(crate) enum Frame {
 /// The last frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Closing {
-    /// How many groups there are.
+    /// The number of group frames.
     pub(crate) groups: u64,
     /// Replicas that were removed from this node and that the metadata may still show.
     pub(crate) destroyed: BTreeSet<(GroupId, ReplicaId)>,
@@ -123,7 +119,6 @@ impl Header {
     }
 }
 
-/// The header of an image file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ImageHeader {
     pub(crate) key: WalKey,
@@ -179,12 +174,11 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// What stands before the body of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
-    /// Of the body.
+    /// Length of the body in bytes.
     pub(crate) length: u32,
-    /// Of length, kind and body.
+    /// Covers length, kind and body.
     crc: u32,
     kind: u8,
 }
@@ -219,7 +213,7 @@ impl FrameHeader {
         Ok(Self { length: u32_at(bytes, 0), crc: u32_at(bytes, 4), kind: bytes[8] })
     }
 
-    /// What the body holds.
+    /// Verifies and decodes the body.
     pub(crate) fn open(&self, body: &Bytes) -> Result<Frame, FormatError> {
         if body.len() != self.length as usize || crc32c::crc32c_append(seed(self.length, self.kind), body) != self.crc {
             return Err(FormatError::Checksum);
@@ -297,7 +291,7 @@ mod tests {
 
     /// These bytes are on disks: a change of the format needs a new version.
     #[test]
-    fn the_bytes_of_version_1_are_these_for_ever() {
+    fn version_1_matches_golden_bytes() {
         let eight = u64::to_le_bytes;
         let header = Header { key: KEY, number: CheckpointNumber(2), from: FROM, scrub: ScrubPosition::default() };
         let golden = [
@@ -336,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_foreign_or_newer_is_refused() {
+    fn damaged_foreign_and_newer_headers_are_rejected() {
         let header = Header { key: KEY, number: CheckpointNumber(2), from: FROM, scrub: ScrubPosition::default() };
         let bytes = header.encode();
         for at in 0..HEADER_BYTES {

@@ -1,11 +1,11 @@
-//! Checkpoints: files that hold the small state of a shard, so that the WAL before them is not needed any more.
+//! Checkpoints: files with the state of a shard's groups, which make the older WAL unnecessary.
 //!
-//! Owns the bytes of a checkpoint ([`format`]), what one says about a group ([`GroupSection`], also the content of
-//! [`WalRecord::Switch`](super::record::WalRecord::Switch)), and how they are written and read through effects. Does
-//! not know what creations, memberships, images of machines or images of logs mean, nor when a checkpoint is due.
+//! Owns the file [`format`], the state of one group ([`GroupSection`], also the content of
+//! [`WalRecord::Switch`](super::record::WalRecord::Switch)), the reader and the writer. Creation records, memberships
+//! and images are opaque here. Does not decide when a checkpoint is due.
 //!
-//! Invariant: a checkpoint counts only if a record in the WAL names it with its length and checksum, and that record is
-//! appended only after everything the checkpoint names is on disk.
+//! Invariant: a checkpoint is valid only if a WAL record holds its length and checksum. That record is appended only
+//! after all of the checkpoint's files are durable.
 
 pub(crate) mod format;
 mod reader;

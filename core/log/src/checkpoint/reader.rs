@@ -1,8 +1,7 @@
-//! Reads one checkpoint, with the images it names, and checks every byte of it.
+//! Reads and verifies one checkpoint and its image files.
 //!
-//! Invariant: a checkpoint comes out only if all of it is intact; anything else is [`Read::Unusable`], with the reason,
-//! and the caller goes on with an older one. Whether it counts is said by the WAL, not here. Holds what it read: the
-//! small state of a shard.
+//! Invariant: only a fully intact checkpoint is returned. After [`Read::Unusable`] the caller tries an older one. The
+//! caller also checks that the WAL commits the checkpoint.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -28,10 +27,10 @@ use crate::{
     window::{Fetched, Window},
 };
 
-/// A whole checkpoint.
+/// A verified checkpoint.
 #[derive(Debug)]
 pub struct Checkpoint {
-    /// What the record in the WAL that makes it count says.
+    /// The WAL must contain this record for the checkpoint to be valid.
     pub done: CheckpointDone,
     pub scrub: ScrubPosition,
     pub sections: Vec<FoundSection>,
@@ -41,13 +40,13 @@ pub struct Checkpoint {
 #[derive(Debug)]
 pub struct FoundSection {
     pub section: GroupSection,
-    /// The image of the machine, wherever it lies.
+    /// The state machine's image, whether inline or from an image file.
     pub image: Bytes,
-    /// Where the inline entries lie.
+    /// The locations of the inline entries.
     pub placed: Vec<PlacedEntry>,
 }
 
-/// What [`Reader::poll`] has to say.
+/// The result of [`Reader::poll`].
 #[derive(Debug)]
 pub enum Read {
     /// Poll again after an operation was handled.
@@ -67,7 +66,6 @@ pub enum Unusable {
     Disk { file: String, error: DiskError },
 }
 
-/// See the module head.
 #[derive(Debug)]
 pub struct Reader {
     key: WalKey,
@@ -80,9 +78,9 @@ pub struct Reader {
     frame: Option<FrameHeader>,
     sections: Vec<FoundSection>,
     closing: Option<Closing>,
-    /// Nothing follows the closing frame.
+    /// The file was found to end after the closing frame.
     ended: bool,
-    /// Images to read: the place of their sections.
+    /// Indexes of the sections whose image files are still unread.
     images: VecDeque<usize>,
     image: Vec<u8>,
 }
@@ -106,7 +104,7 @@ impl Reader {
         }
     }
 
-    /// What its header says is needed of the WAL, as soon as that was read.
+    /// The start of WAL replay, once the header has been read.
     pub fn from(&self) -> Option<WalPosition> {
         self.from
     }
@@ -127,7 +125,7 @@ impl Reader {
         self.window.handle(operation, result)
     }
 
-    /// `None`: waits for the disk.
+    /// Returns `None` while a read is pending.
     fn advance(&mut self) -> Result<Option<Checkpoint>, Unusable> {
         let file = FileName::Checkpoint(self.number);
         while self.closing.is_none() {
@@ -157,7 +155,7 @@ impl Reader {
                 Frame::Closing(_) => return Err(format_error(file, at, FormatError::Length)),
             }
         }
-        // Nothing may follow.
+        // The file must end here.
         match if self.ended { Fetched::Bytes(Bytes::new()) } else { self.window.bytes(file, self.offset, 1) } {
             Fetched::Bytes(rest) if rest.is_empty() => self.ended = true,
             Fetched::Bytes(_) => return Err(format_error(file, self.offset, FormatError::Length)),
@@ -181,7 +179,7 @@ impl Reader {
         }))
     }
 
-    /// The next bytes of the file; `None`: waits for the disk.
+    /// The next bytes of the file, or `None` while a read is pending.
     fn take(&mut self, file: FileName, length: usize) -> Result<Option<Bytes>, Unusable> {
         match self.window.bytes(file, self.offset, length) {
             Fetched::Wait => Ok(None),
@@ -197,7 +195,7 @@ impl Reader {
 
     fn take_in(&mut self, body: &Bytes, at: u64) -> Result<(), Unusable> {
         let file = FileName::Checkpoint(self.number);
-        // A small section must not keep the piece alive that it was read in.
+        // A small section must not keep the whole read buffer alive.
         let body = if body.len() < CHECKPOINT_READ_BYTES / 2 { &Bytes::copy_from_slice(body) } else { body };
         let (section, payloads) =
             GroupSection::decode(body).map_err(|error| Unusable::Section { file: file.path(), offset: at, error })?;
@@ -216,7 +214,7 @@ impl Reader {
         Ok(())
     }
 
-    /// False: waits for the disk.
+    /// Returns false while a read is pending.
     fn read_image(&mut self, place: usize) -> Result<bool, Unusable> {
         let FoundSection { section, image, .. } = &mut self.sections[place];
         let MachineImage::File(ImageFile { checkpoint, length, crc }) = section.image else {

@@ -1,10 +1,9 @@
-//! What a checkpoint, or the record of a transferred state, says about one group.
+//! The state of one group in a checkpoint, or in the WAL record of an installed snapshot.
 //!
-//! Owns the bytes of a section; the same in words: docs/reference/checkpoint-format.md. Numbers are
-//! little-endian.
+//! See docs/reference/checkpoint-format.md for the encoding. Numbers are little-endian.
 //!
-//! Invariant: a decoder allocates nothing that the bytes do not pay for, and never panics. Whether the parts fit
-//! together (membership, positions) is checked by who builds a group from them.
+//! Invariant: the decoder never panics, and the input's length bounds its allocations. The caller checks that
+//! membership and indexes are consistent.
 
 use std::collections::BTreeSet;
 
@@ -13,15 +12,15 @@ use kauri_base::ids::{CheckpointNumber, FeatureLevel, FileSequence, GroupId, Log
 
 use crate::record::{BatchOrigin, EntryFile, EntryKind, EntryLocation};
 
-/// One replica, complete: with the files that it names, its group is built from this as by a restart.
+/// All state that restores one replica, together with the files that it refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSection {
-    /// Of the group's state. It decides the format of the section.
+    /// The feature level of the group's state, which selects the section's format.
     pub level: FeatureLevel,
     pub group: GroupId,
     pub replica: ReplicaId,
-    /// All records of the group in WAL writes up to this one are reflected here; replay skips them. Some of later
-    /// writes may be too: taking them up again changes nothing.
+    /// Replay skips the group's records up to this WAL write. The section may include later ones too; replaying those
+    /// is idempotent.
     pub write: WriteNumber,
     /// A creation record, as in the WAL.
     pub creation: Bytes,
@@ -29,57 +28,56 @@ pub struct GroupSection {
     /// Zero: no vote in this term.
     pub vote: ReplicaId,
     pub commit: LogIndex,
-    /// Up to here everything is in `image` and `log`.
+    /// `image` and `log` include all entries up to this index.
     pub applied: LogIndex,
-    /// The index before the first of `entries`, and its term. Not behind `applied`.
+    /// The index before the first of `entries`, and its term. At most `applied`.
     pub truncated: LogIndex,
     pub truncated_term: Term,
     /// The encoded running hash of the entries up to `truncated`.
     pub history: Bytes,
     /// Set if a state transfer has stored batches of entries after `applied`.
     pub fetched: Option<BatchOrigin>,
-    /// An encoded membership, the one as of `applied`.
+    /// The encoded membership as of `applied`.
     pub membership: Bytes,
-    /// Replicas that may speak although the membership does not name them.
+    /// Replicas whose messages are accepted although they are not in the membership.
     pub introduced: BTreeSet<ReplicaId>,
-    /// Replicas that were members once.
+    /// Former members.
     pub removed: BTreeSet<ReplicaId>,
-    /// The state machine.
     pub image: MachineImage,
     /// An encoded image of the log of batches, in slices; `None` for groups without segments.
     pub log: Option<Vec<Bytes>>,
     /// The Raft log from `truncated` on.
     pub entries: Vec<SectionEntry>,
-    /// Behind `applied`, if the replica is held.
+    /// Set if the replica is quarantined. The index is above `applied`.
     pub quarantine: Option<Quarantine>,
 }
 
-/// A replica is held before an entry that a build could not apply.
+/// Stops a replica before an entry that a build failed to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantine {
     pub index: LogIndex,
-    /// The name of that build.
+    /// The name of the failing build.
     pub build: Bytes,
 }
 
-/// The state of a state machine as its image.
+/// A serialised state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MachineImage {
     Inline(Bytes),
     File(ImageFile),
 }
 
-/// A large image, in a file of its own that several checkpoints may name.
+/// A large image in its own file, which several checkpoints may share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageFile {
-    /// For which checkpoint it was written.
+    /// The checkpoint that wrote the file.
     pub checkpoint: CheckpointNumber,
-    /// Of the image, without the file's header.
+    /// Length in bytes, without the file header.
     pub length: u64,
     pub crc: u32,
 }
 
-/// An entry of the Raft log; its index is told by its place.
+/// A Raft entry. Its index follows from its position in the section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SectionEntry {
     pub term: Term,
@@ -89,25 +87,24 @@ pub struct SectionEntry {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SectionPayload {
-    /// An applied entry that members may still need: it lies elsewhere, and may be gone.
+    /// An applied entry that followers may still need. Its payload is in another file, which may have been removed.
     Located(EntryLocation),
     /// An entry that is not applied.
     Inline { context: Bytes, data: Bytes, crc: u32 },
-    /// An entry that is not applied and whose payload is lost: it lay here, and is to be repaired.
+    /// An unapplied entry whose payload at this location is damaged and needs repair.
     Lost(EntryLocation),
 }
 
-/// A section as bytes.
 #[derive(Clone, Debug)]
 pub struct EncodedSection {
     /// To be written one after the other; large payloads are shared, not copied.
     pub slices: Vec<Bytes>,
     pub length: usize,
-    /// For each inline entry its place among the entries, and where its payload begins.
+    /// For each inline entry: its index in `entries`, and the byte offset of its payload.
     pub payloads: Vec<(usize, u64)>,
 }
 
-/// Why bytes are not a section.
+/// Why a section cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SectionError {
     #[error("sections of version {0} are unknown to this build")]
@@ -120,17 +117,17 @@ pub enum SectionError {
     Value(&'static str),
 }
 
-/// Slices below this size are gathered.
+/// Smaller slices are copied into one buffer.
 const GATHERED_BYTES_MAX: usize = 4 << 10;
 
 const INLINE: u8 = 0;
 const ELSEWHERE: u8 = 1;
 const LOST: u8 = 2;
 
-/// Bytes of an entry at least, and at most without its payload.
+/// Bounds on the encoded size of an entry, without its payload.
 const ENTRY_BYTES_MIN: usize = 8 + 1 + 1 + 12;
 const ENTRY_BYTES_MAX: usize = ENTRY_BYTES_MIN + 1 + 8 + 8;
-/// Numbers and lengths of a section, with a few replicas.
+/// Estimated size of a section's fixed fields and replica sets.
 const FIXED_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
@@ -268,7 +265,7 @@ impl GroupSection {
         EncodedSection { slices: out.slices, length: out.length, payloads }
     }
 
-    /// About what is gathered in one piece: a hint, so that it need not grow again and again.
+    /// A capacity hint for the buffer of small slices.
     fn gathered_bytes(&self) -> usize {
         let small = |bytes: &Bytes| if bytes.len() < GATHERED_BYTES_MAX { bytes.len() } else { 0 };
         let image = if let MachineImage::Inline(image) = &self.image { small(image) } else { 0 };
@@ -282,8 +279,7 @@ impl GroupSection {
             + self.entries.len() * ENTRY_BYTES_MAX
     }
 
-    /// The section, and where the payload of each inline entry begins, as [`EncodedSection::payloads`] says it. What
-    /// it holds shares the memory of `bytes`.
+    /// Returns the section, which shares memory with `bytes`, and its [`EncodedSection::payloads`].
     pub fn decode(bytes: &Bytes) -> Result<(Self, Vec<(usize, u64)>), SectionError> {
         let mut from = Fields { bytes, at: 0 };
         let level = from.u8()?;
@@ -408,7 +404,7 @@ impl Fields<'_> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// Exactly 0 or 1: one value has one encoding.
+    /// Accepts only 0 and 1, so the encoding is canonical.
     fn flag(&mut self, what: &'static str) -> Result<bool, SectionError> {
         match self.u8()? {
             0 => Ok(false),
@@ -417,7 +413,7 @@ impl Fields<'_> {
         }
     }
 
-    /// A number of things of at least `bytes_min` bytes each, which are there.
+    /// Reads a count, and checks that the input has room for that many items of `bytes_min` bytes.
     fn count(&mut self, bytes_min: usize) -> Result<usize, SectionError> {
         let count = self.u32()? as usize;
         let bytes = count.checked_mul(bytes_min).ok_or(SectionError::Truncated)?;
@@ -432,7 +428,7 @@ impl Fields<'_> {
         self.take(length)
     }
 
-    /// In ascending order: one value has one encoding.
+    /// Requires ascending order, so the encoding is canonical.
     fn replicas(&mut self) -> Result<BTreeSet<ReplicaId>, SectionError> {
         let count = self.count(8)?;
         let mut replicas = BTreeSet::new();
@@ -518,7 +514,7 @@ mod tests {
 
     /// These bytes are in checkpoints and in the WAL: a change of the format needs a new version.
     #[test]
-    fn the_encoding_of_version_1_is_this_for_ever() {
+    fn version_1_matches_golden_bytes() {
         let eight = u64::to_le_bytes;
         #[rustfmt::skip]
         let golden: Vec<u8> = [
@@ -550,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn no_prefix_is_a_section_and_nothing_may_follow() {
+    fn truncated_padded_and_newer_sections_are_rejected() {
         let bytes = bytes_of(&section());
         for end in 0..bytes.len() {
             assert!(GroupSection::decode(&bytes.slice(..end)).is_err());
@@ -563,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_section_names_lost_entries() {
+    fn lost_entries_round_trip() {
         let file = EntryFile::Wal(FileSequence(12));
         let lost = EntryLocation { file, offset: 13, context_length: 3, data_length: 4, crc: 0x0102_0304 };
         let entry = SectionEntry { term: Term(4), kind: EntryKind::Normal, payload: SectionPayload::Lost(lost) };
@@ -593,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_twice_is_damage() {
+    fn a_duplicate_replica_is_rejected() {
         let bytes = bytes_of(&section());
         let twice = [replicas(&[10, 11]), replicas(&[11])];
         let [in_order, last] = twice.map(|set| set.iter().flat_map(|id| id.0.to_le_bytes()).collect::<Vec<u8>>());

@@ -1,4 +1,4 @@
-//! Checkpoints on a disk in memory, written and read.
+//! Writes and reads checkpoints on an in-memory disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +61,7 @@ impl Disk {
         Ok(DiskOutput::Done)
     }
 
-    /// Carries out what the writer wants until it wants nothing.
+    /// Executes the writer's operations until it is idle.
     fn drive(&mut self, writer: &mut Writer) {
         loop {
             let mut effects = Effects::default();
@@ -137,7 +137,7 @@ fn written(disk: &mut Disk, large: &Bytes) -> (Writer, Vec<PlacedEntry>) {
 }
 
 #[test]
-fn what_was_written_is_read_and_its_entries_are_where_they_were_said_to_be() {
+fn a_checkpoint_round_trips_with_its_entry_locations() {
     let mut disk = Disk::default();
     let large = Bytes::from(vec![7; 3 * CHECKPOINT_SLICE_BYTES / 2]);
     let (writer, placed) = written(&mut disk, &large);
@@ -204,7 +204,7 @@ fn a_checkpoint_with_any_bit_flipped_or_any_byte_missing_is_unusable() {
 }
 
 #[test]
-fn a_full_disk_leaves_nothing_of_a_checkpoint() {
+fn a_full_disk_removes_the_partial_checkpoint() {
     let large = Bytes::from(vec![7; CHECKPOINT_SLICE_BYTES]);
     for room in [0, 100, CHECKPOINT_SLICE_BYTES, 3 * CHECKPOINT_SLICE_BYTES] {
         let mut disk = Disk { room: Some(room), ..Disk::default() };

@@ -1,8 +1,7 @@
 //! Writes one checkpoint, and the images it needs, through effects.
 //!
-//! Invariant: operations are carried out one after the other, and [`Writer::done`] says something only after a sync of
-//! every file written and of their directories. A full disk is no reason to end: what was written is removed, and the
-//! checkpoint is abandoned. Does not decide what goes into a checkpoint.
+//! Invariant: operations run one at a time, and [`Writer::done`] returns a record only after all files and their
+//! directories are synced. A full disk is not fatal: the writer removes its files and abandons the checkpoint.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,7 +22,7 @@ use crate::{
     wal::WalKey,
 };
 
-/// An entry that a checkpoint holds.
+/// The location of an entry's payload in a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacedEntry {
     pub group: GroupId,
@@ -32,23 +31,23 @@ pub struct PlacedEntry {
     pub location: EntryLocation,
 }
 
-/// See the module head. [`Writer::poll`] must be called after any other call.
+/// Call [`Writer::poll`] after any other method.
 #[derive(Debug)]
 pub struct Writer {
     key: WalKey,
     number: CheckpointNumber,
     from: WalPosition,
-    /// What was added and not yet given to the disk.
+    /// Slices that have not been written yet.
     open: Vec<Bytes>,
     open_bytes: usize,
-    /// Of everything that was added.
+    /// Total bytes added.
     length: u64,
     crc: u32,
     groups: u64,
     images: BTreeSet<FileName>,
-    /// Writes of images, and what follows the last write.
+    /// Queued image writes, and the final syncs or removals.
     actions: VecDeque<DiskAction>,
-    under_way: Option<UnderWay>,
+    under_way: Option<InFlight>,
     stage: Stage,
 }
 
@@ -57,13 +56,13 @@ enum Stage {
     Open,
     Closing,
     Done,
-    /// There was no room; what was written goes.
+    /// The partial files are being removed.
     Removing,
     Abandoned,
 }
 
 #[derive(Debug)]
-struct UnderWay {
+struct InFlight {
     id: OperationId,
     verb: &'static str,
     path: String,
@@ -98,12 +97,12 @@ impl Writer {
         self.from
     }
 
-    /// Whether the next section may be added now: the disk keeps up.
+    /// Backpressure: whether the next section may be added.
     pub fn has_room(&self) -> bool {
         self.stage == Stage::Open && self.actions.is_empty() && self.open_bytes < CHECKPOINT_SLICE_BYTES
     }
 
-    /// Writes the image of a group's machine to a file of its own, for its section to name.
+    /// Writes a state machine's image to its own file. Returns the reference for the group's section.
     pub fn add_image(&mut self, group: GroupId, image: Bytes) -> ImageFile {
         assert_eq!(self.stage, Stage::Open, "nothing is added after the end");
         let file = FileName::Image { group, checkpoint: self.number };
@@ -123,7 +122,7 @@ impl Writer {
         image_file
     }
 
-    /// Adds a group. Returns where its inline entries will lie.
+    /// Adds a group and returns the locations of its inline entries.
     pub fn add(&mut self, section: &GroupSection) -> Vec<PlacedEntry> {
         assert_eq!(self.stage, Stage::Open, "nothing is added after the end");
         let encoded = section.encode();
@@ -207,7 +206,7 @@ impl Writer {
         Ok(true)
     }
 
-    /// Gives up; what was written so far goes.
+    /// Abandons the checkpoint and removes its files.
     pub fn abandon(&mut self) {
         if matches!(self.stage, Stage::Removing | Stage::Abandoned) {
             return;
@@ -222,7 +221,7 @@ impl Writer {
         self.stage == Stage::Abandoned
     }
 
-    /// What the record in the WAL must say, once everything is on disk.
+    /// The record to append to the WAL, once all files are durable.
     pub fn done(&self) -> Option<CheckpointDone> {
         (self.stage == Stage::Done).then_some(CheckpointDone {
             number: self.number,
@@ -237,7 +236,7 @@ impl Writer {
     }
 }
 
-/// The inline entry at `place` of a section, whose payload begins at `offset` of `file`.
+/// Locates inline entry number `place` of a section, whose payload starts at `offset` of `file`.
 pub(super) fn placed_entry(section: &GroupSection, place: usize, file: EntryFile, offset: u64) -> PlacedEntry {
     let entry = &section.entries[place];
     let SectionPayload::Inline { context, data, crc } = &entry.payload else { panic!("only these have a place here") };
@@ -250,7 +249,7 @@ pub(super) fn placed_entry(section: &GroupSection, place: usize, file: EntryFile
     }
 }
 
-fn under_way(id: OperationId, action: &DiskAction) -> UnderWay {
+fn under_way(id: OperationId, action: &DiskAction) -> InFlight {
     let (verb, path) = match action {
         DiskAction::Write { file, .. } => ("write", file.path()),
         DiskAction::Sync { file } => ("sync", file.path()),
@@ -263,5 +262,5 @@ fn under_way(id: OperationId, action: &DiskAction) -> UnderWay {
         | DiskAction::Previous(_)
         | DiskAction::List { .. } => panic!("a checkpoint is written, synced and removed"),
     };
-    UnderWay { id, verb, path }
+    InFlight { id, verb, path }
 }

@@ -1,4 +1,4 @@
-//! The files of a checkpoint as they were written, for whoever looks whether they still are.
+//! The expected lengths and CRCs of a checkpoint's files, for scrubbing.
 
 use kauri_base::{ids::GroupId, io::FileName};
 use kauri_protocol::records;
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::wal::WalKey;
 
-/// One file, from its first byte on.
+/// Length and CRC of a whole file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrittenFile {
     pub file: FileName,

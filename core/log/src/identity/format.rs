@@ -1,7 +1,6 @@
-//! The bytes of the file `identity`.
+//! The format of the `identity` file.
 //!
-//! Invariant: the file holds the same text twice, each copy in blocks of its own, so that no single bad sector loses who
-//! the directory is.
+//! Invariant: the file holds two copies in separate blocks, so it survives any single bad sector.
 
 use bytes::{Buf, BufMut, Bytes};
 use kauri_base::{
@@ -13,29 +12,29 @@ use super::{DirectoryState, Home, Identity, Move, PreviousIncarnation};
 use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
-/// Stands for the whole directory: a start reads this file first.
+/// Versions the whole data directory, because startup reads this file first.
 const VERSION: u16 = 9;
 /// Magic, version, feature level, CRC. Every level keeps them in place, so that an older build can refuse the directory.
 const PREFIX_BYTES: usize = 16;
-/// A copy takes whole blocks.
+/// Each copy is padded to whole blocks.
 const BLOCK_BYTES: usize = 4096;
 
-/// Bits of the flags.
+/// Flag bits.
 const HAS_WAL: u8 = 1;
 const HAS_CLUSTER: u8 = 2;
 const HAS_PREVIOUS_FILES: u8 = 4;
 const IS_NEEDED: u8 = 8;
-/// The bits from here on are a number for [`DirectoryState`].
+/// The higher bits of the flags encode the [`DirectoryState`].
 const TRUST_SHIFT: u32 = 4;
 
 impl Identity {
-    /// The whole file: two copies of the text. All numbers are little-endian: magic, version (u16), level (u16), CRC-32C of
-    /// the rest of the copy (u32), node (i32), directory id (16 bytes), boot number (u64), key of the WAL (u64), flags (u8: 1
-    /// has a WAL, 2 has a cluster, 4 has previous files, 8 is needed; from 16 on a number: 1 suspect, 2 unexplained, 3
-    /// acknowledgements lost, 4 needs an operator), cluster id (16 bytes), length of the formation (u32), formation, the
-    /// unfinished move (u8: 0 none, 1 aside, 2 back) and its boot number (u64); directory id (16 bytes), key (u64) and boot
-    /// number (u64) of the previous incarnation, or zeros; whether it has a home (u8), and if so its hash and image
-    /// version (u64 each); zeros up to the next block.
+    /// The whole file: two identical copies. All numbers are little-endian: magic, version (u16), level (u16), CRC-32C
+    /// of the rest of the copy (u32), node (i32), directory id (16 bytes), boot number (u64), key of the WAL (u64),
+    /// flags (u8: 1 has a WAL, 2 has a cluster, 4 has previous files, 8 is needed; from 16 on a number: 1 suspect, 2
+    /// unexplained, 3 acknowledgements lost, 4 needs an operator), cluster id (16 bytes), length of the formation
+    /// (u32), formation, the unfinished move (u8: 0 none, 1 aside, 2 back) and its boot number (u64); directory id (16
+    /// bytes), key (u64) and boot number (u64) of the previous incarnation, or zeros; whether it has a home (u8), and
+    /// if so its hash and image version (u64 each); zeros up to the next block.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(2 * BLOCK_BYTES);
         out.put_slice(&MAGIC);
@@ -107,7 +106,7 @@ impl Identity {
     }
 }
 
-/// The directory has a feature level above `newest`.
+/// The error for a directory whose feature level is above `newest`.
 pub(super) fn too_new(level: u16, newest: FeatureLevel) -> Exit {
     Exit::Refused(format!(
         "the data directory has feature level {level}, and this build knows levels up to {newest}: start a newer build"
@@ -194,7 +193,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
     })
 }
 
-/// None if there are zeros, or no room for one.
+/// Returns `None` if the fields are zero or missing.
 fn take_before(body: &mut Bytes) -> Option<PreviousIncarnation> {
     let directory = DirectoryId(Uuid(take16(body)?));
     let wal_key = WalKey(body.try_get_u64_le().ok()?);

@@ -1,14 +1,13 @@
-//! Who a data directory belongs to: the file `identity`.
+//! The `identity` file, which ties a data directory to its node and cluster.
 //!
-//! Owns the ids of this directory, the number of its starts, and what is known about the cluster's formation.
-//! Invariants: the number of a start is durable before anything else happens in it; the file is replaced as a whole
-//! (write beside it, sync, rename, sync the directory), so a crash leaves the old or the new one; a damaged file, one
-//! of another node, or data without a file is refused and never overwritten. The file beside it, `identity.new`, is made
-//! ahead of the change that needs it, in the room that the last one left, so that a node starts on a full disk, too.
+//! Owns the directory's ids, its boot number and the cluster's formation. Invariants: the boot number is durable before
+//! startup continues. The file is replaced atomically by renaming `identity.new`. A damaged file, another node's file,
+//! or data without the file is refused and never overwritten. `identity.new` is preallocated, so a node can start on a
+//! full disk.
 //!
-//! A node that may have lost votes or acknowledgements begins a new incarnation: it gets a new directory id, and its files
-//! move to `previous/`. The identity records that move first, so a start after a crash completes it before it reads any
-//! other file. Does not decide when an incarnation ends, nor when a cluster forms.
+//! A node that may have lost votes or acknowledgements begins a new incarnation: it gets a new directory id, and its
+//! files move to `previous/`. The identity records that move first, so a start after a crash completes it before it
+//! reads any other file. Does not decide when an incarnation ends, nor when a cluster forms.
 
 mod format;
 
@@ -30,7 +29,7 @@ use super::{
     window::{Fetched, Window},
 };
 
-/// What the file says.
+/// The contents of the `identity` file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub node: NodeId,
@@ -38,20 +37,20 @@ pub struct Identity {
     /// The number of this start, from 1.
     pub boot: BootNumber,
     pub wal_key: WalKey,
-    /// No other file of the directory holds anything of a higher level.
+    /// The highest feature level that any file in the directory may use.
     pub level: FeatureLevel,
     /// A WAL was opened here before: its absence is damage.
     pub has_wal: bool,
     /// Set once this node knows that the cluster has formed.
     pub cluster: Option<ClusterId>,
-    /// What the cluster was formed with; opaque here. Empty until then.
+    /// The encoded parameters of cluster formation. Empty until the cluster has formed.
     pub formation: Bytes,
     /// `previous/` may hold files. They are removed when other nodes have refilled this one.
     pub has_previous_files: bool,
     /// While this is set, the directories may hold files of two incarnations.
     pub moving: Option<Move>,
     pub trust: DirectoryState,
-    /// Some replica here has no majority of others: the directory is not given up by itself.
+    /// Some group has no majority without this node, so the directory is never abandoned automatically.
     pub is_needed: bool,
     /// The previous incarnation, while it can be restored.
     pub before: Option<PreviousIncarnation>,
@@ -68,7 +67,7 @@ pub struct Home {
     pub since: ImageVersion,
 }
 
-/// Who a directory was, for a way back.
+/// The ids needed to roll back to the previous incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreviousIncarnation {
     pub directory: DirectoryId,
@@ -95,19 +94,19 @@ impl Move {
     }
 }
 
-/// Whether the node can rely on what it finds in the directory.
+/// Whether the node can trust the directory's contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DirectoryState {
     #[default]
     Sound,
-    /// The last start found damage that it could not explain. Perhaps it was misread: the next one looks again.
+    /// The last startup found unexplained damage. The next one checks again, in case the read error was transient.
     Suspect,
-    /// So did the one after it: the next start begins a new incarnation.
+    /// Two startups in a row found unexplained damage. The next one begins a new incarnation.
     Unexplained,
-    /// Others know of promises that are missing here, although nothing looks damaged. The next start begins a new incarnation,
-    /// and nothing leads back.
+    /// Peers know of votes or acknowledgements that are missing here, although no file looks damaged. The next startup
+    /// begins a new incarnation, with no rollback.
     AcksLost,
-    /// As [`DirectoryState::AcksLost`], of a directory that is needed: no start goes on until somebody decides.
+    /// Like [`DirectoryState::AcksLost`], but [`Identity::is_needed`] is set: startup fails until an operator decides.
     NeedsOperator,
 }
 
@@ -131,45 +130,45 @@ impl Identity {
     }
 }
 
-/// Reads the file, counts the start, and writes later changes. Call [`IdentityKeeper::poll`] after any other call.
+/// Reads the file, increments the boot number, and writes later changes. Call [`IdentityKeeper::poll`] after any other
+/// call.
 #[derive(Debug)]
 pub struct IdentityKeeper {
     node: NodeId,
     newest_level: FeatureLevel,
     fresh: Fresh,
-    /// What is on the disk.
     durable: Option<Identity>,
-    /// What should be.
+    /// The identity with all changes, durable or not.
     wanted: Option<Identity>,
     step: Step,
     operation: Option<OperationId>,
     window: Window,
 }
 
-/// As many as one copy takes in an ordinary file.
+/// The usual size of one copy.
 const UNREADABLE_SECTORS_MAX: usize = 8;
 
-/// What a new directory is given.
+/// The ids for a new directory or incarnation.
 #[derive(Clone, Copy, Debug)]
 struct Fresh {
     directory: DirectoryId,
     wal_key: WalKey,
 }
 
-/// What is done next, or is under way if there is an operation.
+/// The next operation, or the one in flight.
 #[derive(Debug)]
 enum Step {
     Read,
-    /// There is no file: is there a WAL?
+    /// The file is missing: check that there is no WAL either.
     List,
     Idle,
     Write(Identity),
-    /// What was made ahead would show behind a shorter text.
+    /// Truncates the preallocated file, which may be longer than the new contents.
     Cut(Identity),
     Sync(Identity),
     Rename(Identity),
     SyncDirectory(Identity),
-    /// Room for the next change. Without it, that needs free room.
+    /// Preallocates `identity.new`, so the next change needs no free space.
     MakeAhead,
     SyncAhead,
     /// The remaining actions of a [`Move`].
@@ -177,26 +176,26 @@ enum Step {
 }
 
 impl IdentityKeeper {
-    /// `random` gives a new directory its id and the key of its WAL; it must differ from start to start. A directory above
-    /// `newest_level` is refused.
+    /// `random` gives a new directory its id and the key of its WAL; it must differ from start to start. A directory
+    /// above `newest_level` is refused.
     pub fn start(node: NodeId, newest_level: FeatureLevel, random: &mut Stream) -> Self {
         let fresh = Fresh { directory: DirectoryId(Uuid(random.bytes16())), wal_key: WalKey(random.next_u64()) };
         let (step, window) = (Step::Read, window());
         Self { node, newest_level, fresh, durable: None, wanted: None, step, operation: None, window }
     }
 
-    /// After the file was found damaged: reads it once more, because perhaps it is not the disk that is wrong.
+    /// Rereads a file that looked damaged, in case the read error was transient.
     pub fn read_again(&mut self) {
         assert!(self.wanted.is_none(), "what was read is believed");
         (self.step, self.window) = (Step::Read, window());
     }
 
-    /// After the start was counted: the directory goes on as a new one in the cluster it belongs to.
+    /// Gives the directory new ids in the same cluster. Panics before the file has been read.
     pub fn begin_incarnation(&mut self) {
         let known = self.wanted.clone().expect("the start is counted first");
         let before = match known.trust {
             DirectoryState::Sound | DirectoryState::Suspect | DirectoryState::Unexplained => {
-                // Of several that nobody took in the first was the last that had everything.
+                // If several incarnations were never admitted, keep the oldest: it is the last with complete data.
                 Some(known.before.unwrap_or(known.as_before()))
             }
             DirectoryState::AcksLost | DirectoryState::NeedsOperator => None,
@@ -220,7 +219,6 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").before = None;
     }
 
-    /// See [`Identity::home`].
     pub fn set_home(&mut self, home: Option<Home>) {
         self.wanted.as_mut().expect("the start is counted first").home = home;
     }
@@ -231,12 +229,11 @@ impl IdentityKeeper {
         wanted.boot = wanted.boot.max(boot);
     }
 
-    /// See [`Identity::is_needed`].
     pub fn set_needed(&mut self, is_needed: bool) {
         self.wanted.as_mut().expect("the start is counted first").is_needed = is_needed;
     }
 
-    /// After the start was counted. Durable once [`IdentityKeeper::is_durable`] says so.
+    /// Panics before the file has been read. Wait for [`IdentityKeeper::is_durable`] afterwards.
     pub fn set_trust(&mut self, trust: DirectoryState) {
         self.wanted.as_mut().expect("the start is counted first").trust = trust;
     }
@@ -247,7 +244,7 @@ impl IdentityKeeper {
         wanted.level = wanted.level.max(level);
     }
 
-    /// Whether the file on the disk names this level or a higher one.
+    /// Whether the durable feature level is at least `level`.
     pub fn has_level(&self, level: FeatureLevel) -> bool {
         self.durable.as_ref().is_some_and(|durable| durable.level >= level)
     }
@@ -277,17 +274,18 @@ impl IdentityKeeper {
         }
     }
 
-    /// What is durable: `None` until the number of this start is.
+    /// The durable identity, or `None` until this boot number is durable.
     pub fn identity(&self) -> Option<&Identity> {
         self.durable.as_ref().filter(|identity| Some(identity.boot) == self.wanted.as_ref().map(|wanted| wanted.boot))
     }
 
-    /// Everything that was set is durable.
+    /// Whether all changes are durable and no move is pending.
     pub fn is_durable(&self) -> bool {
         self.wanted.as_ref().is_some_and(|wanted| wanted.moving.is_none()) && self.durable == self.wanted
     }
 
-    /// The cluster has formed. Durable once [`IdentityKeeper::is_durable`] says so. Only after the start was counted.
+    /// Records the formed cluster. Panics before the file has been read. Wait for [`IdentityKeeper::is_durable`]
+    /// afterwards.
     pub fn set_cluster(&mut self, cluster: ClusterId, formation: Bytes) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
         assert!(wanted.cluster.is_none_or(|known| known == cluster), "a directory never changes its cluster");
@@ -411,7 +409,7 @@ impl IdentityKeeper {
         Ok(true)
     }
 
-    /// A read of the file is over, unless it goes on around sectors that cannot be read.
+    /// Handles a completed read. More reads follow if some sectors are unreadable.
     fn has_read(&mut self) -> Result<(), Exit> {
         match self.window.bytes(FileName::Identity, 0, IDENTITY_BYTES_MAX + 1) {
             Fetched::Wait => {}
@@ -427,7 +425,7 @@ impl IdentityKeeper {
         Ok(())
     }
 
-    /// The file exists: checks it and counts this start.
+    /// Validates the file and increments the boot number.
     fn take_over(&mut self, bytes: &Bytes) -> Result<(), Exit> {
         let found = Identity::decode(bytes)?;
         if found.node != self.node {
@@ -447,14 +445,13 @@ impl IdentityKeeper {
     }
 }
 
-/// All of the file at once, with zeros for what the device cannot read.
+/// Reads the whole file at once, with zeros for unreadable sectors.
 fn window() -> Window {
-    // A device that cannot read most of so small a file is broken.
+    // More unreadable sectors in such a small file mean a broken device.
     Window::new(IDENTITY_BYTES_MAX + 1).with_rescue(SECTOR_BYTES, UNREADABLE_SECTORS_MAX)
 }
 
-/// Without the file nobody knows whose data this is; a new identity over it would make a node that voted and
-/// acknowledged under another one forget that it did.
+/// A new identity over existing data would make the node forget its votes and acknowledgements.
 fn refuse_data_without_identity(result: &Result<DiskOutput, DiskError>) -> Result<(), Exit> {
     match result {
         Ok(DiskOutput::List(files)) if files.is_empty() => Ok(()),

@@ -1,6 +1,6 @@
-//! One checkpoint file: what it names, and whether it is whole.
+//! Checks one checkpoint file and lists its contents.
 //!
-//! A file that no record of the WAL names was never finished, and nobody will miss it.
+//! A file without a WAL record is unfinished and unused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,24 +20,23 @@ use crate::{
     wal::WalKey,
 };
 
-/// What a checkpoint says, as far as it can be read.
+/// The readable contents of a checkpoint.
 #[derive(Debug, Default)]
 pub struct CheckpointFile {
-    /// What of the WAL is needed beside it.
+    /// The start of WAL replay.
     pub from: Option<WalPosition>,
-    /// Logs of partitions.
     pub logs: BTreeMap<GroupId, LogImage>,
-    /// Groups whose state lies in a file of its own.
+    /// Groups with a separate image file.
     pub images: BTreeMap<GroupId, ImageFile>,
     pub groups: u64,
-    /// Up to where the state of each group holds everything.
+    /// The applied index of each group.
     pub applied: BTreeMap<GroupId, LogIndex>,
-    /// Entries behind that whose payload is here.
+    /// Unapplied entries whose payload is in this file.
     pub entries: BTreeSet<(GroupId, LogIndex)>,
     pub findings: Vec<Finding>,
 }
 
-/// Checks a whole file against what the WAL says of it.
+/// Checks a file against the WAL record that commits it.
 pub fn check(key: WalKey, done: &CheckpointDone, bytes: &Bytes) -> CheckpointFile {
     let name = FileName::Checkpoint(done.number);
     let mut found = CheckpointFile::default();
@@ -76,7 +75,7 @@ pub fn check(key: WalKey, done: &CheckpointDone, bytes: &Bytes) -> CheckpointFil
                 closed = true;
                 at = end;
             }
-            // The length cannot be believed, so nothing behind can be found.
+            // The frame's length is unreliable, so later frames cannot be located.
             Err(error) => {
                 found.findings.push(finding(at, error.to_string()));
                 return found;

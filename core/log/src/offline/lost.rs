@@ -1,5 +1,5 @@
-//! Which payloads of entries are lost for good, as far as this node goes: damaged, and neither repaired, nor replaced, nor
-//! in a state that the node starts from.
+//! Finds the entry payloads that this node has lost: damaged, and not repaired, overwritten or covered by a checkpoint
+//! or snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +8,15 @@ use kauri_base::ids::{FileSequence, GroupId, LogIndex, Term};
 
 use crate::checkpoint::GroupSection;
 
-/// What of a write matters here, in the order of its records.
+/// The effect of a WAL record on lost payloads.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Mark {
-    /// An entry that replaces others.
+    /// An entry that truncates the log from its index on.
     Replaces {
         group: GroupId,
         index: LogIndex,
     },
-    /// The payload at this place is damaged.
+    /// The payload at this byte offset is damaged.
     Lost {
         key: EntryKey,
         offset: u64,
@@ -24,7 +24,7 @@ pub(super) enum Mark {
     Filled {
         key: EntryKey,
     },
-    /// Everything up to here is in a state.
+    /// A snapshot covers all entries up to this index.
     Applied {
         group: GroupId,
         index: LogIndex,
@@ -34,7 +34,7 @@ pub(super) enum Mark {
     },
 }
 
-/// An entry and what its payload was.
+/// Identifies an entry and its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryKey {
     pub(super) group: GroupId,
@@ -43,7 +43,7 @@ pub(super) struct EntryKey {
     pub(super) crc: u32,
 }
 
-/// Finds the marks of one file. A log that only grows has none.
+/// Derives the marks of one WAL file.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// The newest entry of each group so far.
@@ -69,7 +69,7 @@ impl Marks {
     }
 }
 
-/// What is lost, while the writes of a log are walked through in their order.
+/// Accumulates lost payloads from marks in WAL order.
 #[derive(Debug, Default)]
 pub(super) struct Lost {
     groups: BTreeMap<GroupId, BTreeMap<LogIndex, (EntryKey, FileSequence, u64)>>,
@@ -110,7 +110,7 @@ impl Lost {
         }
     }
 
-    /// Where the lost payloads lay.
+    /// The file and byte offset of each lost payload.
     pub(super) fn places(&self) -> BTreeSet<(FileSequence, u64)> {
         self.groups.values().flat_map(BTreeMap::values).map(|(_, file, offset)| (*file, *offset)).collect()
     }

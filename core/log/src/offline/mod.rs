@@ -1,9 +1,7 @@
-//! Reads the files of a node that is not running, and says what they hold and where they are damaged.
+//! Inspects the files of a stopped node and reports their contents and damage.
 //!
-//! Invariant: changes nothing, trusts no length before the checksum that covers it, and goes on behind damage where a
-//! later header shows how. Works on bytes that the caller read: it knows neither files nor clocks. What it calls
-//! damage is what recovery would not get over by itself; the torn end of the last write is none, nor is a payload that
-//! was replaced by another replica's.
+//! Invariant: does no I/O, trusts no length before verifying its checksum, and continues after damage at the next valid
+//! header. A torn last write and an already repaired payload are not reported as damage.
 
 pub mod checkpoint;
 mod lost;
@@ -14,13 +12,13 @@ use kauri_base::{
     io::FileName,
 };
 
-/// Something in a file is not what was written there.
+/// Damage in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub file: FileName,
     /// Byte of the file at which the damaged part begins.
     pub offset: u64,
     pub what: String,
-    /// The Raft entry whose payload it is, if it is one.
+    /// Set if the damage is in the payload of a Raft entry.
     pub entry: Option<(GroupId, LogIndex)>,
 }

@@ -1,8 +1,7 @@
-//! One WAL file after the other: its writes, their records, and what of them is not intact.
+//! Lists the writes, records and damage of WAL files.
 //!
-//! Invariant: a record is reported as intact only if the chain header, directory, payload holds for it. Whether a
-//! missing write is damage or the end of the log is decided by [`damage`], which sees all files: a write that a later
-//! one names as its predecessor was there.
+//! Invariant: a record is reported as intact only if its header, directory and payload all verify. [`damage`] sees all
+//! files and tells a missing write from the end of the log: a write existed if a later one refers to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,14 +22,14 @@ use crate::wal::{
     format::{Directory, Header, HeaderError, Item, PreviousWrite},
 };
 
-/// What one file holds.
+/// The contents of one WAL file.
 #[derive(Clone, Debug)]
 pub struct WalFile {
     pub file: FileSequence,
     pub bytes: u64,
-    /// Writes of this life of the file, in the order of their places.
+    /// The writes since the file was last recycled, in order.
     pub writes: Vec<WalWrite>,
-    /// Why a header could not be read at all, with its place: another data directory's, or a newer build's.
+    /// Byte offset and reason, if a header is from another data directory or a newer build.
     pub unreadable: Option<(u64, String)>,
 }
 
@@ -46,15 +45,14 @@ pub struct WalWrite {
     previous: PreviousWrite,
     damage: Vec<Finding>,
     marks: Vec<Mark>,
-    /// There is no readable header between the write before and this one, from here on.
+    /// The start of a range without a readable header before this write.
     gap: Option<u64>,
 }
 
-/// One record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalItem {
     pub write: WriteNumber,
-    /// Where its payload lies, or its write if it has none.
+    /// Byte offset of the payload, or of the write if there is no payload.
     pub offset: u64,
     /// Bytes of payload.
     pub length: u64,
@@ -64,7 +62,7 @@ pub struct WalItem {
     pub payload: Bytes,
 }
 
-/// What a record says, without its payload.
+/// A record's fields, without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalItemKind {
     Entry { group: GroupId, index: LogIndex, term: Term },
@@ -80,7 +78,7 @@ pub enum WalItemKind {
 }
 
 impl WalItemKind {
-    /// The group it belongs to; none for what concerns all.
+    /// `None` for records of the whole shard.
     pub fn group(self) -> Option<GroupId> {
         match self {
             Self::Entry { group, .. }
@@ -114,7 +112,7 @@ impl WalItemKind {
     }
 }
 
-/// Reads a whole file. `each` is told every record that a directory names.
+/// Scans a whole file and calls `each` for every record.
 pub fn scan(key: WalKey, file: FileSequence, bytes: &Bytes, mut each: impl FnMut(&WalItem)) -> WalFile {
     let mut found = WalFile { file, bytes: bytes.len() as u64, writes: Vec::new(), unreadable: None };
     let (mut at, mut gap) = (0, None);
@@ -135,7 +133,7 @@ pub fn scan(key: WalKey, file: FileSequence, bytes: &Bytes, mut each: impl FnMut
                 found.unreadable = Some((at as u64, what));
                 break;
             }
-            // Not written yet, of an earlier life of the file, a payload, or damaged: what comes later will tell.
+            // The block is unused, stale, payload or damaged. Only later headers can tell which.
             Ok(_) | Err(HeaderError::Absent | HeaderError::Foreign) => {
                 gap.get_or_insert(at as u64);
                 at += WAL_BLOCK_BYTES;
@@ -179,7 +177,7 @@ fn check_write(
     let copy = place(start + own, u64::from(header.previous_directory.length));
     if !copy.is_some_and(|copy| header.previous_directory.matches(&copy)) {
         let what = format!("the copy of the previous directory in write {} is damaged", header.number);
-        // Where recovery reports it, too: it takes both directories for one.
+        // Use the same offset as recovery, which treats both directories as one.
         write.damage.push(finding(start, what));
     }
     let Some(directory) = directory else {
@@ -199,10 +197,8 @@ fn check_write(
         let (behind, length) = item.payload().unwrap_or((0, 0));
         let offset = header.payload_start().saturating_add(u64::from(behind));
         let (expected, seed) = item.checksum();
-        let payload = place(offset, length).filter(|payload| {
-            // Without a payload there is nothing to be wrong.
-            item.payload().is_none() || crc32c::crc32c_append(seed, payload) == expected
-        });
+        let payload = place(offset, length)
+            .filter(|payload| item.payload().is_none() || crc32c::crc32c_append(seed, payload) == expected);
         let intact = payload.is_some() || item.payload().is_none();
         let kind = WalItemKind::of(item);
         if !intact {
@@ -230,7 +226,7 @@ fn check_write(
     write
 }
 
-/// What a record means for lost payloads.
+/// Derives a record's effect on lost payloads.
 fn mark(
     kind: WalItemKind,
     crc: u32,
@@ -262,13 +258,12 @@ fn to_usize(place: u64) -> usize {
     usize::try_from(place).expect("it lies within bytes in memory")
 }
 
-/// What is wrong with the log that these files form. `base`: the oldest file that recovery needs, if a checkpoint says
-/// so; without one the log must reach back to its very first write. `newest`: the checkpoint that a start begins with,
-/// if there is one.
+/// Finds the damage in a WAL. `base` is the oldest file that a checkpoint needs; without it the WAL must reach back to
+/// its first write. `newest` is the checkpoint that startup would load.
 pub fn damage(files: &[WalFile], base: Option<FileSequence>, newest: Option<&CheckpointFile>) -> Vec<Finding> {
     let by_sequence: BTreeMap<FileSequence, &WalFile> = files.iter().map(|file| (file.file, file)).collect();
     let mut findings = Vec::new();
-    // The end of a file that its successor names; until one does, the last intact header ends it.
+    // Each file's end according to its successor. A file without one ends with its last intact header.
     let mut ends: BTreeMap<FileSequence, u64> = BTreeMap::new();
     let mut needed = None;
     for file in by_sequence.values().rev() {
@@ -281,16 +276,16 @@ pub fn damage(files: &[WalFile], base: Option<FileSequence>, newest: Option<&Che
         }
         let end = ends.get(&file.file).copied();
         if end.is_none() && needed.is_some() {
-            // No newer file leads here: it is kept for reuse.
+            // No newer file refers to this one, so it is waiting to be recycled.
             continue;
         }
         check_file(file, end, &mut findings);
         let Some(first) = file.writes.first() else { continue };
         if first.offset > 0 {
-            // What the first header said of the file before it is lost; nothing newer than that file leads there.
+            // The first header is lost, and with it the link to the previous file.
             break;
         }
-        // A torn first write says where the file before it ends, whether it counts itself or not.
+        // Even a torn first write gives the end of the previous file.
         needed = Some(first.previous.file);
         if first.previous.file.0 == 0 || base.is_some_and(|base| first.previous.file < base) {
             break;
@@ -329,7 +324,7 @@ pub fn damage(files: &[WalFile], base: Option<FileSequence>, newest: Option<&Che
     findings
 }
 
-/// Places of damaged payloads that the node cannot do without. `files`: in their order.
+/// The locations of damaged payloads that the node still needs. `files` must be in order.
 fn lost<'a>(
     files: impl Iterator<Item = &'a WalFile>,
     newest: Option<&CheckpointFile>,
@@ -345,7 +340,7 @@ fn lost<'a>(
     lost.places()
 }
 
-/// `end`: where the next file says this one ends.
+/// `end` is this file's end according to its successor.
 fn check_file(file: &WalFile, end: Option<u64>, findings: &mut Vec<Finding>) {
     let name = FileName::Wal(file.file);
     let mut found = Vec::new();
@@ -377,6 +372,6 @@ fn check_file(file: &WalFile, end: Option<u64>, findings: &mut Vec<Finding>) {
             found.push(Finding { file: name, offset: reached, what, entry: None });
         }
     }
-    // The caller turns the order of everything around.
+    // The caller reverses all findings.
     findings.extend(found.into_iter().rev());
 }

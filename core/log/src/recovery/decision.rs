@@ -1,30 +1,27 @@
-//! The table behind recovery: what to do with one write of the WAL, given what is known about it.
+//! Recovery's decision table for one WAL write.
 //!
-//! Pure: four facts in, one decision out, no disk and no state. Invariant: a write that something behind it proves to
-//! have been synced is either kept whole or reported as damage. Only a write that nothing proves may be dropped, and
-//! only if it is not whole.
+//! A write is *proven* if a later write shows that it was synced. Invariant: a proven write is either kept whole or
+//! reported as damaged. Only an unproven, incomplete write may be dropped.
 
 /// Whether the write is known to have been synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Proof {
-    /// A later write exists (or names this one as its predecessor): writes are issued one after the other, each after
-    /// the sync of the one before.
+    /// A later write exists or refers to this one. Each write is issued only after the previous one was synced.
     Proven,
-    /// Nothing valid lies behind it. It may or may not have been synced, and was acknowledged only if it was.
+    /// No valid write follows. This write was acknowledged only if it was synced, which is unknown.
     Last,
 }
 
-/// What stands where a header is expected.
+/// The contents of a block where a header is expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Header {
-    /// A header of this life of the file, in its place.
+    /// A header written for this file sequence and offset.
     Valid,
-    /// Zeros, a record of an earlier life, or bytes that make no sense.
+    /// Zeros, garbage, or stale data in a recycled file.
     Absent,
 }
 
-/// Whether bytes have the checksum they should have. What cannot be located because the part that says where it lies
-/// is not intact counts as damaged.
+/// The result of a checksum. A part that cannot be located counts as failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Checksum {
     Holds,
@@ -41,19 +38,19 @@ pub(super) enum Part {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// Replay it from where it is.
+    /// Replay the write in place.
     Keep,
     /// Nothing was written here: the log ends before it.
     Seal,
-    /// Whole, but perhaps only in the page cache: it counts once it is written and synced again in the next file.
+    /// The write is complete but may be only in the page cache, so it is rewritten and synced in the next file.
     CopyForward,
-    /// The crash interrupted it, so nobody was told that it is durable: the log ends before it.
+    /// A crash interrupted the write before it was acknowledged. The log ends before it.
     DiscardTorn,
-    /// Something that was durable is not readable any more: stop and say where.
+    /// Durable data is no longer readable.
     Damage(Part),
 }
 
-/// The decision for one write. `directory` stands for the write's own directory and its copy of the previous one.
+/// The decision for one write. `directory` covers the write's own directory and its copy of the previous one.
 pub(super) fn decide(proof: Proof, header: Header, directory: Checksum, payload: Checksum) -> Decision {
     match (proof, header, directory, payload) {
         (Proof::Proven, Header::Absent, _, _) => Decision::Damage(Part::Header),
@@ -72,7 +69,7 @@ pub(super) fn decide(proof: Proof, header: Header, directory: Checksum, payload:
 mod tests {
     use super::{Checksum::*, Decision::*, Header::*, Part::*, Proof::*, decide};
 
-    /// One test per cell, named after it.
+    /// Generates one test per table row.
     macro_rules! cells {
         ($($name:ident: $proof:ident, $header:ident, $directory:ident, $payload:ident => $decision:expr;)*) => {
             $(

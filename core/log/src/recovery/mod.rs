@@ -1,13 +1,12 @@
-//! Start-up: finds what earlier processes made durable, tells it record by record, and leaves a writer behind.
+//! WAL recovery: returns the durable records at startup and opens the WAL for writing.
 //!
-//! Two halves. [`Recovery`] lists the files, surveys them for the exact end of the log and reads everything that is
-//! proven, checking every byte. [`Opening`] then makes a file and writes into it, first of all, what is to be written
-//! once more: the one write that was whole but not proven, and the few records of a start that came to nothing, under
-//! a header that names the exact end of the file before; sync. Only then may anything run.
+//! [`Recovery`] finds the end of the log, then reads and verifies all *proven* writes: those known to have been synced.
+//! [`Opening`] then starts a new file. Its first write records the end of the previous file and *carries* (rewrites)
+//! the last write if that was complete but unproven, and the few records of a short-lived previous run. The node runs
+//! only after that write is synced.
 //!
-//! Invariants: nothing on disk changes before everything that is proven was read and the caller went on. A file that
-//! was written to is never continued. A crash at any moment leaves a log from which the same records are recovered, and
-//! no sequence of crashes takes more than a bounded number of files. Does not interpret records.
+//! Invariants: the disk is unchanged until the caller opens the log. A file from an earlier run is never appended to.
+//! After a crash at any moment the same records are recovered, and repeated crashes use a bounded number of files.
 
 mod decision;
 mod opening;
@@ -27,7 +26,7 @@ use kauri_base::{
 
 use self::{
     decision::{Checksum, Decision, Header, Proof, decide},
-    reader::{Next, Reader, Stretch},
+    reader::{Next, Reader, WriteRange},
     repair::Tail,
     survey::{Findings, Survey},
 };
@@ -40,7 +39,7 @@ use super::{
     wal::{WalConfig, WalKey, format::Header as LogHeader},
 };
 
-/// Whether a [`Recovery`], an [`Opening`] or a [`Replay`] has more to say.
+/// The result of polling a [`Recovery`], an [`Opening`] or a [`Replay`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// Take the records and poll again at once.
@@ -50,16 +49,16 @@ pub enum Progress {
     Done,
 }
 
-/// From where on the log is needed: what came before is in a checkpoint.
+/// The start of replay. A checkpoint covers all earlier records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Base {
-    /// A file that is read from its beginning.
+    /// The first file to read.
     pub file: FileSequence,
-    /// The first write whose records are wanted. It lies in that file or in a later one.
+    /// The first write whose records are returned. It is in `file` or a later file.
     pub write: WriteNumber,
 }
 
-/// What recovery goes by.
+/// The parameters of a recovery.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
     key: WalKey,
@@ -67,11 +66,11 @@ struct Rules {
     base: Option<Base>,
     /// [`decide`], except in the test that plants a wrong table.
     decide: fn(Proof, Header, Checksum, Checksum) -> Decision,
-    /// Whether a header was written for its place in this life of the file; [`LogHeader::belongs`] but for planted bugs.
+    /// [`LogHeader::belongs`], unless a bug is planted.
     belongs: fn(&LogHeader, FileSequence, u64) -> bool,
 }
 
-/// The half that reads. Changes nothing: it may be dropped at any moment, and another one, with another base, begun.
+/// The read-only half of recovery. It can be dropped at any time and restarted from another base.
 #[derive(Debug)]
 pub struct Recovery {
     config: WalConfig,
@@ -88,13 +87,13 @@ enum Phase {
     Done(End),
 }
 
-/// Everything proven goes out to the caller; what is to be written once more is kept back.
+/// Returns proven records to the caller, and holds back the records that will be rewritten.
 #[derive(Debug)]
 struct Reading {
     reader: Reader,
     findings: Findings,
     part: Part,
-    /// What the last start wrote, if it is carried into the next one.
+    /// The previous run's records, if they are to be rewritten.
     carried: Vec<RecoveredRecord>,
     unproven: Vec<RecoveredRecord>,
 }
@@ -102,33 +101,33 @@ struct Reading {
 #[derive(Debug)]
 enum Part {
     Proven,
-    /// The file of the last start, which may be carried. `before`: the end of the log without it.
+    /// The previous run's file, which may be rewritten. `before` is the end of the log without that file.
     Carried {
         before: Tail,
     },
-    /// `tail`: the end of what is proven. `before`: as above, if the file is carried.
+    /// `tail` is the end of the proven writes. `before` is set if the previous run's file is rewritten.
     Unproven {
         before: Option<Tail>,
         tail: Tail,
     },
 }
 
-/// The log as it was found.
+/// The result of reading the log.
 #[derive(Debug)]
 struct End {
-    /// What stays where it is, oldest first.
-    stretches: Vec<Stretch>,
-    /// The next write follows this one.
+    /// The writes that remain in place, oldest first.
+    stretches: Vec<WriteRange>,
+    /// The predecessor of the next write.
     tail: Tail,
     /// The number of the next write.
     number: WriteNumber,
-    /// What the next write holds.
+    /// The records to rewrite in the next write.
     kept_back: Vec<RecoveredRecord>,
     last: WriteNumber,
     never_opened: Option<FileSequence>,
     free: Vec<FileSequence>,
     held: Vec<FileSequence>,
-    /// Files of which the device could not read everything.
+    /// Files with unreadable sectors.
     unreadable: BTreeSet<FileSequence>,
 }
 
@@ -142,7 +141,7 @@ impl Recovery {
         Self { config, rules, files: BTreeMap::new(), phase: Phase::List { operation: None } }
     }
 
-    /// Plants a bug: what an earlier life of a file left counts as well.
+    /// Plants a bug: stale writes in a recycled file are accepted.
     #[cfg(test)]
     pub(crate) fn with_stale_records(config: WalConfig, base: Option<Base>) -> Self {
         let mut recovery = Self::new(config, true, base);
@@ -158,14 +157,14 @@ impl Recovery {
         recovery
     }
 
-    /// Issues the next operations and appends recovered records, in order, about [`WAL_READ_BYTES`] of them at once.
-    /// A record may share memory with its neighbours: who keeps a small part of one for long should copy it. After
+    /// Issues the next operations and appends about [`WAL_READ_BYTES`] of records, in order. Records share their read
+    /// buffer, so copy small parts that are kept for long. After
     /// [`Progress::Done`]: [`Recovery::open`].
     ///
     /// # Errors
     ///
-    /// [`Exit::Damaged`] if anything that was durable is not intact, unless it is the payload of an entry, or if the
-    /// log does not reach back to the base; [`Exit::Refused`] if it needs a newer build.
+    /// [`Exit::Damaged`] if durable data other than an entry's payload is damaged, or if the log does not reach back to
+    /// the base. [`Exit::Refused`] if the log needs a newer build.
     pub fn poll(
         &mut self,
         effects: &mut Effects,
@@ -240,21 +239,21 @@ impl Recovery {
         }
     }
 
-    /// After [`Progress::Done`]: the records that come once more from [`Opening`], behind all others. Until then they
-    /// are not durable for certain.
+    /// The last records, which may be unsynced until [`Opening`] rewrites and returns them. Panics before
+    /// [`Progress::Done`].
     pub fn kept_back(&self) -> impl Iterator<Item = &WalRecord> {
         let Phase::Done(end) = &self.phase else { panic!("recovery has not read everything") };
         end.kept_back.iter().map(|found| &found.record)
     }
 
-    /// After [`Progress::Done`], for who only looks: the records that are kept back, with where they lie until now.
+    /// The held-back records with their old locations, for read-only tools. Panics before [`Progress::Done`].
     pub fn into_kept_back(self) -> Vec<RecoveredRecord> {
         let Phase::Done(end) = self.phase else { panic!("recovery has not read everything") };
         end.kept_back
     }
 
-    /// After [`Progress::Done`]: goes on, and changes the disk from here on. `needed_from`: no checkpoint needs files
-    /// before this one; without it all files before the base stay until [`super::wal::Wal::release_before`].
+    /// Starts the writing half, after [`Progress::Done`]. Files before `needed_from` are recycled. Without it, old
+    /// files stay until [`super::wal::Wal::release_before`].
     pub fn open(self, needed_from: Option<FileSequence>) -> Opening {
         let Phase::Done(end) = self.phase else { panic!("recovery has not read everything") };
         Opening::new(self.config, self.rules, self.files, needed_from, end)
@@ -291,7 +290,7 @@ impl Reading {
                         self.findings.may_be_carried = false;
                         self.part = Part::Proven;
                     }
-                    // At most one write: what the writer that wrote it held in memory, too.
+                    // Bounded by one write, which the writer also held in memory.
                     Part::Unproven { .. } => self.unproven.push(record),
                 },
                 Next::Pending => return Ok(Advance::Pending),
@@ -305,7 +304,7 @@ impl Reading {
         Ok(Advance::Enough)
     }
 
-    /// A part was read: begins the next one.
+    /// Advances to the next part of the log.
     fn end_part(&mut self, records: &mut Vec<RecoveredRecord>) -> Option<End> {
         let tail = self.reader.tail().clone();
         let before = match std::mem::replace(&mut self.part, Part::Proven) {
@@ -320,7 +319,7 @@ impl Reading {
             Part::Unproven { before, tail: proven } => return Some(self.end(before, proven, tail.number, records)),
         };
         if let Some(header) = self.findings.unproven {
-            self.reader.extend(Stretch { file: header.file, start: header.offset, end: header.end() });
+            self.reader.extend(WriteRange { file: header.file, start: header.offset, end: header.end() });
         }
         self.part = Part::Unproven { before, tail };
         None
@@ -344,7 +343,7 @@ impl Reading {
             }
             None => {
                 records.append(&mut kept_back);
-                // What is copied keeps its number, which the start before may have told to others.
+                // A copied write keeps its number, which the previous run may have reported to peers.
                 let number = WriteNumber(last.0.max(proven.number.0 + 1));
                 (proven, number)
             }
@@ -357,12 +356,12 @@ impl Reading {
     }
 }
 
-/// A planted bug: any life of the file will do.
+/// A planted bug: ignores the file sequence, and so accepts stale headers.
 fn at_its_offset(header: &LogHeader, _file: FileSequence, offset: u64) -> bool {
     header.offset == offset
 }
 
-/// A planted bug: whatever is not as it was written was never whole.
+/// A planted bug: treats all damage as a torn write.
 fn damage_is_torn(proof: Proof, header: Header, directory: Checksum, payload: Checksum) -> Decision {
     match decide(proof, header, directory, payload) {
         Decision::Damage(decision::Part::Header) => Decision::Seal,
@@ -371,8 +370,8 @@ fn damage_is_torn(proof: Proof, header: Header, directory: Checksum, payload: Ch
     }
 }
 
-/// A checkpoint names writes by their numbers, and carried records get another one. So what a start wrote is carried
-/// only if no checkpoint can have taken it in. A payload that is gone cannot be written again.
+/// Whether a record may be rewritten. Rewriting changes write numbers, so no checkpoint may refer to them. A lost
+/// payload cannot be rewritten.
 fn can_be_carried(record: &RecoveredRecord) -> bool {
     match record.record {
         WalRecord::CheckpointDone { .. } => false,

@@ -1,8 +1,7 @@
-//! The half of recovery that writes: a file for this start, and its first write.
+//! The writing half of recovery: prepares this run's first WAL file and its first write.
 //!
-//! Invariants: the file is ready before it is written to; it is one that nothing is needed of, now or after a crash.
-//! What the first write takes over is overwritten elsewhere only after a second write proves the first. Does not
-//! decide what is taken over.
+//! Invariants: the chosen file holds no needed data, even after a crash. The originals of rewritten records are
+//! overwritten only after a second write proves that the first was synced.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,23 +11,23 @@ use kauri_base::{
     time::{Monotonic, Now},
 };
 
-use super::{End, Progress, ReplayPlan, Rules, reader::Stretch};
+use super::{End, Progress, ReplayPlan, Rules, reader::WriteRange};
 use crate::{
     record::{RecoveredRecord, WalEvent, WalRecord},
     wal::{FileCreation, Pool, Wal, WalConfig, WalStart},
 };
 
-/// What a finished recovery leaves.
+/// The result of a finished recovery.
 #[derive(Debug)]
 pub struct Recovered {
     pub wal: Wal,
-    /// The last write that survived. Below what a peer saw of this node: the disk lost something.
+    /// The last surviving write. If a peer saw a higher one from this node, the disk has lost data.
     pub last: WriteNumber,
     /// For the second pass, see [`super::Replay`].
     pub replay: ReplayPlan,
 }
 
-/// See the module head. [`Opening::poll`] must be called after any number of calls of [`Opening::handle`].
+/// Call [`Opening::poll`] after [`Opening::handle`].
 #[derive(Debug)]
 pub struct Opening {
     config: WalConfig,
@@ -38,7 +37,7 @@ pub struct Opening {
 
 #[derive(Debug)]
 enum Phase {
-    /// Files that cannot be used again make room.
+    /// Removes files that cannot be recycled, to free space.
     Discard {
         files: Files,
         end: End,
@@ -60,7 +59,7 @@ enum Phase {
         records: VecDeque<RecoveredRecord>,
         replay: ReplayPlan,
     },
-    /// Only while a phase is exchanged.
+    /// A placeholder during a phase transition.
     Between,
 }
 
@@ -69,7 +68,7 @@ enum Phase {
 struct Files {
     needed: BTreeMap<FileSequence, u64>,
     pool: Pool,
-    /// Made ahead by the last process and never written to.
+    /// An unused file that the previous run preallocated.
     adopted: Option<FileSequence>,
     newest: FileSequence,
 }
@@ -88,7 +87,7 @@ impl Opening {
         let mut adopted = None;
         if let Some(file) = end.never_opened {
             let size = sizes.remove(&file).expect("it was found");
-            // The file that the last process made ahead saves the time to make another one.
+            // Reusing the preallocated file saves creating a new one.
             if size == config.file_bytes {
                 adopted = Some(file);
             } else {
@@ -111,7 +110,7 @@ impl Opening {
         Self { config, rules, phase: Phase::Discard { files, end } }
     }
 
-    /// Goes on as far as possible; appends the records that were kept back, with where they lie now.
+    /// Advances, and finally appends the rewritten records with their new locations.
     pub fn poll(
         &mut self,
         now: Now,
@@ -198,7 +197,7 @@ impl Opening {
             WalEvent::Placed { location, .. } => Some(location),
             WalEvent::Durable(_) | WalEvent::Full | WalEvent::Room => None,
         });
-        // The records now lie in the new file.
+        // The records now are in the new file.
         let mut records = VecDeque::from(end.kept_back);
         for found in &mut records {
             found.write = end.number;
@@ -218,7 +217,7 @@ impl Opening {
         }
         let (file, written) = wal.end();
         let mut stretches = end.stretches;
-        stretches.push(Stretch { file, start: 0, end: written });
+        stretches.push(WriteRange { file, start: 0, end: written });
         let replay = ReplayPlan::new(self.rules, stretches);
         self.phase = Phase::Opened { wal, last: end.last, records, replay };
     }
@@ -234,13 +233,13 @@ impl Opening {
             Phase::Discard { files, .. } => files.pool.handle(operation, result),
             Phase::Create { creation, .. } => creation.handle(operation, result),
             Phase::Open { wal, events, .. } => wal.handle(now, operation, result, events),
-            // What the writer tells here is about the file after the current one: `Wal::is_full` says it too.
+            // These events only concern preallocation of the next file, which `Wal::is_full` also reports.
             Phase::Opened { wal, .. } => wal.handle(now, operation, result, &mut Vec::new()),
             Phase::Between => panic!("a phase follows another at once"),
         }
     }
 
-    /// Only a full disk makes an opening wait for a time instead of an operation.
+    /// The retry time after a full disk.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         match &self.phase {
             Phase::Open { wal, .. } | Phase::Opened { wal, .. } => wal.next_deadline(),
@@ -255,7 +254,7 @@ impl Opening {
     }
 }
 
-/// A planted bug: goes on behind the end of what was found, in the same file.
+/// A planted bug: appends to the previous run's file.
 fn continue_cut_file(mut start: WalStart) -> WalStart {
     if let Some(file_bytes) = start.older.remove(&start.previous.file) {
         (start.file, start.offset, start.file_bytes) = (start.previous.file, start.previous.end, file_bytes);

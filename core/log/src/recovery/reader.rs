@@ -1,10 +1,8 @@
-//! Reads writes that are known to be whole, in order, and checks every byte of them that means anything.
+//! Reads and verifies complete WAL writes in order.
 //!
-//! Invariant: a record comes out only if the chain of headers from the first write on and its directory are intact, or
-//! can be restored from the next write; and its payload, unless it is that of an entry, which then comes out without
-//! it and is marked. Whatever else is not intact is damage, with file and offset. What lies before the write
-//! that a checkpoint needs is not read but for the chain. Holds one piece of a file and one directory at a time.
-//! Does not look for the end of the log: [`super::survey`] does.
+//! Invariant: a record is returned only if the header chain and its directory are intact or can be restored from the
+//! next write. An entry with a damaged payload is returned marked and empty; any other damage is an error. Before the
+//! base, only the chain is verified. [`super::survey`] finds the end of the log.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -28,12 +26,12 @@ use crate::{
     wal::format::{Directory, DirectoryError, HEADER_BYTES, Header, HeaderError, Item},
 };
 
-/// Writes of one file that follow each other without a gap.
+/// A contiguous range of writes in one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stretch {
+pub(super) struct WriteRange {
     pub(super) file: FileSequence,
     pub(super) start: u64,
-    /// Exact: a write ends here.
+    /// Always a write boundary.
     pub(super) end: u64,
 }
 
@@ -41,10 +39,10 @@ pub(super) struct Stretch {
 pub(super) struct Reader {
     rules: Rules,
     window: Window,
-    stretches: VecDeque<Stretch>,
-    /// `None` until the first header was read, if what comes before it is not known.
+    stretches: VecDeque<WriteRange>,
+    /// `None` until the first header is read, when starting from a checkpoint.
     tail: Option<Tail>,
-    /// What the last header said about its file's size.
+    /// The file's size according to the last header.
     file_bytes: Option<u64>,
     step: Step,
 }
@@ -52,12 +50,12 @@ pub(super) struct Reader {
 #[derive(Debug)]
 enum Step {
     Header,
-    /// There is no header where one should be: the next one is at `offset` or behind it.
+    /// A header is missing. Searches for the next one from `offset` on.
     Search {
         offset: u64,
         damage: Exit,
     },
-    /// The write without a header is put together again from this one, which stands at the place.
+    /// Rebuilds the missing header from the next write.
     Rebuild {
         next: Header,
         damage: Exit,
@@ -66,7 +64,7 @@ enum Step {
         header: Header,
         crc: u32,
     },
-    /// The directory is damaged: which write has a copy of it?
+    /// Looks for the next write, which has a copy of the damaged directory.
     FindCopy {
         header: Header,
         crc: u32,
@@ -89,7 +87,7 @@ enum Step {
 /// Where the next write is looked for.
 #[derive(Clone, Copy, Debug)]
 enum Behind {
-    /// Also behind the end of what is proven: the write there may not count, but its copy has a checksum.
+    /// Even an unproven write will do, because the copy has its own checksum.
     InThisFile,
     InTheNext,
 }
@@ -110,7 +108,7 @@ pub(super) enum Next {
 }
 
 impl Reader {
-    pub(super) fn new(rules: Rules, stretches: impl IntoIterator<Item = Stretch>) -> Self {
+    pub(super) fn new(rules: Rules, stretches: impl IntoIterator<Item = WriteRange>) -> Self {
         Self {
             rules,
             window: Window::default(),
@@ -121,12 +119,12 @@ impl Reader {
         }
     }
 
-    /// After [`Next::End`]: goes on with a stretch.
-    pub(super) fn extend(&mut self, stretch: Stretch) {
+    /// Adds more writes to read after [`Next::End`].
+    pub(super) fn extend(&mut self, stretch: WriteRange) {
         self.stretches.push_back(stretch);
     }
 
-    /// After [`Next::End`].
+    /// The last write. Valid after [`Next::End`].
     pub(super) fn tail(&self) -> &Tail {
         self.tail.as_ref().expect("a base names a write, and so a file that was read")
     }
@@ -143,7 +141,7 @@ impl Reader {
         self.window.handle(operation, result)
     }
 
-    /// Files of which the device could not read everything.
+    /// Files with unreadable sectors.
     pub(super) fn unreadable(&self) -> &BTreeSet<FileSequence> {
         self.window.unreadable()
     }
@@ -172,8 +170,8 @@ impl Reader {
         }
     }
 
-    fn read_header(&mut self, stretch: Stretch) -> Result<Flow, Exit> {
-        let Stretch { file, start, end } = stretch;
+    fn read_header(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
+        let WriteRange { file, start, end } = stretch;
         let Some(bytes) = self.window.bytes(file, start, HEADER_BYTES) else { return Ok(Flow::Wait) };
         let number = self.tail.as_ref().map_or("which comes first".to_owned(), |tail| (tail.number.0 + 1).to_string());
         let (header, crc) = match Header::decode(&bytes, self.rules.key) {
@@ -184,7 +182,7 @@ impl Reader {
             Ok(_) | Err(HeaderError::Absent | HeaderError::Foreign) => {
                 let what = format!("the header of write {number} is not readable, though a later write proves it");
                 return match self.reject(HeaderState::Absent, Checksum::Fails, stretch, start, what) {
-                    // Nothing names the number or predecessor of the first write of a file but its header.
+                    // A file's first header cannot be rebuilt: nothing else holds its number and predecessor.
                     Err(damage @ Exit::Damaged { .. }) if start > 0 && self.file_bytes.is_some() => {
                         self.step = Step::Search { offset: start + WAL_BLOCK_BYTES as u64, damage };
                         Ok(Flow::Continue)
@@ -199,7 +197,7 @@ impl Reader {
             directory: Bytes::new(),
             directory_extent: header.previous_directory,
         });
-        // A start skips the numbers of writes that it takes over.
+        // A run's first write skips the numbers of the writes that it rewrites.
         let counts_on = header.number.0 == tail.number.0 + 1 || (header.opens && header.number > tail.number);
         let follows = counts_on
             && header.synced.0 + 1 == header.number.0
@@ -221,11 +219,11 @@ impl Reader {
         Ok(Flow::Continue)
     }
 
-    /// Looks for the write behind the one whose header is damaged.
-    fn search(&mut self, stretch: Stretch) -> Result<Flow, Exit> {
+    /// Finds the write after a damaged header.
+    fn search(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
         let Step::Search { offset, damage } = &mut self.step else { panic!("called in this step only") };
         loop {
-            // What stands behind the end of what is proven may not count, but can be checked.
+            // An unproven write is usable here, because the rebuilt header is verified by CRC.
             let (file, at) = if *offset <= stretch.end {
                 (stretch.file, *offset)
             } else {
@@ -246,7 +244,7 @@ impl Reader {
         }
     }
 
-    fn rebuild(&mut self, stretch: Stretch) -> Result<Flow, Exit> {
+    fn rebuild(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
         let Step::Rebuild { next, damage } = &self.step else { panic!("called in this step only") };
         let start = next.directory_start() + u64::from(next.directory.length);
         let length = next.previous_directory.length as usize;
@@ -262,7 +260,7 @@ impl Reader {
         }
     }
 
-    fn read_directory(&mut self, stretch: Stretch, header: Header, crc: u32) -> Result<Flow, Exit> {
+    fn read_directory(&mut self, stretch: WriteRange, header: Header, crc: u32) -> Result<Flow, Exit> {
         let length = usize::try_from(header.directories_length()).expect("a write lies within its file");
         let Some(bytes) = self.window.bytes(stretch.file, header.directory_start(), length) else {
             return Ok(Flow::Wait);
@@ -277,14 +275,14 @@ impl Reader {
     }
 
     fn has_directory(&mut self, header: Header, crc: u32, bytes: &[u8]) {
-        // The directory outlives the piece it was read in; a copy keeps that piece from living as long.
+        // Copy the directory, so it does not keep the read buffer alive.
         let directory_bytes = Bytes::copy_from_slice(bytes);
         let directory = Directory::new(directory_bytes.clone(), &header);
         self.step = Step::Payloads { header, crc, directory_bytes, directory, item: None };
     }
 
-    /// The directory is damaged; the next write has it once more. It stands behind this one, or begins another file.
-    fn find_copy(&mut self, stretch: Stretch, header: Header, crc: u32, behind: Behind) -> Result<Flow, Exit> {
+    /// Finds the copy of a damaged directory in the next write, in this file or the next.
+    fn find_copy(&mut self, stretch: WriteRange, header: Header, crc: u32, behind: Behind) -> Result<Flow, Exit> {
         let place = match behind {
             Behind::InThisFile => Some((stretch.file, header.end())),
             Behind::InTheNext => self.stretches.get(1).map(|next| (next.file, next.start)),
@@ -304,7 +302,7 @@ impl Reader {
         Ok(Flow::Continue)
     }
 
-    fn read_copy(&mut self, stretch: Stretch, header: Header, crc: u32, next: Header) -> Result<Flow, Exit> {
+    fn read_copy(&mut self, stretch: WriteRange, header: Header, crc: u32, next: Header) -> Result<Flow, Exit> {
         let start = next.directory_start() + u64::from(next.directory.length);
         let length = next.previous_directory.length as usize;
         let Some(bytes) = self.window.bytes(next.file, start, length) else { return Ok(Flow::Wait) };
@@ -318,12 +316,12 @@ impl Reader {
         Ok(Flow::Continue)
     }
 
-    fn reject_directory(&mut self, stretch: Stretch, header: &Header) -> Result<Flow, Exit> {
+    fn reject_directory(&mut self, stretch: WriteRange, header: &Header) -> Result<Flow, Exit> {
         let what = format!("the directory of write {} is damaged", header.number);
         self.reject(HeaderState::Valid, Checksum::Fails, stretch, header.directory_start(), what)
     }
 
-    fn read_record(&mut self, stretch: Stretch) -> Result<Flow, Exit> {
+    fn read_record(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
         let Step::Payloads { header, crc, directory_bytes, directory, item } = &mut self.step else {
             panic!("called in this step only")
         };
@@ -360,7 +358,7 @@ impl Reader {
         let what = format!("a payload of write {write} is damaged: {found:?}");
         let rejected = self.reject(HeaderState::Valid, Checksum::Holds, stretch, offset, what);
         match (rejected, found.without_payload()) {
-            // What is missing is known exactly, so it can be repaired.
+            // The entry is fully identified, so a peer can repair its payload.
             (Err(Exit::Damaged { .. }), Some(record)) => {
                 let Step::Payloads { item, .. } = &mut self.step else { panic!("called in this step only") };
                 *item = None;
@@ -370,13 +368,12 @@ impl Reader {
         }
     }
 
-    /// Everything read here is proven, so the table says damage. (Rules planted by a test may say otherwise; then
-    /// the log ends here.)
+    /// Reports damage, since all writes read here were synced. Only a planted bug ends the log instead.
     fn reject(
         &mut self,
         header: HeaderState,
         directory: Checksum,
-        stretch: Stretch,
+        stretch: WriteRange,
         offset: u64,
         what: String,
     ) -> Result<Flow, Exit> {
@@ -392,7 +389,7 @@ impl Reader {
     }
 }
 
-/// A directory that has the right checksum but makes no sense to this build.
+/// The error for a directory with a valid checksum that this build cannot decode.
 pub(super) fn unusable(file: FileSequence, header: &Header, error: DirectoryError) -> Exit {
     match error {
         DirectoryError::UnknownKind(_) | DirectoryError::UnknownEntryKind(_) => {

@@ -1,15 +1,14 @@
-//! A header that cannot be read any more, put together again from what stands around it.
+//! Rebuilds a damaged WAL header from the neighbouring writes.
 //!
-//! Pure. The next write names its predecessor's place, end and header CRC and repeats its directory; the write before
-//! gives the number and the rest. Invariant: a header comes out only if its CRC is the one that the next write names, so
-//! it is the one that was written, to the last bit.
+//! The next write holds its predecessor's end, header CRC and directory. The previous write supplies the other fields.
+//! Invariant: a header is returned only if it has that CRC.
 
 use bytes::Bytes;
 use kauri_base::ids::{FileSequence, WriteNumber};
 
 use crate::wal::format::{Directory, Extent, Header, PreviousWrite};
 
-/// The end of what was read: what the next write must name.
+/// The last write that was read. The next header must refer to it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tail {
     /// The last write; 0 before the first.
@@ -19,8 +18,8 @@ pub(super) struct Tail {
     pub(super) directory_extent: Extent,
 }
 
-/// The header of the write behind `tail`, which lies at `offset` of `file` and is not the first of that file.
-/// `directory`: the copy that `next` has of it. `file_bytes`: as other headers of the file say.
+/// Rebuilds the header after `tail`, which must not be the first of its file. `directory` is the copy in `next`, and
+/// `file_bytes` comes from the file's other headers.
 pub(super) fn rebuild(
     tail: &Tail,
     (file, offset, file_bytes): (FileSequence, u64, u64),

@@ -1,8 +1,8 @@
 //! The second pass over the log: entries with their payloads, in order, in bounded pieces.
 //!
-//! Recovery says what there is; only then does the caller know which entries are committed. Replay hands them out
-//! again so that they can be applied without random reads. Invariant: it ends where recovery ended, whatever the
-//! writer has added since. The caller skips entries that a later one of their group replaced.
+//! The caller knows the commit indexes only after recovery. Replay returns the entries again, so they can be applied
+//! without random reads. Invariant: replay ends where recovery ended, ignoring newer writes. The caller skips
+//! overwritten entries.
 
 use kauri_base::{
     ids::OperationId,
@@ -12,19 +12,19 @@ use kauri_base::{
 
 use super::{
     Progress, Rules,
-    reader::{Next, Reader, Stretch},
+    reader::{Next, Reader, WriteRange},
 };
 use crate::record::{RecoveredRecord, WalRecord};
 
-/// Which part of which files to read.
+/// The file ranges to replay.
 #[derive(Clone, Debug)]
 pub struct ReplayPlan {
     rules: Rules,
-    stretches: Vec<Stretch>,
+    stretches: Vec<WriteRange>,
 }
 
 impl ReplayPlan {
-    pub(super) fn new(rules: Rules, stretches: Vec<Stretch>) -> Self {
+    pub(super) fn new(rules: Rules, stretches: Vec<WriteRange>) -> Self {
         Self { rules, stretches }
     }
 }
@@ -83,7 +83,7 @@ impl Replay {
     }
 }
 
-/// About what a record takes in memory.
+/// The approximate memory size of a record.
 pub(super) fn cost(record: &RecoveredRecord) -> usize {
     let payload = match &record.record {
         WalRecord::Entry(entry) | WalRecord::Fill(entry) => entry.context.len() + entry.data.len(),

@@ -1,12 +1,12 @@
 //! Finds where the log ends and which files it consists of.
 //!
-//! Looks at the newest file first. Walks its headers until there is none, then looks at every later block of the file
-//! for a header that says there should have been one. What the table of [`super::decision`] says about the last write
-//! settles the end; the names of predecessors lead back to the first file, or to the one a checkpoint begins at.
+//! Follows the headers of the newest file, then scans its remaining blocks for a header that reveals a gap.
+//! [`super::decision`] classifies the last write. Predecessor links then lead back to the first file, or to the
+//! checkpoint's base.
 //!
-//! Invariant: changes nothing on disk. A file without a usable opening write is passed over only if nothing in it
-//! says otherwise, and what a torn opening says about its predecessor is remembered as proof. A file is called free
-//! only if whatever it holds was never relied on or is proven to be in the log elsewhere.
+//! Invariants: changes nothing on disk. A file without a valid first write is skipped only if it has no later write. A
+//! torn first write still proves that its predecessor was synced. A file is free only if its contents were never
+//! acknowledged or are durable elsewhere in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,39 +20,40 @@ use super::{
     Rules, damaged,
     decision::{Checksum, Decision, Header as HeaderState, Part, Proof},
     not_readable_by_this_build,
-    reader::{Stretch, unusable},
+    reader::{WriteRange, unusable},
     window::Window,
 };
 use crate::wal::format::{Directory, HEADER_BYTES, Header, HeaderError, Item};
 
-/// What the files hold.
+/// The result of the survey.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// Everything that is proven, oldest first.
-    pub(super) proven: Vec<Stretch>,
-    /// The one write behind it that is whole but not proven.
+    /// The writes that are known to have been synced, oldest first.
+    pub(super) proven: Vec<WriteRange>,
+    /// The last write, if it is complete but possibly unsynced.
     pub(super) unproven: Option<Header>,
-    /// The newest of all files, if nothing was ever written to it in this life.
+    /// The newest file, if it is preallocated and unused.
     pub(super) never_opened: Option<FileSequence>,
     /// Files that may be overwritten at once.
     pub(super) free: Vec<FileSequence>,
-    /// Files that the log passes over, but whose content may be durable nowhere else until the next start is proven.
+    /// Files outside the log that may hold the only durable copy of rewritten records. Kept until this run's first
+    /// write is proven.
     pub(super) held: Vec<FileSequence>,
-    /// The last of the proven stretches is all that one start wrote, and little.
+    /// The last proven range is small and is all that its run wrote, so it may be rewritten.
     pub(super) may_be_carried: bool,
-    /// Files of which the device could not read everything.
+    /// Files with unreadable sectors.
     pub(super) unreadable: BTreeSet<FileSequence>,
 }
 
 #[derive(Debug)]
 pub(super) struct Survey {
     rules: Rules,
-    /// Size of a file, as configured.
+    /// The configured file size.
     file_bytes: u64,
     files: BTreeMap<FileSequence, u64>,
-    /// Files from this one on were looked at.
+    /// The oldest file examined so far.
     looked_at: FileSequence,
-    /// A torn opening named this end of a file: everything before it was synced.
+    /// The predecessor's end according to a torn first write. All earlier bytes were synced.
     proven_end: (FileSequence, u64),
     findings: Findings,
     /// The newest file that holds a usable write.
@@ -63,14 +64,14 @@ pub(super) struct Survey {
 
 #[derive(Debug)]
 enum Step {
-    /// Take the newest file that was not looked at.
+    /// Choose the newest unexamined file.
     Candidate,
     /// Follow the headers.
     Walk {
         file: FileSequence,
         walked: Walked,
     },
-    /// There is no header at `hole`; look whether one lies behind it.
+    /// Scan for a header after the missing one at `hole`.
     Ahead {
         file: FileSequence,
         hole: Hole,
@@ -82,15 +83,15 @@ enum Step {
         walked: Walked,
         check: Check,
     },
-    /// Follow the names of predecessors; the list is newest first.
+    /// Follow the predecessor links to older files.
     Chain {
         next: (FileSequence, u64),
     },
-    /// Files that are not part of the log: the next one to look at is the first from here on.
+    /// Classify the files outside the log, starting at `from`.
     Leftovers {
         from: FileSequence,
     },
-    /// The file holds the first write of a start, which ends here. Is there another one?
+    /// Check whether a second write follows a run's first write, which ends at `end`.
     Leftover {
         file: FileSequence,
         end: u64,
@@ -98,23 +99,23 @@ enum Step {
     Done,
 }
 
-/// Where a header would be, but none can be read.
+/// The position of a missing header.
 #[derive(Clone, Copy, Debug)]
 struct Hole {
     offset: u64,
-    /// The device cannot read it: it may hold the last write of all.
+    /// The sector is unreadable, so it may hide the last write.
     is_unreadable: bool,
 }
 
-/// The headers of a walk through one file, as far as they matter.
+/// A summary of one file's headers.
 #[derive(Clone, Copy, Debug, Default)]
 struct Walked {
     last: Option<(Header, u32)>,
-    /// There is one before the last.
+    /// The file has more than one write.
     has_before: bool,
-    /// The first write of the file is the first of a start.
+    /// The file starts with a run's first write.
     opens: bool,
-    /// What the directories and payloads take.
+    /// Total size of directories and payloads.
     bytes: u64,
 }
 
@@ -124,7 +125,7 @@ enum Check {
     Payloads { directory: Directory, item: Option<Partial> },
 }
 
-/// A payload of which the first bytes were hashed.
+/// A partly checksummed payload.
 #[derive(Clone, Copy, Debug)]
 struct Partial {
     item: Item,
@@ -166,7 +167,7 @@ impl Survey {
         self.window.handle(operation, result)
     }
 
-    /// The findings once there are; `None`: waits for the disk.
+    /// Returns `None` while a read is pending.
     pub(super) fn advance(&mut self) -> Result<Option<Findings>, Exit> {
         loop {
             let flow = match &self.step {
@@ -260,8 +261,8 @@ impl Survey {
                 }
                 Found::Nothing | Found::Unreadable => at += WAL_BLOCK_BYTES as u64,
                 Found::Header(next, crc) => {
-                    // One header is missing, and what stands around it knows it: it is put together again when it is
-                    // read. More than one, or the first of a file, is damage.
+                    // The reader can rebuild a single missing header from its neighbours. Several in a row, or a file's
+                    // first, are damage.
                     let is_one = walked.last.is_some_and(|(last, _)| next.number.0 == last.number.0 + 2);
                     if is_one && next.previous.file == file && next.previous.end == at {
                         let bytes =
@@ -322,7 +323,7 @@ impl Survey {
         self.newest = Some((last.file, walked));
         self.step = match decision {
             Decision::Keep => Step::Chain { next: (last.file, last.end()) },
-            // Which payloads, and whether the log can do without them, is found out when all of it is read.
+            // The reader determines which payloads are damaged and whether that is fatal.
             Decision::Damage(Part::Payload) => Step::Chain { next: (last.file, last.end()) },
             Decision::CopyForward => {
                 sometimes!(WriteCarriedForward);
@@ -331,8 +332,8 @@ impl Survey {
             }
             Decision::DiscardTorn if walked.has_before => Step::Chain { next: end_before },
             Decision::DiscardTorn => {
-                // The first write of a file was interrupted. It proves the end that it names, but there may be a
-                // whole write behind that end, which it was about to take over: the file before decides.
+                // The file's first write is torn. It may have been a copy of a complete write after the end that it
+                // records, so examine the previous file.
                 self.proven_end = self.proven_end.max(end_before);
                 self.findings.free.push(last.file);
                 self.newest = None;
@@ -388,7 +389,7 @@ impl Survey {
             let what = format!("the file names file {}, which is not older, as its predecessor", header.previous.file);
             return Err(damaged(file, 0, what));
         }
-        self.findings.proven.push(Stretch { file, start: 0, end });
+        self.findings.proven.push(WriteRange { file, start: 0, end });
         if let Some(base) = self.rules.base
             && file == base.file
         {
@@ -406,7 +407,7 @@ impl Survey {
         Ok(Flow::Continue)
     }
 
-    /// The chain is complete; it is still newest first.
+    /// Called when the chain of files is complete, and still ordered newest first.
     fn leftovers(&mut self) -> Step {
         let Some((newest, walked)) = self.newest else { return Step::Done };
         let is_proven = self.findings.proven.first().is_some_and(|stretch| stretch.file == newest);
@@ -416,7 +417,7 @@ impl Survey {
         Step::Leftovers { from: self.rules.base.map_or(FileSequence(0), |base| FileSequence(base.file.0 + 1)) }
     }
 
-    /// A file that is neither part of the log nor newer than it: it was taken over, or released and not used again.
+    /// Classifies an older file outside the log: its records were rewritten, or it was released and not yet recycled.
     fn look_at_leftover(&mut self, from: FileSequence) -> Result<Flow, Exit> {
         let (newest, _) = self.newest.expect("there is a chain");
         let is_proven = self.findings.proven.first().is_some_and(|stretch| stretch.file == newest);
@@ -426,16 +427,15 @@ impl Survey {
             self.step = Step::Done;
             return Ok(Flow::Continue);
         };
-        // A start that wrote more than its opening was told by the disk that the opening is durable, and what it took
-        // over with it. An opening alone may be in the page cache only. It holds nothing that the files it took over do
-        // not hold, so of several starts that came no further only the newest is kept, and what all of them took over.
+        // A run's second write proves that its first write, with the rewritten records, is durable. A lone first write
+        // may be unsynced and holds only copies. So keep only the newest such file, and the originals.
         if is_proven || file == newest {
             self.leftover(file, is_proven);
             return Ok(Flow::Continue);
         }
         match self.header_at(file, 0)? {
             Found::Wait => return Ok(Flow::Wait),
-            // Its first write was lost, and so nothing follows it.
+            // Without a first write, the file has no later ones.
             Found::Nothing => self.leftover(file, true),
             Found::Unreadable => self.leftover(file, false),
             Found::Header(header, _) if header.opens => self.step = Step::Leftover { file, end: header.end() },
@@ -462,7 +462,7 @@ impl Survey {
         self.step = Step::Leftovers { from: FileSequence(file.0 + 1) };
     }
 
-    /// The header of this life of the file at an offset.
+    /// Reads the header at an offset, ignoring stale headers from before recycling.
     fn header_at(&mut self, file: FileSequence, offset: u64) -> Result<Found, Exit> {
         if offset >= self.files[&file] {
             return Ok(Found::Nothing);
@@ -481,7 +481,7 @@ impl Survey {
                 }
                 Ok(Found::Header(Header { file, ..header }, crc))
             }
-            // A first block always holds a header, of this life or an earlier one, unless the file was never used.
+            // A used file's first block is always a header, so a foreign key there cannot be payload.
             Err(HeaderError::Foreign) if offset == 0 => {
                 Err(Exit::Refused(format!("{} was written for another data directory", FileName::Wal(file).path())))
             }
@@ -501,7 +501,8 @@ enum Found {
 }
 
 impl Check {
-    /// Checksums of directories and payloads, and where the first that fails lies; `None`: waits for the disk.
+    /// Returns the results for directories and payloads, and the offset of the first failure. `None` while a read is
+    /// pending.
     fn advance(
         &mut self,
         header: &Header,
@@ -514,7 +515,7 @@ impl Check {
                 Self::Directory => {
                     let start = header.directory_start();
                     if header.payload_start().saturating_add(header.payload_length) > file_size {
-                        // The file was cut, or never grew to hold the write.
+                        // The file was truncated, or never grew to hold the write.
                         return Ok(Some((Checksum::Fails, Checksum::Fails, file_size)));
                     }
                     let length = usize::try_from(header.directories_length()).expect("it lies within the file");

@@ -1,4 +1,5 @@
-//! Reads of WAL files, where a read that fails ends the start, unless it is of a few sectors and their reader can tell.
+//! Buffered reads of WAL files. A failed read aborts startup, unless only a few sectors are bad and the caller can
+//! detect that.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::{window, window::Fetched};
 #[derive(Debug)]
 pub(super) struct Window {
     window: window::Window,
-    /// Files of which the device could not read everything that was asked for.
+    /// Files with unreadable sectors.
     unreadable: BTreeSet<FileSequence>,
 }
 
@@ -27,8 +28,8 @@ impl Default for Window {
 }
 
 impl Window {
-    /// The bytes of the range, fewer only at the end of the file; `None` until a read completed. Zeros where the device
-    /// cannot read: for callers to whom that is damage like any other.
+    /// The bytes of the range, fewer at the end of the file, or `None` while a read is pending. Unreadable sectors read
+    /// as zeros.
     pub(super) fn bytes(&mut self, file: FileSequence, offset: u64, length: usize) -> Option<Bytes> {
         match self.window.bytes(FileName::Wal(file), offset, length) {
             Fetched::Bytes(bytes) => {
@@ -42,7 +43,7 @@ impl Window {
         }
     }
 
-    /// As [`Window::bytes`], for callers to whom missing bytes would look like bytes that were never written.
+    /// Like [`Window::bytes`], for callers that would mistake zeros for unwritten bytes.
     ///
     /// # Errors
     ///
@@ -64,7 +65,7 @@ impl Window {
         self.window.poll(effects, ids);
     }
 
-    /// Whether the device could not read all of what was just returned.
+    /// Whether the range that was just returned has unreadable sectors.
     pub(super) fn is_unreadable(&self, offset: u64, length: usize) -> bool {
         self.window.unreadable(offset, length).is_some()
     }
@@ -100,7 +101,7 @@ mod tests {
     const FILE: FileSequence = FileSequence(1);
     const FAILED: Result<DiskOutput, DiskError> = Err(DiskError::Io { errno: 5 });
 
-    /// Answers every read with sevens, but for one block.
+    /// Completes reads with bytes of value 7, and fails those that touch `unreadable`.
     fn run(window: &mut Window, unreadable: Range<u64>, file_bytes: u64) -> Result<(), Exit> {
         let mut ids = OperationIds::default();
         loop {
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn around_a_bad_sector_everything_is_read() {
+    fn sectors_around_a_bad_one_are_read() {
         let block = SECTOR_BYTES as u64;
         let mut window = Window::default();
         assert_eq!(window.bytes(FILE, 100, 50), None);
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_reads_nothing_is_broken() {
+    fn too_many_bad_sectors_fail_the_read() {
         let mut window = Window::default();
         window.bytes(FILE, 0, 4 * WAL_UNREADABLE_SECTORS_MAX * SECTOR_BYTES);
         let failed = run(&mut window, 0..u64::MAX, 1 << 40);

@@ -1,11 +1,9 @@
-//! Which partitions to write, and when.
+//! Decides which partitions to flush, and when.
 //!
-//! Invariants: while there is room in memory, segments cost a few syncs per second and one for each
-//! [`FULL_BYTES`], and no more, whatever the number of partitions: those with the most to write go first,
-//! so a sync covers much, and small tails (unflushed bytes) wait in memory (a checkpoint stores a copy). Only when
-//! memory runs short does room matter more than syncs. And nobody waits for ever behind those that are busier: a tail
-//! that fills a write is written at once, the oldest first. Nothing here is needed for durability: the write-ahead log
-//! holds every batch.
+//! Invariants: unless memory is short, flushing costs a few syncs per second plus one per [`FULL_BYTES`], for any
+//! number of partitions. The largest tails (unflushed bytes) go first; small ones stay in memory and in checkpoints.
+//! Full tails are flushed at once, oldest first, so none starves. Durability does not depend on flushing: the WAL holds
+//! every batch.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -15,37 +13,37 @@ use kauri_base::{
     time::Monotonic,
 };
 
-/// A tail of this size is worth its sync. Larger ones would make bursts on the disk, and checkpoints would carry them.
+/// A tail of this size is flushed at once. Larger ones would cause I/O bursts and inflate checkpoints.
 const FULL_BYTES: u64 = 2 << 20;
-/// Bytes that wait longer than this are written even if they are few, as syncs are to spare.
+/// Small tails are flushed after this time, if the sync rate allows.
 const DIRTY_MAX: Duration = Duration::from_secs(30);
 const SYNC_INTERVAL: Duration = Duration::from_nanos(1_000_000_000 / SEGMENT_SYNCS_PER_SECOND as u64);
-/// Syncs that memory enforced hold later ones back for no longer than this.
+/// The longest that forced syncs can delay later ones.
 const SYNC_DEBT_MAX: Duration = Duration::from_secs(2);
 
-/// One partition with something to write.
+/// A partition's unflushed bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Unwritten {
     pub group: GroupId,
     pub bytes: u64,
-    /// Since when, if it is known.
+    /// When the oldest of these bytes was appended.
     pub since: Option<Monotonic>,
-    /// The write puts right what is damaged.
+    /// The flush also rewrites a damaged last block.
     pub heals: bool,
 }
 
-/// What to write now, in this order.
+/// The partitions to flush now, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
     pub groups: Vec<GroupId>,
-    /// So many of them at once, whatever syncs were spent lately.
+    /// The number of leading groups that ignore the sync rate limit.
     pub at_once: usize,
-    /// Memory is short: whatever it costs.
+    /// Memory is short, so all groups ignore the rate limit.
     pub urgent: bool,
 }
 
-/// Chooses partitions to write. `memory` is what all tails of the shard hold of their `budget`; `held` says that frames which tails keep
-/// alive must go.
+/// Chooses partitions to flush. All tails together use `memory` of `budget` bytes. `held` forces a flush of all, to
+/// free the network frames that they keep alive.
 pub fn writes_due(unwritten: &[Unwritten], memory: usize, budget: usize, held: bool, now: Monotonic) -> Writes {
     let is_full = |candidate: &&Unwritten| candidate.bytes >= FULL_BYTES;
     let mut full: Vec<&Unwritten> = unwritten.iter().filter(is_full).collect();
@@ -97,22 +95,21 @@ pub fn fewest_to_write(candidates: impl IntoIterator<Item = (GroupId, u64)>, byt
 /// Spreads syncs over time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SyncPace {
-    /// What was synced so far is paid for by then.
+    /// The earliest time for the next sync.
     paid_at: Monotonic,
 }
 
 impl SyncPace {
-    /// When a write that will be synced may begin.
+    /// When the next flush may start.
     pub fn allowed_at(&self) -> Monotonic {
         self.paid_at
     }
 
-    /// Whether a write that will be synced may begin.
     pub fn allows(&self, now: Monotonic) -> bool {
         self.paid_at <= now
     }
 
-    /// So many syncs were begun.
+    /// Charges started syncs against the rate limit.
     pub fn spend(&mut self, now: Monotonic, syncs: usize) {
         let syncs = u32::try_from(syncs).unwrap_or(u32::MAX);
         let paid_at = self.paid_at.max(now) + SYNC_INTERVAL.saturating_mul(syncs);
@@ -139,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_small_waits_unless_it_heals_and_the_oldest_of_it_goes_first() {
+    fn small_tails_are_flushed_oldest_first_when_old_or_damaged() {
         let minute = Monotonic(0) + Duration::from_secs(60);
         let tail = |group, bytes, seconds| Unwritten {
             group: GroupId(group),
@@ -159,10 +156,9 @@ mod tests {
         assert_eq!(writes, Writes { groups: [5, 2, 4, 1, 6].map(GroupId).to_vec(), at_once: 0, urgent: false });
     }
 
-    /// Replicas that fetch a state wait when they have a full write in memory, and have the next one soon after it was
-    /// written: so the largest tail is always that of the one that was written last.
+    /// Replicas that fetch a snapshot refill right after a flush, so the tail flushed last is always the largest.
     #[test]
-    fn nobody_waits_for_ever_behind_those_that_are_busier() {
+    fn busy_partitions_do_not_starve_others() {
         let full = SEGMENT_WRITE_BYTES_MAX as u64;
         let mut tails: BTreeMap<u64, (u64, Monotonic)> = (1..=4).map(|group| (group, (full, Monotonic(0)))).collect();
         let mut written: BTreeMap<u64, u64> = BTreeMap::new();
@@ -179,7 +175,7 @@ mod tests {
                 .collect();
             let writes = writes_due(&unwritten, 0, BUDGET, false, now);
             assert_eq!(writes.at_once, 4, "a full write is worth its sync");
-            // The disk takes one at a time.
+            // The disk completes one flush at a time.
             let first = writes.groups[0].0;
             tails.insert(first, (full + look as u64, now));
             *written.entry(first).or_default() += 1;
@@ -203,8 +199,7 @@ mod tests {
         assert_eq!(chosen(memory, true), (vec![3, 2, 4, 1], 2));
     }
 
-    /// Syncs per second, and the most memory in use, with so many partitions that take so many bytes per second each.
-    /// A write is over at once, and costs the sync of its data, for each file now and then that of its side file.
+    /// Returns syncs per second and peak memory for a steady load per partition. A flush is instant and costs one sync.
     fn run(partitions: u64, bytes_per_second: u64) -> (f64, usize) {
         let empty = |group| Unwritten { group, bytes: 0, since: None, heals: false };
         let mut unwritten: Vec<_> = (0..partitions).map(GroupId).map(empty).collect();

@@ -1,15 +1,15 @@
-//! The applied batches of one partition: appended, written behind to segments, read from memory or disk.
+//! A partition's log of applied batches, in memory and in segment files.
 //!
-//! Invariant: the bytes of a partition are the concatenation of its segments, append-only, and equal on every replica.
-//! What is not synced is in memory; data whose checksum is in a segment's side file (`.crc`) or in a checkpoint's image
-//! of the log is *proven*: it is on disk and never written again. After a start a log is restored from its image, and
-//! the write-ahead log leads to the same further appends in the same order: where a side file proves the bytes they are
-//! compared, neither written nor kept.
+//! Invariant: a partition's bytes are append-only and equal on all replicas. Unsynced bytes are in memory, in the
+//! *tail*. Segments are checksummed in *chunks* of 64 KiB. A chunk is *proven* durable once its CRC is in the segment's
+//! checksum file (`.crc`) or in a checkpoint's *image* of the log. After a restart, the image and WAL replay produce
+//! the same appends again, and proven bytes are compared instead of written.
 //!
-//! Every disk operation is an effect; the caller says by a budget when to begin a write. Does not know which offsets
-//! are committed (reads name an upper bound), decodes no records, and removes only what lies before the log start offset.
+//! Every disk operation is an effect, and the caller decides when to flush. Reads carry an upper bound, because the log
+//! does not know the high watermark.
 //!
-//! Each module uses only earlier ones of this list: `format`, `store`, `compacted`, `repair`, `partition_log`, `recovery`.
+//! Each module uses only earlier ones of this list: `format`, `store`, `compacted`, `repair`, `partition_log`,
+//! `recovery`.
 
 mod compacted;
 mod flush_policy;

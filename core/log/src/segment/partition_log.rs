@@ -29,12 +29,12 @@ use super::{
     },
     removal::Removal,
     repair::{
-        Care, ChunkPlan, ChunkRead, Look, Mended, Mending, RepairPlanner, ScrubCursor, ScrubPlan, Scrubbed, ServePlan,
-        Serving, Want, mark_unread, plan_rescue, read_rescued, rescue_batches, serve, still_damaged,
+        Care, ChunkPlan, ChunkRead, Look, Mended, RepairPlanner, RepairWriter, ScrubCursor, ScrubPlan, Scrubbed,
+        ServePlan, Serving, Want, mark_unread, plan_rescue, read_rescued, rescue_batches, serve, still_damaged,
     },
     retention::Retention,
     store::{
-        AheadError, Allowance, Arrival, Batches, Behind, Goal, LogSettings, Read, ReadPlan, ReadResult, Reader,
+        AheadError, ApplyCursor, Arrival, Batches, Goal, LogSettings, Read, ReadLimits, ReadPlan, ReadResult, Reader,
         Segment, Segments, Tail, Trimming, Writeback, check_ahead, pass_over,
     },
 };
@@ -45,25 +45,23 @@ use super::{
 pub struct PartitionLog {
     settings: LogSettings,
     segments: Segments,
-    /// What is left of what lay before them.
     compacted: Compacted,
     trimming: Trimming,
-    /// Proven segments that the write-ahead log has not led to yet.
+    /// Segments on disk that WAL replay has not reached yet.
     proven: VecDeque<ProvenSegment>,
     tail: Tail,
     writeback: Writeback,
-    mending: Mending,
+    mending: RepairWriter,
     planner: RepairPlanner,
     log_start: Offset,
-    /// The state machine, if it is behind the last batch.
-    behind: Option<Behind>,
-    /// Files that were gone when this process started, with bytes that had been written.
+    /// Set while the state machine is behind the log.
+    behind: Option<ApplyCursor>,
     missing_segments: usize,
-    /// What stands in the last block of what was appended, as long as files go on behind it.
+    /// The partial last block of the appended bytes, while replay is still behind the files.
     replayed_edge: Bytes,
-    /// While so many segments are not on disk, only its size ends a segment.
+    /// With this many unsynced segments, segments roll only by size.
     unsynced_segments_max: usize,
-    /// The same for [`PartitionLog::extra_small_segments`].
+    /// The same limit for [`PartitionLog::extra_small_segments`].
     small_segments_max: usize,
 }
 
@@ -73,7 +71,8 @@ impl PartitionLog {
         Self::with_segments(settings, &LogImage::empty(settings.start), Vec::new(), VecDeque::new())
     }
 
-    /// Takes over the other findings of recovery. The `gone` files wait for a new trim record: the old one may be unsynced.
+    /// Takes over the other findings of recovery. The `gone` files wait for a new trim record: the old one may be
+    /// unsynced.
     pub(super) fn adopt_files(&mut self, compacted: Compacted, gone: Vec<FileName>, missing: usize) {
         self.trimming.add(gone);
         (self.compacted, self.missing_segments) = (compacted, missing);
@@ -89,19 +88,19 @@ impl PartitionLog {
         let is_closed = segments.last().is_some_and(|last| last.proven_closing.is_some());
         let edge = Bytes::copy_from_slice(&image.edge);
         let (edge, replayed_edge) = if image.ends_at(synced) { (edge, Bytes::new()) } else { (Bytes::new(), edge) };
-        // What is closed is durable to its last byte.
+        // A closed segment is fully durable, so its last block needs no rewrite.
         let edge = if is_closed { Bytes::new() } else { edge };
         let has_files = !segments.is_empty() || !proven.is_empty();
         Self {
             settings: LogSettings { segment_bytes: settings.segment_bytes.min(SEGMENT_BYTES_MAX), ..settings },
-            behind: image.applied.map(|applied| Behind::restored(applied, image.begin, &segments)),
+            behind: image.applied.map(|applied| ApplyCursor::restored(applied, image.begin, &segments)),
             segments: Segments::new(image, segments),
             compacted: Compacted::default(),
             trimming: Trimming::default(),
             tail: Tail::default(),
             writeback: Writeback::new(&settings, synced, edge, has_files),
             proven,
-            mending: Mending::default(),
+            mending: RepairWriter::default(),
             planner: RepairPlanner::default(),
             log_start: image.log_start,
             missing_segments: 0,
@@ -117,13 +116,13 @@ impl PartitionLog {
         let mut on_disk = image.overlap as usize;
         for (header, bytes) in image.tail_batches() {
             self.append_from(at, applied_batch(header, &bytes), std::mem::take(&mut on_disk))?;
-            // Segments may begin elsewhere now, so only here it is known where the state machine is in them.
+            // Segment boundaries may differ after a restart, so locate the state machine again.
             if image.applied.is_some_and(|applied| applied.next_offset == self.next_offset()) {
-                self.behind = Some(Behind::at_end(&self.segments, self.next_offset()));
+                self.behind = Some(ApplyCursor::at_end(&self.segments, self.next_offset()));
             }
         }
         match last {
-            // The one part of an image's content that was read from a side file is the end of a closed segment.
+            // The only input from outside the image is the closing entry of a checksum file.
             Some(file) if self.segments.content() != image.content => {
                 Err(Damage::whole(file, DamageKind::ChecksumContradiction))
             }
@@ -131,9 +130,9 @@ impl PartitionLog {
         }
     }
 
-    /// What a checkpoint keeps of this log. No I/O, no copy of a batch.
+    /// The log's state for a checkpoint. Does no I/O and copies no batch.
     pub fn image(&mut self) -> LogImage {
-        self.let_go();
+        self.drop_obsolete();
         let end = self.segments.end();
         let synced = self.writeback.synced().min(end);
         let (begin, next_offset) = if synced == end {
@@ -163,7 +162,7 @@ impl PartitionLog {
         }
     }
 
-    /// From now on segments end by these limits; see [`LogSettings`].
+    /// Sets the size and age at which segments roll.
     pub fn limit_segments(&mut self, bytes: u64, milliseconds: i64) {
         self.settings.segment_bytes = bytes.min(SEGMENT_BYTES_MAX);
         self.settings.segment_ms = milliseconds;
@@ -174,7 +173,7 @@ impl PartitionLog {
         self.unsynced_segments().saturating_sub(SEGMENTS_UNSYNCED_OWN)
     }
 
-    /// From now on age ends a segment only while [`PartitionLog::extra_unsynced_segments`] stays within `count`; at first 0.
+    /// Limits rolling by age to `count` [`PartitionLog::extra_unsynced_segments`]. The default is 0.
     pub fn allow_extra_unsynced_segments(&mut self, count: usize) {
         self.unsynced_segments_max = SEGMENTS_UNSYNCED_OWN + count;
     }
@@ -185,7 +184,7 @@ impl PartitionLog {
         self.segments.len().saturating_sub(SEGMENTS_SMALL_OWN).saturating_sub(paid)
     }
 
-    /// From now on age ends a segment only while [`PartitionLog::extra_small_segments`] is below `count`; at first always.
+    /// Limits rolling by age to `count` [`PartitionLog::extra_small_segments`]. The default is no limit.
     pub fn allow_extra_small_segments(&mut self, count: usize) {
         self.small_segments_max = count;
     }
@@ -198,42 +197,41 @@ impl PartitionLog {
         self.settings.group
     }
 
-    /// The first offset that may be read.
     pub fn log_start(&self) -> Offset {
         self.log_start
     }
 
-    /// The offset of the next batch.
+    /// The log end offset.
     pub fn next_offset(&self) -> Offset {
         self.segments.next_offset()
     }
 
-    /// Bytes of all batches that there ever were.
+    /// The size of all batches ever appended, including deleted ones.
     pub fn bytes(&self) -> u64 {
         self.segments.end().0
     }
 
-    /// Bytes of the batches that are here, and of what compaction left.
+    /// The size of the segments and the compacted file.
     pub fn kept_bytes(&self) -> u64 {
         self.segments.end() - self.segments.begin().position + self.compacted.bytes()
     }
 
-    /// Files that were gone when this process started, with bytes that had been written.
+    /// The number of non-empty segment files that were missing at startup.
     pub fn missing_segments(&self) -> usize {
         self.missing_segments
     }
 
-    /// Bytes of memory that batches keep alive here.
+    /// The memory that the tail keeps alive.
     pub fn memory_bytes(&self) -> usize {
         self.tail.bytes()
     }
 
-    /// Bytes that are neither on disk nor on their way there.
+    /// Bytes that are neither synced nor being written.
     pub fn unwritten_bytes(&self) -> u64 {
         self.unsynced_bytes().saturating_sub(self.writeback.writing())
     }
 
-    /// What waits to be written.
+    /// The input for the flush policy.
     pub fn unwritten(&self) -> Unwritten {
         let heals = self.writeback.rewrites(&self.segments).is_some_and(|number| {
             let segment = &self.segments[number];
@@ -242,52 +240,51 @@ impl PartitionLog {
         Unwritten { group: self.group(), bytes: self.unwritten_bytes(), since: self.dirty_since(), heals }
     }
 
-    /// Bytes that are not known to be on disk.
     pub fn unsynced_bytes(&self) -> u64 {
         self.segments.end().0.saturating_sub(self.writeback.synced().0)
     }
 
-    /// When the oldest byte that is not on disk was appended (or an earlier one that was read or written with it).
+    /// When the oldest unsynced byte was appended, or earlier.
     pub fn dirty_since(&self) -> Option<Monotonic> {
         if self.unsynced_bytes() == 0 { None } else { self.tail.since(self.writeback.synced()) }
     }
 
-    /// Enough waits to be worth a sync of its own.
+    /// Whether enough bytes are unwritten to justify a sync.
     pub fn wants_flush(&self) -> bool {
         self.unwritten_bytes() >= SEGMENT_FLUSH_BYTES as u64
     }
 
-    /// The last write found no room. A budget tries again.
+    /// Whether the last write found the disk full. A poll with a budget retries it.
     pub fn disk_full(&self) -> bool {
         self.writeback.disk_full()
     }
 
-    /// What replicas agree on at equal next offset.
+    /// The fingerprint by which replicas are compared.
     pub fn content(&self) -> Content {
         self.segments.content()
     }
 
-    /// The segment files with the length that is proven for each: what no crash can take away.
+    /// The segment files, each with the length that its synced checksums cover.
     pub fn files(&self) -> impl Iterator<Item = (FileName, u64)> {
         self.segments.iter().map(|segment| (segment.log_file(), segment.proven_bytes()))
     }
 
-    /// Adds the next batch that the state machine accepted, or compares it with what was appended ahead. Damage means
-    /// that what is here differs from what the write-ahead log leads to; the log must not be used any more then.
+    /// Appends the next applied batch, or compares it if the log already has it. After an error (a mismatch) the log
+    /// must not be used.
     pub fn append(&mut self, at: Monotonic, batch: AppliedBatch) -> Result<(), Damage> {
         check_header(&batch);
         assert_eq!(batch.base_offset, self.applied_offset(), "offsets are dense");
         self.behind = match self.behind {
-            Some(Behind::Before { position, .. }) => pass_over(&self.segments, &self.settings, position, &batch)?,
-            Some(Behind::Within(mut within)) => {
-                within.compare(&self.segments, &batch)?.then_some(Behind::Within(within))
+            Some(ApplyCursor::Before { position, .. }) => pass_over(&self.segments, &self.settings, position, &batch)?,
+            Some(ApplyCursor::Within(mut within)) => {
+                within.compare(&self.segments, &batch)?.then_some(ApplyCursor::Within(within))
             }
             None => return self.append_from(at, batch, 0),
         };
         Ok(())
     }
 
-    /// Adds a batch behind the last one. Its first `present` bytes are in the last segment already.
+    /// Adds a batch after the last one. Its first `present` bytes are in the last segment already.
     fn append_from(&mut self, at: Monotonic, batch: AppliedBatch, present: usize) -> Result<(), Damage> {
         assert_eq!(batch.base_offset, self.next_offset(), "offsets are dense");
         let bytes = batch.header.len() + batch.body.len();
@@ -309,7 +306,7 @@ impl PartitionLog {
             let (header, body) = (batch.header.slice(in_header..), batch.body.slice(present - in_header..));
             self.replayed_edge = last_block::edge(&[self.replayed_edge.clone(), header, body], segment.bytes);
         }
-        // What is proven is read from disk if anybody wants it.
+        // Replayed batches that are already on disk need no copy in memory.
         if self.segments.end() > self.writeback.synced() || self.tail.first_offset().is_some() {
             let AppliedBatch { header, body, base_offset, allocation_bytes, .. } = batch;
             self.tail.append(Arrival { header, body, allocation_bytes, position, base_offset, at });
@@ -325,7 +322,7 @@ impl PartitionLog {
         let goes_on = self.proven.front().is_some_and(|proven| proven.base == base);
         let segment = match if goes_on { self.proven.pop_front() } else { None } {
             None => {
-                // Files that do not go on here are what a crash left of removed ones: nothing names them.
+                // Files that do not continue the log are leftovers of a removal that a crash interrupted.
                 self.discard_proven();
                 Segment::new(group, base, start)
             }
@@ -339,20 +336,19 @@ impl PartitionLog {
         self.replayed_edge = Bytes::new();
     }
 
-    /// Moves the log start offset: nothing before it is read any more, and [`PartitionLog::trim`] may let segments go.
+    /// Advances the log start offset. [`PartitionLog::trim`] then removes older segments.
     pub fn advance_log_start(&mut self, offset: Offset) {
         assert!(offset <= self.applied_offset(), "the log starts at or before its end");
         self.log_start = self.log_start.max(offset);
     }
 
-    /// Starts a write of about `budget` bytes unless one is under way, and whatever follows earlier writes (which
-    /// needs no budget). Returns the bytes of the write.
+    /// Continues pending disk work, and starts a flush of about `budget` bytes if none is in flight. Returns its size.
     pub fn poll(&mut self, budget: usize, effects: &mut Effects, ids: &mut OperationIds) -> u64 {
         assert!(self.log_start <= self.next_offset(), "the log starts at or before its end");
         assert!(self.writeback.synced() >= self.segments.begin().position, "removed segments are not written");
         self.trimming.poll(effects, ids);
         self.compacted.poll(effects, ids);
-        // A file with the name of a new one may still have to go.
+        // A file that is being removed may have the name of the next segment.
         let budget = if self.trimming.holds_writes() { 0 } else { budget };
         let bytes = self.writeback.poll(&self.segments, &mut self.tail, budget, effects, ids);
         self.mending.poll(self.settings.group, &self.segments, effects, ids);
@@ -386,8 +382,7 @@ impl PartitionLog {
         self.tail.release(self.writeback.synced(), keep);
     }
 
-    /// Batches from the one that holds `read.from` on, or from the next one if that is compacted away: from memory without
-    /// copying, or by a plan.
+    /// Reads batches from `read.from` on, skipping compacted offsets. Batches in memory are not copied.
     pub fn read(&mut self, read: Read) -> ReadResult {
         if read.from < self.log_start || read.from > self.next_offset() {
             return ReadResult::OutOfRange;
@@ -395,11 +390,10 @@ impl PartitionLog {
         if let Some(batches) = read_rescued(&self.segments, &self.compacted, read) {
             return ReadResult::Ready(batches);
         }
-        self.look_everywhere(read.from, self.goal(read))
+        self.search(read.from, self.goal(read))
     }
 
-    /// As [`PartitionLog::read`], from [`PartitionLog::begins`] on and as they were written, whether readers may see them
-    /// or not: for other replicas.
+    /// Like [`PartitionLog::read`], for state transfer: ignores compaction and the log start offset.
     pub fn read_kept(&mut self, read: Read) -> ReadResult {
         if read.from < self.segments.begin().offset || read.from > self.next_offset() {
             return ReadResult::OutOfRange;
@@ -410,21 +404,17 @@ impl PartitionLog {
 
     fn goal(&self, read: Read) -> Goal {
         let Read { upper, max_bytes, at_least_one, .. } = read;
-        Goal::Batches(Allowance { upper: upper.min(self.next_offset()), max_bytes, at_least_one })
+        Goal::Batches(ReadLimits { upper: upper.min(self.next_offset()), max_bytes, at_least_one })
     }
 
     fn reader(&mut self) -> Reader<'_> {
         Reader { segments: &mut self.segments, tail: &mut self.tail }
     }
 
-    /// The first batch at or behind `from`, wholly below `upper`, whose header names a timestamp of at least
-    /// `timestamp`: exactly that batch, or [`ReadResult::Empty`] if there is none. If, against its header, no record
-    /// of it is that young, look again from the offset behind it.
+    /// Reads the first batch in `from..upper` whose maximum timestamp is at least `timestamp`. If its records
+    /// contradict its header, search again after it.
     pub fn find_timestamp(&mut self, from: Offset, upper: Offset, timestamp: i64) -> ReadResult {
-        self.look_everywhere(
-            from.max(self.log_start),
-            Goal::Timestamp { timestamp, upper: upper.min(self.next_offset()) },
-        )
+        self.search(from.max(self.log_start), Goal::Timestamp { timestamp, upper: upper.min(self.next_offset()) })
     }
 
     /// The largest timestamp, and the base offset of the first batch that has it. If the log starts within a segment,
@@ -439,8 +429,7 @@ impl PartitionLog {
             .reduce(|best, next| if next.0 > best.0 { next } else { best })
     }
 
-    /// Makes batches of what a planned read returned. `NeedsDisk` if the batch that is looked for is larger than the
-    /// read was.
+    /// Extracts the batches from a completed read. Returns `NeedsDisk` if another read is required.
     pub fn complete_read(
         &mut self,
         plan: ReadPlan,
@@ -449,29 +438,29 @@ impl PartitionLog {
         if let FileName::Compacted { .. } = plan.file {
             return Ok(match self.compacted.complete_part_read(&plan, result)? {
                 Break(found) => found,
-                Continue(next) => self.look_everywhere(next, plan.goal),
+                Continue(next) => self.search(next, plan.goal),
             });
         }
-        self.segments.given_back(plan.file);
+        self.segments.unpin(plan.file);
         let scanned =
             plan.scan(result).inspect_err(|error| mark_unread(&mut self.segments, &self.mending, &plan, error))?;
         self.reader().resume(&plan, scanned)
     }
 
-    /// Gives back a plan whose read was not carried out, or whose result nobody wants.
+    /// Returns a plan that was not executed, or whose result is not needed.
     pub fn cancel_read(&mut self, plan: ReadPlan) {
         match plan.file {
-            FileName::Compacted { .. } => self.compacted.given_back(plan.file),
-            file => self.segments.given_back(file),
+            FileName::Compacted { .. } => self.compacted.unpin(plan.file),
+            file => self.segments.unpin(file),
         }
     }
 
-    /// Plans that were not given back.
+    /// The number of reads in flight.
     fn reads(&self) -> usize {
         self.segments.iter().map(|segment| segment.reads).sum::<usize>() + self.compacted.reads()
     }
 
-    /// Ends the partition: removes its files once everything that uses them is over.
+    /// Closes the log and removes its files once no operation is in flight.
     pub fn remove(self) -> Removal {
         let reads = self.reads();
         let Self { settings, writeback, mending, trimming, mut compacted, .. } = self;
@@ -479,20 +468,18 @@ impl PartitionLog {
         Removal::after(settings.group, writeback, mending, trimming, compacted, reads)
     }
 
-    /// The offset of the next batch that the state machine leads to: [`PartitionLog::next_offset`] unless batches were
-    /// appended ahead of it.
+    /// The next offset to apply. Below [`PartitionLog::next_offset`] if batches were appended ahead.
     pub fn applied_offset(&self) -> Offset {
         self.behind.map_or(self.next_offset(), |behind| behind.next_offset())
     }
 
-    /// Where the batches end that the state machine applied, in the bytes of the partition.
+    /// The partition position of [`PartitionLog::applied_offset`].
     pub fn applied_bytes(&self) -> u64 {
         self.behind.map_or(self.bytes(), |behind| behind.image(self.segments.begin(), &self.segments).position)
     }
 
-    /// The state machine was replaced by one that has applied the batches up to an offset, which end after so many bytes
-    /// of the partition: only what is behind is compared. False, and nothing changed, if that is not known to be a
-    /// place where this log can go on.
+    /// Moves the applied position to that of an installed snapshot. Returns false, unchanged, if the log cannot
+    /// continue from there.
     #[must_use]
     pub fn applied_to(&mut self, next_offset: Offset, position: u64) -> bool {
         if next_offset == self.next_offset() {
@@ -500,48 +487,45 @@ impl PartitionLog {
             return true;
         }
         let place = AppliedImage { next_offset, position, rest_crc: None };
-        // Of a state before what is here nobody could tell what came next.
-        let Behind::Within(within) = Behind::restored(place, self.segments.begin(), &self.segments) else {
+        // The log lacks the batches after a snapshot that precedes its first segment.
+        let ApplyCursor::Within(within) = ApplyCursor::restored(place, self.segments.begin(), &self.segments) else {
             return false;
         };
-        // What is known of settled segments is on disk only.
+        // Comparing needs the checksums of all later segments in memory.
         let is_known = self.segments.get(within.segment..).is_some_and(|rest| rest.iter().all(|segment| segment.known));
         if next_offset > self.next_offset() || position >= self.bytes() || !is_known {
             return false;
         }
-        self.behind = Some(Behind::Within(within));
+        self.behind = Some(ApplyCursor::Within(within));
         true
     }
 
-    /// Appends whole batches, back to back, that a state transfer brought: the bytes that every replica has from
-    /// [`PartitionLog::next_offset`] on. All of them, or none if any is not sound; the offset behind the last one.
+    /// Appends a state transfer's batches, or none if any is invalid. Returns the new log end offset.
     pub fn append_ahead(&mut self, at: Monotonic, bytes: &Bytes) -> Result<Offset, AheadError> {
         let batches = check_ahead(&self.segments, bytes)?;
         for (header, bytes) in batches {
-            let behind = self.behind.unwrap_or_else(|| Behind::at_end(&self.segments, self.next_offset()));
+            let behind = self.behind.unwrap_or_else(|| ApplyCursor::at_end(&self.segments, self.next_offset()));
             self.append_from(at, applied_batch(header, &bytes), 0)?;
             self.behind = Some(behind);
         }
         Ok(self.next_offset())
     }
 
-    /// Offset of the first batch that is here, or of the next one if there is none, and the bytes of the partition
-    /// before it.
+    /// The offset and partition position of the first stored batch, or of the log's end.
     pub fn begins(&self) -> (Offset, u64) {
         (self.segments.begin().offset, self.segments.begin().position.0)
     }
 
-    /// Lets go of the first segments if they lie before the log start offset and nothing refers to them. Returns where the
-    /// log begins, as [`PartitionLog::begins`], if that has to be recorded before their files can go; whoever records it
-    /// says so by [`PartitionLog::begin_recorded`].
+    /// Drops leading segments that are obsolete and not in use. Returns [`PartitionLog::begins`] if the WAL must record
+    /// it before their files are removed. Call [`PartitionLog::begin_recorded`] when that record is durable.
     pub fn trim(&mut self) -> Option<(Offset, u64)> {
-        self.let_go();
+        self.drop_obsolete();
         self.trimming.wants_record().then(|| self.begins())
     }
 
-    fn let_go(&mut self) {
+    fn drop_obsolete(&mut self) {
         self.compacted.forget_before(self.log_start, self.segments.begin().offset);
-        let count = (0..self.segments.len()).take_while(|number| self.may_go(*number)).count();
+        let count = (0..self.segments.len()).take_while(|number| self.is_obsolete(*number)).count();
         if count == 0 {
             return;
         }
@@ -553,50 +537,51 @@ impl PartitionLog {
         self.writeback.segments_gone(count);
         self.mending.segments_gone(count);
         self.planner.segments_gone(count);
-        if let Some(Behind::Within(within)) = &mut self.behind {
+        if let Some(ApplyCursor::Within(within)) = &mut self.behind {
             within.segments_gone(count);
         }
         self.trimming.add(gone.iter().flat_map(Segment::files));
     }
 
-    fn may_go(&self, number: usize) -> bool {
+    fn is_obsolete(&self, number: usize) -> bool {
         let segment = &self.segments[number];
         let is_free = segment.next_offset <= self.needed_from() && segment.reads == 0 && !self.mending.is_in(number);
-        // What was not written yet never will be.
+        // Unflushed bytes of an obsolete segment are never written.
         let is_over = segment.proven_closing.is_some() || self.proven.is_empty() && self.writeback.is_idle();
         is_free && is_over && segment.bytes >= segment.disk_bytes
     }
 
-    /// What lies before this offset is not read from segments any more.
+    /// The lowest offset that is still read from segments.
     fn needed_from(&self) -> Offset {
         let compacted = if self.compacted.damaged_chunks() == 0 { self.compacted.until() } else { Offset(0) };
-        // A state machine that is behind it has yet to lead there.
+        // Compacted segments stay until apply has passed them.
         if compacted <= self.applied_offset() { self.log_start.max(compacted) } else { self.log_start }
     }
 
-    /// It is durable that this log begins at `begin` or behind it; [`PartitionLog::poll`] must follow.
+    /// Reports that the trim record for `begin` is durable. Call [`PartitionLog::poll`] afterwards.
     pub fn begin_recorded(&mut self, begin: Offset) {
         self.trimming.recorded(begin);
     }
 
-    /// Whether something is old and stays until [`PartitionLog::trim`] is called again.
+    /// Whether obsolete segments wait for another [`PartitionLog::trim`].
     pub fn holds_old_segments(&self) -> bool {
         self.trimming.waits_for_record()
             || self.segments.first().is_some_and(|first| first.next_offset <= self.needed_from())
     }
 
-    /// Whether nothing is under way that refers to what is here.
+    /// Whether no read, flush or repair is in progress.
     pub fn is_at_rest(&self) -> bool {
         self.reads() == 0 && self.mending.is_idle() && self.writeback.is_idle() && !self.trimming.holds_writes()
     }
 
-    /// Lets go of everything, and begins behind it: at a batch with this offset and so many bytes before it. The state
-    /// machine is where it was, and what it leads to is not kept until it comes there.
+    /// Drops all segments and restarts the log at a later offset and position, because peers have deleted the batches
+    /// between. Applied batches below that offset are skipped. Requires [`PartitionLog::is_at_rest`].
     pub fn begin_at(&mut self, offset: Offset, position: u64) {
         assert!(self.is_at_rest(), "the caller asked");
         assert!(offset > self.next_offset() && position > self.bytes(), "a log begins anew behind its end");
         self.compacted.abandon();
-        let behind = Behind::Before { next_offset: self.applied_offset(), position: Position(self.applied_bytes()) };
+        let behind =
+            ApplyCursor::Before { next_offset: self.applied_offset(), position: Position(self.applied_bytes()) };
         self.discard_proven();
         self.trimming.add(self.segments.iter().flat_map(Segment::files));
         let position = Position(position);
@@ -607,8 +592,7 @@ impl PartitionLog {
         self.behind = Some(behind);
     }
 
-    /// Has the files removed that are proven and were not come to. No checkpoint names them, and new ones may get their
-    /// names.
+    /// Removes the segments that replay never reached. No checkpoint lists them, and new files may reuse their names.
     fn discard_proven(&mut self) {
         let group = self.settings.group;
         let unnamed = self.proven.drain(..).flat_map(|proven| {
@@ -617,8 +601,8 @@ impl PartitionLog {
         self.trimming.add_useless(unnamed);
     }
 
-    /// Where the log may start if no more is kept than this: at a segment, or at its end, never before where it starts now.
-    /// Segments without any timestamp are too old below `untimed_until`. Age never rolls them, so the log may start within one.
+    /// The log start offset that retention allows, never below the current one. Segments without timestamps expire
+    /// below `untimed_until`, possibly in part, because they never roll by age.
     pub fn start_to_keep(&self, retention: Retention, untimed_until: Offset) -> Offset {
         retention.start_to_keep(&self.segments, &self.compacted, self.log_start, untimed_until)
     }
@@ -648,17 +632,17 @@ impl PartitionLog {
         want.skip_deleted(&self.segments, self.needed_from(), peer_begin)
     }
 
-    /// Whatever can be read here of what is wanted; `None` if that has changed meanwhile.
+    /// Plans a page-by-page read of the damaged range. `None` if the range is no longer valid.
     pub fn plan_salvage(&mut self, want: &Want) -> Option<ChunkPlan> {
         want.plan_salvage(&mut self.segments)
     }
 
-    /// Verifies what was read, and marks what is damaged.
+    /// Verifies the chunks that were read and marks damaged ones.
     pub fn complete_chunks(&mut self, plan: ChunkPlan, result: Result<DiskOutput, DiskError>) -> ChunkRead {
         plan.complete(&mut self.segments, &self.mending, result)
     }
 
-    /// As [`PartitionLog::complete_chunks`], also for reads piece by piece: they go on as long as a plan comes back.
+    /// Like [`PartitionLog::complete_chunks`], but also for page-by-page reads. `Err` has the next read.
     #[expect(clippy::result_large_err, reason = "the plan moves once for each read of the disk")]
     pub fn complete_piece(
         &mut self,
@@ -668,12 +652,12 @@ impl PartitionLog {
         plan.complete_piece(&mut self.segments, &self.mending, result)
     }
 
-    /// Bytes of the partition from a position on for another replica.
+    /// Reads bytes at a partition position for another replica's repair.
     pub fn serve(&mut self, position: u64, length: usize, care: Care) -> Serving {
         serve(&mut self.segments, &mut self.tail, position, length, care)
     }
 
-    /// Goes on with a read for another replica.
+    /// Continues [`PartitionLog::serve`] with the result of its read.
     pub fn complete_serve(&mut self, plan: ServePlan, result: Result<DiskOutput, DiskError>) -> Serving {
         match plan {
             ServePlan::Learn { plan, position, length, care } => match self.complete_read(plan, result) {
@@ -690,22 +674,22 @@ impl PartitionLog {
         }
     }
 
-    /// Gives back a plan whose read was not carried out.
+    /// Returns a plan that was not executed.
     pub fn cancel_serve(&mut self, plan: ServePlan) {
-        self.segments.given_back(plan.file());
+        self.segments.unpin(plan.file());
     }
 
-    /// Whether anything is known to be damaged.
+    /// Whether any segment has known damage.
     pub fn is_damaged(&self) -> bool {
         self.segments.iter().any(|segment| !segment.marks.is_empty())
     }
 
-    /// Chunks that readers do not get.
+    /// The number of chunks that are marked as damaged.
     pub fn damaged_chunks(&self) -> usize {
         self.segments.iter().map(|segment| segment.marks.chunks()).sum::<usize>() + self.compacted.damaged_chunks()
     }
 
-    /// Whether something repaired is on its way to the disk.
+    /// Whether a repair write is in progress.
     pub fn is_mending(&self) -> bool {
         !self.mending.is_idle()
     }
@@ -715,25 +699,24 @@ impl PartitionLog {
         self.mending.disk_full()
     }
 
-    /// What to do about the first damage at or behind a position of the partition, from the start again behind the last
-    /// one. What is known is repaired before what has to be found out, and that before what nobody here knows.
+    /// Plans the next repair step from partition position `from`, wrapping around. The order is: chunks with a known
+    /// checksum, lost checksums, then chunks that lost both.
     pub fn look_again(&mut self, from: u64) -> Look {
         self.planner.look_again(&mut self.segments, &mut self.mending, from)
     }
 
-    /// Goes on with finding out what a side file said; the number of entries that were found out, if it is over.
+    /// Continues a checksum rebuild. Returns the number of rebuilt entries when it ends.
     pub fn complete_rebuild(&mut self, plan: ChunkPlan, result: Result<DiskOutput, DiskError>) -> Option<usize> {
         self.planner.complete_rebuild(&mut self.segments, &self.mending, plan, result)
     }
 
-    /// What of a second look is still damaged: the first such bytes.
+    /// The first range that is still damaged after a reread.
     pub fn want(&self, read: &ChunkRead) -> Option<Want> {
         still_damaged(&self.segments, read)
     }
 
-    /// Takes what another replica sent for what was wanted. Of bytes whose checksum is lost here, too, it takes those
-    /// that two copies agree on, or if `only` says that there is no third copy, those of the only other replica, which
-    /// verified them.
+    /// Verifies a fetched copy and writes it. If the checksum is lost, two copies must agree, unless `only` says that
+    /// the sender, which verified its copy, is the only other replica.
     pub fn mend(&mut self, want: &Want, bytes: &Bytes, only: bool) -> Mended {
         want.mend(&mut self.segments, &mut self.mending, bytes, only)
     }
@@ -745,8 +728,7 @@ impl PartitionLog {
         Some(first.offset..end.offset)
     }
 
-    /// What was wanted, put together of the copies that there are: each is damaged, but perhaps each elsewhere. `None` if
-    /// they do not lead to the checksums that are recorded here.
+    /// Assembles the range from its damaged copies. `None` if the result fails the checksums.
     pub fn merge(&self, want: &Want) -> Option<Bytes> {
         want.merge(&self.segments)
     }
@@ -756,8 +738,8 @@ impl PartitionLog {
         plan_rescue(&mut self.segments, want)
     }
 
-    /// Keeps the batches that are intact in some copy, and takes their bytes from `budget`. Returns the offsets that remain
-    /// unreadable, or `None` if the segment changed during the read.
+    /// Keeps the batches that are intact in some copy, and takes their bytes from `budget`. Returns the offsets that
+    /// remain unreadable, or `None` if the segment changed during the read.
     pub fn rescue(
         &mut self,
         want: &Want,
@@ -768,12 +750,12 @@ impl PartitionLog {
         rescue_batches(&mut self.segments, &mut self.tail, self.log_start, want, read, epoch_at, budget)
     }
 
-    /// The next read of a walk; `None` when everything was walked over.
+    /// The next scrub read, or `None` when the log is done.
     pub fn scrub(&mut self, cursor: &mut ScrubCursor) -> Option<ScrubPlan> {
         cursor.next_read(&mut self.segments, &mut self.compacted)
     }
 
-    /// Goes on with a walk.
+    /// Verifies a scrub read and advances the cursor.
     pub fn complete_scrub(
         &mut self,
         cursor: &mut ScrubCursor,
@@ -783,7 +765,7 @@ impl PartitionLog {
         cursor.complete(&mut self.segments, &self.mending, &mut self.compacted, plan, result)
     }
 
-    /// The checksum of the segment that begins at a position and has so many bytes, if the last walk found it whole.
+    /// The CRC of the segment with exactly this position and size, if a scrub found it intact.
     pub fn digest(&self, position: u64, bytes: u64) -> Option<u32> {
         self.segments.digest(position, bytes)
     }
@@ -793,69 +775,68 @@ impl PartitionLog {
         self.compacted.until()
     }
 
-    /// Whether it is an operation of a compacted file.
+    /// Whether the operation belongs to compaction.
     pub fn compacts(&self, operation: OperationId) -> bool {
         self.compacted.owns(operation)
     }
 
-    /// Whether a compacted file is being made.
+    /// Whether a compaction pass or copy is in progress.
     pub fn is_compacting(&self) -> bool {
         self.compacted.is_compacting()
     }
 
-    /// Gives up what is being made.
+    /// Abandons the compaction pass or copy in progress.
     pub fn abandon_compaction(&mut self) {
         self.compacted.abandon();
     }
 
-    /// Gives up a pass because it came to something damaged. Others may have let go of what would repair that, because they
-    /// have compacted it: then this log can do with what they have, too.
+    /// Abandons a pass that hit damage. Peers may have compacted those segments already, so this log may copy their
+    /// file.
     pub fn abandon_damaged_pass(&mut self, target: Compaction) {
         self.compacted.abandon_damaged_pass(target);
     }
 
-    /// The offset before which something is missing here that others may have compacted: it is to be copied from one of
-    /// them.
+    /// Set if this log must copy a peer's compacted file that reaches at least this offset.
     pub fn lacks_before(&self) -> Option<Offset> {
         self.compacted.lacks_before(&self.segments, self.log_start)
     }
 
-    /// Whether everything from an offset on is here.
+    /// Whether this log has all records from `log_start` on.
     pub fn reaches_back_to(&self, log_start: Offset) -> bool {
         self.segments.begin().offset <= log_start.max(self.compacted.until()) || planted!(CompactedNotCopied)
     }
 
-    /// Another replica, which lacks nothing, has nothing before this offset.
+    /// Records that a complete replica has no records below this offset.
     pub fn known_gone_before(&mut self, offset: Offset) {
         self.compacted.known_gone_before(offset);
     }
 
-    /// Nobody has another copy: whoever reads it next finds out whether it is still damaged.
+    /// Clears the compacted file's damage marks when no peer has a copy, so the next read checks again.
     pub fn forget_compacted_damage(&mut self) {
         self.compacted.forget_damage();
     }
 
-    /// The compacted file that is here, for another replica that lacks what lies before an offset.
+    /// Offers the compacted file to another replica, if it reaches `before`.
     pub fn offer(&self, before: Offset) -> Option<Offer> {
         self.compacted.offer(before)
     }
 
-    /// Forgets the copies that others began and did not go on with; whether files can go.
+    /// Expires the copies that peers have abandoned. Returns whether files can now be removed.
     pub fn forget_offers(&mut self, now: Monotonic) -> bool {
         self.compacted.forget_offers(now)
     }
 
-    /// Begins to copy what another replica has. Nothing else is being made.
+    /// Starts to copy a peer's compacted file. Panics if a pass or copy is in progress.
     pub fn begin_copy(&mut self, offer: Offer) {
         self.compacted.begin_copy(&self.settings, offer);
     }
 
-    /// Where a copy goes on; `None` if there is none, or if it waits for the disk.
+    /// The bytes copied so far. `None` without a copy, or while it waits for the disk.
     pub fn copied(&self) -> Option<u64> {
         self.compacted.copied()
     }
 
-    /// The next bytes of a copy.
+    /// Appends received bytes to the copy.
     pub fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
         self.compacted.copy(bytes)
     }
@@ -867,17 +848,17 @@ impl PartitionLog {
         before.filter(|segment| segment.next_offset > done).map(|segment| segment.bytes).sum()
     }
 
-    /// How far the log should be compacted now; nothing if that is not worth while.
+    /// The offset to compact up to, or `None` if compaction is not due.
     pub fn compaction_due(&self, dirt: Dirt) -> Option<Offset> {
         self.compacted.compaction_due(&self.segments, self.log_start, dirt)
     }
 
-    /// Begins to compact. The state machine has passed `target.until`, and nothing is lacking.
+    /// Starts a compaction pass. Apply must have passed `target.until`, and no records may be missing.
     pub fn begin_pass(&mut self, target: Compaction, settings: PassSettings) {
         self.compacted.begin_pass(&self.settings, self.log_start, target, settings);
     }
 
-    /// The next step. To be called after each step, and after each operation while the pass waits.
+    /// Call after each step of a pass, and after each disk operation while it waits.
     pub fn advance_pass(&mut self) -> PassStep {
         match self.compacted.next_step(self.log_start) {
             Break(step) => step,
@@ -885,7 +866,7 @@ impl PartitionLog {
         }
     }
 
-    /// Gives a pass what was read for it. `None` if it was abandoned.
+    /// Feeds the requested batches to the pass. `None` if it was abandoned.
     pub fn feed_pass(&mut self, batches: Batches) -> Option<PassWork> {
         self.compacted.pass_work(self.log_start, batches.slices)
     }
@@ -895,8 +876,8 @@ impl PartitionLog {
         self.compacted.complete_step(&self.settings, result);
     }
 
-    /// Looks where readers may look: in what is compacted, then in segments.
-    fn look_everywhere(&mut self, from: Offset, goal: Goal) -> ReadResult {
+    /// Searches the compacted file, then the segments.
+    fn search(&mut self, from: Offset, goal: Goal) -> ReadResult {
         let until = self.compacted.until();
         if from < until
             && let Some(result) = self.compacted.look_in_part(from, 0, goal)
@@ -908,12 +889,12 @@ impl PartitionLog {
         if from < self.segments.begin().offset { ReadResult::Damaged } else { self.reader().look_for(from, goal) }
     }
 
-    /// Bytes of the compacted file with this number for another replica, from a place on; `None` if it is gone.
+    /// Plans a read of compacted file `number` for another replica. `None` if the file is gone.
     pub fn plan_offered(&mut self, now: Monotonic, number: u64, offset: u64, bytes_max: usize) -> Option<PartPlan> {
         self.compacted.plan_offered(now, number, offset, bytes_max)
     }
 
-    /// What was read for another replica; `None` if it is damaged.
+    /// Returns the bytes for another replica, or `None` if they are damaged.
     pub fn complete_offered(&mut self, plan: PartPlan, result: Result<DiskOutput, DiskError>) -> Option<Bytes> {
         self.compacted.complete_offered(plan, result)
     }

@@ -1,10 +1,9 @@
-//! Finds out, at start-up, what of a partition's segments is proven, and cuts the rest.
+//! Restores a partition's segments at startup, and truncates the bytes that no checksum covers.
 //!
-//! Two things prove bytes: the image that the log is restored from, and the side files, which may know more. Image and
-//! write-ahead log lead to every applied batch again, so nothing that is cut is lost. What the image names stays: damage
-//! in it is marked, to be repaired while the log is in use. What only side files know of is written again if anything of
-//! it is damaged. What contradicts an image is refused. No segment data is read, and no side file of a segment that is
-//! complete: a start costs a listing and one read per partition. [`decide`] is the whole policy, without effects.
+//! Checksums come from the image and from the checksum files, which may be newer. Truncation loses nothing, because the
+//! image and WAL replay reproduce every batch. Damage within the image's range is marked for online repair; later
+//! damaged data is rewritten. Files that contradict the image are an error. Startup reads no batches and usually one
+//! checksum file per partition. [`decide`] holds the whole policy.
 
 use std::collections::VecDeque;
 
@@ -40,9 +39,9 @@ pub struct LogRecovery {
 enum Stage {
     Start,
     Listing,
-    /// It is found out which compacted file counts.
+    /// Finds the current compacted file.
     Opening(Box<Opening>),
-    /// The side file of this segment is read.
+    /// Reads the checksum file of this segment.
     Reading(usize),
     Decided(Decision),
     Cutting(Kept, Vec<FileName>),
@@ -61,34 +60,33 @@ struct Found {
 }
 
 impl Found {
-    /// Those of its files that are there.
+    /// The files that exist.
     fn files(&self, group: GroupId) -> impl Iterator<Item = FileName> + use<> {
         let file = |kind| FileName::Segment { group, base: self.base, kind };
         let log = self.log_bytes.map(|_| file(SegmentFile::Log));
         log.into_iter().chain(self.checksum_bytes.map(|_| file(SegmentFile::Checksums)))
     }
 
-    /// Nothing of a segment is there.
+    /// A segment whose files are both missing.
     fn nothing(base: Offset) -> Self {
         Self { base, log_bytes: None, checksum_bytes: None, side: Salvaged::default() }
     }
 }
 
-/// What is on disk and need not be written again.
+/// The segments that recovery keeps.
 #[derive(Debug, Default)]
 struct Kept {
-    /// Those of the image.
+    /// The segments in the image.
     restored: Vec<Segment>,
-    /// Those behind them.
+    /// The segments after the image.
     proven: VecDeque<ProvenSegment>,
-    /// Files of segments before those of the image, which were let go.
+    /// Leftover files of trimmed segments.
     gone: Vec<FileName>,
-    /// Segments of which the image names bytes, and that have no file.
+    /// The number of the image's segments whose file is missing.
     missing: usize,
 }
 
 impl Kept {
-    /// Whether nothing of the log is here.
     fn is_empty(&self) -> bool {
         self.restored.is_empty() && self.proven.is_empty()
     }
@@ -99,12 +97,12 @@ struct Decision {
     kept: Kept,
     truncate: Vec<(FileName, u64)>,
     remove: Vec<FileName>,
-    /// Side files that must be durable as they are now before anything is written to one.
+    /// Checksum files to sync before any new entry is written.
     sync: Vec<FileName>,
 }
 
 impl Decision {
-    /// A file of which so many bytes are proven.
+    /// Truncates the file if it is longer than `proven`.
     fn cut(&mut self, file: FileName, found: Option<u64>, proven: u64) {
         if found.is_some_and(|bytes| bytes > proven) {
             self.truncate.push((file, proven));
@@ -113,22 +111,19 @@ impl Decision {
 }
 
 impl LogRecovery {
-    /// A partition that may have files, of which no image is known. The log that it yields is empty, whatever is on
-    /// disk: the write-ahead log fills it again.
+    /// Recovers a log that is in no checkpoint. It starts empty, and WAL replay refills it.
     pub fn without_image(settings: LogSettings) -> Self {
         Self::new(settings, LogImage::empty(settings.start))
     }
 
-    /// A partition of which an image is known. The log that it yields holds what the image does; the write-ahead log
-    /// continues it. Whoever restores an image first makes sure that none that was taken later will ever be restored,
-    /// because files are cut to what this one and the side files prove.
+    /// Restores a log from an image. The caller must ensure that no newer image is ever restored, because files are
+    /// truncated to the bytes that this image and the checksum files cover.
     pub fn new(settings: LogSettings, image: LogImage) -> Self {
         let (found, compacted, operations) = Default::default();
         Self { settings, image, found, compacted, stage: Stage::Start, operations }
     }
 
-    /// The log, once everything is read and cut; `None` before, and after it was handed out. What the image carries in
-    /// memory counts as appended now. Damage means that the image and the side files contradict each other.
+    /// Returns the log once, when recovery is done. Fails if the image and the checksum files contradict each other.
     pub fn finish(&mut self, at: Monotonic) -> Result<Option<PartitionLog>, Damage> {
         match std::mem::replace(&mut self.stage, Stage::Finished) {
             Stage::Done(Kept { restored, proven, gone, missing }) => {
@@ -150,7 +145,7 @@ impl LogRecovery {
         }
     }
 
-    /// The next stage, now that every operation of this one is over.
+    /// Starts the next stage. No operation may be in flight.
     fn advance(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         let directory = Directory::Group(self.settings.group);
         self.stage = match std::mem::replace(&mut self.stage, Stage::Finished) {
@@ -180,7 +175,7 @@ impl LogRecovery {
     fn read(&mut self, number: usize, effects: &mut Effects, ids: &mut OperationIds) -> Stage {
         let found = &self.found[number];
         let bytes = found.checksum_bytes.unwrap_or(0).min(checksums::FILE_BYTES_MAX);
-        let length = usize::try_from(bytes).expect("a side file has a largest length");
+        let length = usize::try_from(bytes).expect("a checksum file has a largest length");
         let file = self.file(found.base, SegmentFile::Checksums);
         self.operations.start(DiskAction::Read { file, offset: 0, length }, effects, ids);
         Stage::Reading(number)
@@ -196,7 +191,7 @@ impl LogRecovery {
         Stage::Cutting(decision.kept, decision.sync)
     }
 
-    /// Returns false if the operation is not one of these.
+    /// Returns false if the operation belongs to another component.
     pub fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, RecoveryError> {
         let Some(operation) = self.operations.take(id) else { return Ok(false) };
         if let Stage::Opening(opening) = &mut self.stage {
@@ -213,7 +208,7 @@ impl LogRecovery {
             return Ok(true);
         }
         if let Stage::Reading(number) = self.stage {
-            // What cannot be read is as lost as what is damaged.
+            // An unreadable file counts as damaged.
             let bytes = result.map(read_bytes).unwrap_or_default();
             let base = self.found[number].base;
             let file = self.file(base, SegmentFile::Checksums);
@@ -234,11 +229,11 @@ impl LogRecovery {
         Ok(true)
     }
 
-    /// Goes on with side files when it is known which compacted file counts.
+    /// Continues with the checksum files once the compacted file is chosen.
     fn find_compacted(&mut self) -> Result<(), Damage> {
         match std::mem::replace(&mut self.stage, Stage::Finished) {
             Stage::Opening(opening) if opening.next_actions().is_empty() => {
-                // Without files of its own a log may begin anywhere.
+                // A compacted file is needed only if the segments start after the log start offset.
                 let begin = self.image.begin.offset;
                 let needed = if begin > self.image.log_start { begin } else { Offset(0) };
                 self.compacted = opening.finish(needed);
@@ -251,7 +246,7 @@ impl LogRecovery {
         }
     }
 
-    /// Goes on with the first side file from segment `number` on that must be read, or decides.
+    /// Selects the next checksum file to read, or decides if none is left.
     fn next_read(&mut self, number: usize) -> Result<(), Damage> {
         let settled = &self.image.segments[..self.image.settled()];
         let next = self.found.iter().skip(number).position(|found| {
@@ -284,7 +279,7 @@ fn by_segment(files: Vec<(FileName, u64)>) -> VecDeque<Found> {
     segments.into_values().collect()
 }
 
-/// What to keep and what to cut. Segments that hold proven bytes are a prefix, and all but the last of them are closed.
+/// Decides which bytes to keep. The kept segments form a prefix, and all but the last are closed.
 fn decide(settings: &LogSettings, image: &LogImage, found: VecDeque<Found>) -> Result<Decision, Damage> {
     let mut decision = Decision::default();
     let mut known = image.segments.iter().peekable();
@@ -302,7 +297,7 @@ fn decide(settings: &LogSettings, image: &LogImage, found: VecDeque<Found>) -> R
                 return Err(Damage::whole(file, DamageKind::SegmentUnknown));
             }
             let waits = known.peek().is_some();
-            // A log goes on where its image ends.
+            // The first segment must start where the image does.
             complete &= found.base == image.begin.offset || !decision.kept.is_empty() || waits;
             complete = decision.keep_unnamed(settings, found, complete, &mut newest) || waits && complete;
             continue;
@@ -317,7 +312,7 @@ fn decide(settings: &LogSettings, image: &LogImage, found: VecDeque<Found>) -> R
             segment
         };
         decision.kept.missing += usize::from(found.log_bytes.is_none() && segment.disk_bytes > 0);
-        // What the file lacks is damaged like any other bytes.
+        // Missing bytes count as damage.
         let there = chunks_in(found.log_bytes.unwrap_or(0));
         (there..segment.disk_chunks()).filter(|_| found.log_bytes.unwrap_or(0) < segment.disk_bytes).for_each(
             |chunk| {
@@ -327,13 +322,12 @@ fn decide(settings: &LogSettings, image: &LogImage, found: VecDeque<Found>) -> R
         start = segment.end();
         decision.kept.restored.push(segment);
     }
-    // After a crash of the process alone, the newest entries may not be on the disk yet, nor the cut: an entry of a
-    // later segment, or in a place that was cut, must not become durable before them.
+    // After a kill, the newest entries and the truncation may be unsynced. No new entry may become durable before them.
     decision.sync.extend(newest.filter(|newest| !decision.sync.contains(newest)));
     Ok(decision)
 }
 
-/// What was found, with what an image names and of which nothing is there.
+/// Adds placeholders for the image's segments that have no files.
 fn with_missing(image: &LogImage, found: VecDeque<Found>) -> Vec<Found> {
     let mut all: Vec<Found> = found.into();
     for named in &image.segments {
@@ -345,8 +339,7 @@ fn with_missing(image: &LogImage, found: VecDeque<Found>) -> Vec<Found> {
 }
 
 impl Decision {
-    /// A segment of the image that nobody appends to or compares with: nothing but lengths is looked at, and whoever
-    /// reads the segment reads its side file first.
+    /// Restores a closed, fully applied segment. Checks only file lengths; checksums are loaded on demand.
     fn keep_settled(
         &mut self,
         settings: &LogSettings,
@@ -364,7 +357,7 @@ impl Decision {
         segment
     }
 
-    /// Another segment of the image; also whether its side file is complete.
+    /// Restores any other segment of the image. Also returns whether it is closed.
     fn keep_named(
         &mut self,
         settings: &LogSettings,
@@ -382,11 +375,11 @@ impl Decision {
         let (mut proof, lost) = found.side.fill(recorded, named.closed.then_some(rest));
         if let Some(closing) = proof.closing.as_mut().filter(|_| named.closed && last && lost.contains(&(recorded - 1)))
         {
-            // The log's own checksum goes on from here, so it is needed at once.
+            // The content CRC continues from this value, so it cannot wait for a rebuild.
             closing.crc = image.rest_crc();
         }
         if proof.segment_bytes() > found.log_bytes.unwrap_or(0) {
-            // What the image does not name and is not there is written again.
+            // Missing bytes beyond the image are rewritten by replay.
             let bytes = found.log_bytes.unwrap_or(0).max(u64::from(named.bytes));
             proof.shorten(chunks_in(bytes), named.closed);
         }
@@ -406,8 +399,7 @@ impl Decision {
         Ok((segment, is_closed))
     }
 
-    /// A segment that the image does not know: what is sound from its beginning on is kept, and compared with what the
-    /// write-ahead log leads to; it is removed if that is nothing. Also whether its side file is complete.
+    /// Keeps the checksummed prefix of a segment that is not in the image, or removes it. Returns whether it is closed.
     fn keep_unnamed(
         &mut self,
         settings: &LogSettings,
@@ -438,7 +430,7 @@ impl Decision {
     }
 }
 
-/// Whether what a side file proves contradicts what the image says.
+/// Fails if the checksum file contradicts the image.
 fn check_image(image: &SegmentImage, last: bool, proof: &Proof, file: FileName) -> Result<(), Damage> {
     let damage = |number, kind| Damage::entry(file, number, kind);
     let full = chunks_in(u64::from(image.bytes));
@@ -451,7 +443,7 @@ fn check_image(image: &SegmentImage, last: bool, proof: &Proof, file: FileName) 
     let (ends, bytes) = (proof.segment_bytes(), u64::from(image.bytes));
     let fits = match proof.closing {
         Some(closing) => {
-            // A closed segment has no more bytes than it was closed with; another one may have grown since.
+            // Only the image's last segment may have grown, and only if it was open.
             let exact = image.closed || !last;
             let same = image.rest().filter(|_| ends == bytes).is_none_or(|rest| rest.closing() == closing.closing());
             same && if exact { ends == bytes } else { ends >= bytes }

@@ -1,9 +1,7 @@
-//! The end of a partition's files.
+//! Removes the files of a deleted replica.
 //!
-//! Invariant: nothing is removed before every operation and every read of the log that was removed is over. Files go in
-//! any order, so a removal may begin only when its record in the write-ahead log is durable; after a crash it is
-//! repeated from that record, which is harmless, and the log is not recovered (half of its files may be gone). The
-//! empty directory stays.
+//! Invariant: no file is removed while the log has an operation in flight. Files are removed in any order, so the WAL
+//! record of the removal must be durable first. After a crash the removal is repeated. The empty directory stays.
 
 use kauri_base::{
     ids::{GroupId, OperationId},
@@ -12,7 +10,7 @@ use kauri_base::{
 
 use super::{
     compacted::{Compacted, PartPlan},
-    repair::{ChunkPlan, Mending, ScrubPlan, ServePlan},
+    repair::{ChunkPlan, RepairWriter, ScrubPlan, ServePlan},
     store::{Operations, ReadPlan, Trimming, Writeback},
 };
 
@@ -21,9 +19,9 @@ use super::{
 #[derive(Debug)]
 pub struct Removal {
     group: GroupId,
-    /// Operations of the log that was removed.
+    /// The log's components, kept until their operations complete.
     writeback: Option<Writeback>,
-    mending: Mending,
+    mending: RepairWriter,
     trimming: Trimming,
     compacted: Compacted,
     reads: usize,
@@ -33,7 +31,7 @@ pub struct Removal {
 
 #[derive(Debug)]
 enum Stage {
-    /// For the operations and reads of the log.
+    /// Waits for the log's operations and reads.
     Waiting,
     Listing,
     Removing(Vec<FileName>),
@@ -48,7 +46,7 @@ impl Removal {
         Self {
             group,
             writeback: None,
-            mending: Mending::default(),
+            mending: RepairWriter::default(),
             trimming: Trimming::default(),
             compacted: Compacted::default(),
             reads: 0,
@@ -60,7 +58,7 @@ impl Removal {
     pub(super) fn after(
         group: GroupId,
         writeback: Writeback,
-        mending: Mending,
+        mending: RepairWriter,
         trimming: Trimming,
         compacted: Compacted,
         reads: usize,
@@ -91,7 +89,7 @@ impl Removal {
                 || self.writeback.as_ref().is_some_and(Writeback::in_flight))
     }
 
-    /// The next stage, now that every operation of this one is over.
+    /// Starts the next stage. No operation may be in flight.
     fn advance(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         let directory = Directory::Group(self.group);
         self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
@@ -105,7 +103,7 @@ impl Removal {
                 }
                 Stage::RemovalStarted
             }
-            // Also if it looks empty: a start, or a process that was killed, may have removed files without a sync.
+            // Sync even an empty directory: recovery or a killed process may have left unsynced removals.
             Stage::Removing(_) | Stage::RemovalStarted => {
                 self.operations.start(DiskAction::SyncDirectory { directory }, effects, ids);
                 Stage::Syncing
@@ -115,7 +113,7 @@ impl Removal {
         };
     }
 
-    /// Returns false if the operation is not one of these.
+    /// Returns false if the operation belongs to another component.
     pub fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
         if let Some(operation) = self.operations.take(id) {
             // A group that never wrote a file has no directory.
@@ -149,7 +147,7 @@ impl Removal {
         }
     }
 
-    /// A read that the removed log had planned is over, or will never be carried out.
+    /// Returns a completed or cancelled read of the removed log.
     pub fn read_ended(&mut self, plan: ReadPlan) {
         self.ended(plan.file);
     }

@@ -1,5 +1,6 @@
-//! Which part of a log retention deletes, by Kafka's rules: whole segments from the front, by time and by size. Compacted data
-//! expires chunk by chunk, because each pass rewrites its file, and the newest record says nothing about the age of the others.
+//! Which part of a log retention deletes, by Kafka's rules: whole segments from the front, by time and by size.
+//! Compacted data expires chunk by chunk, because each pass rewrites its file, and the newest record says nothing about
+//! the age of the others.
 
 use kauri_base::ids::Offset;
 
@@ -8,16 +9,16 @@ use super::{
     store::{Segment, Segments},
 };
 
-/// What a topic keeps.
+/// A topic's retention limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// A segment without a younger record goes. Milliseconds since 1970.
+    /// A segment whose records are all older is deleted. Milliseconds since 1970.
     pub before: Option<i64>,
-    /// A segment goes if the others hold at least so many bytes.
+    /// A segment is deleted if the later ones hold at least this many bytes.
     pub bytes: Option<u64>,
 }
 
-/// What goes as a whole: a segment, or what begins in one chunk of a compacted file.
+/// The unit of deletion: a segment, or the batches that start in one chunk of a compacted file.
 struct Piece {
     next_offset: Offset,
     bytes: u64,

@@ -1,7 +1,7 @@
 //! Checks the two files of one segment, offline.
 //!
-//! Invariant: a chunk is checked if anything says what its checksum is: the side file, or the image of the log in a
-//! checkpoint. What lies behind is discarded by recovery and applied again, so nothing is said about it.
+//! Checks every chunk with a checksum in the checksum file or the checkpoint. Recovery discards and rewrites later
+//! bytes, so they are ignored.
 
 use kauri_base::{
     ids::{GroupId, Offset},
@@ -12,7 +12,7 @@ use kauri_base::{
 use super::format::{ChunkEntry, DamageKind, Discarded, LogImage, checksums};
 use crate::offline::Finding;
 
-/// One segment: read the chunks that [`SegmentCheck::wanted`] asks for, one after the other, then finish.
+/// Read each chunk that [`SegmentCheck::wanted`] returns, then call `finish`.
 #[derive(Debug)]
 pub struct SegmentCheck {
     log_file: FileName,
@@ -23,8 +23,8 @@ pub struct SegmentCheck {
 }
 
 impl SegmentCheck {
-    /// `side`: the whole side file, if there is one; `log_bytes`: the length of the segment, if it is there; `named`:
-    /// what a checkpoint says about this partition.
+    /// `side` is the checksum file, `log_bytes` the segment's length and `named` the checkpoint's image, where they
+    /// exist.
     pub fn new(
         group: GroupId,
         base: Offset,
@@ -48,7 +48,7 @@ impl SegmentCheck {
             if check.chunks.len() < proven && check.findings.is_empty() {
                 check.findings.push(damage(checksums::entry_offset(check.chunks.len()), DamageKind::ChecksumEntry));
             } else if check.chunks.len() >= proven {
-                // What the side file holds by now counts; the image knows the chunk that was unfinished then.
+                // The checksum file takes precedence. The image adds the remaining entries.
                 let known = check.chunks.len() - proven;
                 check.chunks.extend(image.entries.iter().skip(known));
             }
@@ -67,13 +67,13 @@ impl SegmentCheck {
         check
     }
 
-    /// Place and length of the next chunk to read; `None` when all were checked.
+    /// The offset and length of the next chunk to read, or `None` when done.
     pub fn wanted(&self) -> Option<(u64, usize)> {
         let chunk = self.chunks.get(self.checked)?;
         Some(((self.checked * SEGMENT_CHUNK_BYTES) as u64, chunk.bytes as usize))
     }
 
-    /// What [`SegmentCheck::wanted`] asked for, or fewer bytes if the file ends before.
+    /// Checks the requested bytes, which may be short at the end of the file.
     pub fn chunk(&mut self, bytes: &[u8]) {
         let chunk = self.chunks[self.checked];
         if bytes.len() != chunk.bytes as usize || !self.discarded.verifies(self.checked, bytes, chunk.crc) {

@@ -1,4 +1,4 @@
-//! Crashes at every moment: whatever was reported durable is recovered, in order, whole writes only, nothing else.
+//! After a crash at any moment, recovery returns all durable writes, whole and in order.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -18,7 +18,7 @@ use crate::{
     wal::{WalConfig, WalKey},
 };
 
-/// What became of a process that may crash.
+/// `None` if the process crashed. Panics if it exited with an error.
 fn ended<T>(result: Result<T, End>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
@@ -39,7 +39,7 @@ fn a_fresh_wal_is_empty_and_usable() {
 }
 
 #[test]
-fn a_crash_at_every_operation_of_a_short_life_loses_nothing_durable() {
+fn a_crash_at_every_operation_of_a_short_run_loses_nothing_durable() {
     for mode in MODES {
         for seed in sample(0..6, 6) {
             for operations in 0.. {
@@ -66,7 +66,7 @@ fn a_crash_at_every_operation_of_a_short_life_loses_nothing_durable() {
 fn a_crash_at_every_operation_of_a_recovery_changes_nothing() {
     for mode in MODES {
         for seed in sample(0..6, 6) {
-            // A life that ends with writes under way.
+            // The first run ends with writes in flight.
             let mut first = Machine::new(seed);
             first.operations_left = Some(20 + 7 * seed);
             let mut run = || {
@@ -90,7 +90,7 @@ fn a_crash_at_every_operation_of_a_recovery_changes_nothing() {
 }
 
 #[test]
-fn many_lives_of_one_disk_lose_nothing_durable() {
+fn many_restarts_lose_nothing_durable() {
     for seed in sample(0..150, 31) {
         let mut machine = Machine::new(1000 + seed);
         for life in 0..12 {
@@ -136,7 +136,7 @@ fn a_crash_loop_does_not_fill_the_disk() {
 fn records_of_one_append_stay_together() {
     let mut machine = Machine::new(3);
     let mut process = machine.start_and_check().unwrap();
-    // Larger than a write gathers, and larger than a file: still one write.
+    // The append exceeds both the write limit and the file size, and is still one write.
     let large = vec![entry(1, 70_000), entry(2, 9 << 20), entry(3, 10)];
     let number = machine.append(&mut process, large);
     let next = machine.append(&mut process, vec![entry(4, 10)]);
@@ -169,7 +169,7 @@ fn a_mark_follows_the_last_write_and_nothing_follows_a_mark() {
 }
 
 #[test]
-fn an_entry_is_where_the_writer_said() {
+fn reported_entry_locations_are_correct() {
     let mut machine = Machine::new(5);
     let mut process = machine.start_and_check().unwrap();
     let entries: Vec<EntryRecord> = (1..200).map(|index| entry_record(index, index * 31 % 900)).collect();
@@ -191,13 +191,13 @@ fn an_entry_is_where_the_writer_said() {
 }
 
 #[test]
-fn what_an_earlier_life_left_in_a_file_is_not_read() {
+fn stale_writes_in_a_recycled_file_are_ignored() {
     for seed in sample(0..40, 13) {
         let mut machine = Machine::new(seed);
         let mut process = machine.start_and_check().unwrap();
         machine.work(&mut process, 150).unwrap();
         machine.settle(&mut process).unwrap();
-        // The newest file was made ahead and is empty; a recycled one holds writes of an earlier life instead.
+        // Fill the preallocated file with stale writes, as if it were recycled.
         let files = machine.wal_files();
         let newest = *files.last().unwrap();
         let recycled = machine.disk.content(files[0]).to_vec();
@@ -231,7 +231,7 @@ fn payloads_that_look_like_a_wal_are_payloads() {
 }
 
 #[test]
-fn a_full_disk_is_told_and_survived() {
+fn a_full_disk_is_reported_and_survived() {
     let mut machine = Machine::new(8);
     let mut process = machine.start_and_check().unwrap();
     machine.settle(&mut process).unwrap();
@@ -279,7 +279,7 @@ fn a_write_without_room_is_repeated() {
 }
 
 #[test]
-fn a_wal_that_must_exist_is_missed() {
+fn a_missing_wal_is_damage() {
     let mut machine = Machine::new(10);
     let Err(End::Exit(Exit::Damaged { file, .. })) = machine.start_with(Recovery::new(CONFIG, true, None)) else {
         panic!("nothing was there")
@@ -317,7 +317,7 @@ fn a_missing_file_is_damage() {
 }
 
 #[test]
-fn numbers_of_writes_never_go_back() {
+fn write_numbers_never_decrease() {
     let mut machine = Machine::new(13);
     let mut last = WriteNumber(0);
     for life in 0..30 {

@@ -1,4 +1,4 @@
-//! Single flipped bits: reported where they are, or without any effect. Never a lost record.
+//! A flipped bit is either reported at its location or harmless. It never loses a record silently.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// A machine that lived a while, with crashes, and whose last write is proven by a mark.
+/// A machine after several restarts, whose last write is followed by a sync mark.
 pub(super) fn settled(seed: u64) -> Machine {
     let mut machine = Machine::new(seed);
     for life in 0..3 {
@@ -53,7 +53,7 @@ enum Outcome {
     EntryReported,
     ReportedElsewhere(String),
     Harmless,
-    /// Records are missing and nobody was told.
+    /// Records are missing without an error.
     Silent,
 }
 
@@ -70,7 +70,7 @@ fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recov
             let mut differing = records.iter().zip(expected).filter(|(found, expected)| found.record != **expected);
             match differing.next() {
                 None => Outcome::Harmless,
-                // One payload is damaged, and everything that is known of it is what it was.
+                // Exactly one payload is damaged, and its metadata must be intact.
                 Some((found, expected)) if differing.next().is_none() => match (expected, &found.record) {
                     (WalRecord::Entry(was), WalRecord::Entry(is)) | (WalRecord::Fill(was), WalRecord::Fill(is)) => {
                         let empty = EntryRecord { context: Bytes::new(), data: Bytes::new(), ..was.clone() };
@@ -139,9 +139,9 @@ fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
     }
 }
 
-/// A header that is lost with its sector is put together again, as long as a later write proves that there was one.
+/// A header in a bad sector is rebuilt if a later write refers to it.
 #[test]
-fn a_sector_that_cannot_be_read_costs_payloads_or_ends_the_start() {
+fn a_bad_sector_loses_only_payloads_or_fails_startup() {
     let machine = settled(1);
     let expected: Vec<WalRecord> = machine.history.values().flatten().cloned().collect();
     let (mut whole, mut entries, mut ended) = (0usize, 0, 0);
@@ -175,7 +175,7 @@ fn a_sector_that_cannot_be_read_costs_payloads_or_ends_the_start() {
 }
 
 #[test]
-fn a_table_that_takes_damage_for_a_torn_write_is_caught() {
+fn mistaking_damage_for_a_torn_write_is_caught() {
     let machine = settled(1);
     let mut silent = 0;
     let is_sample = stride(2) > 1;
@@ -193,7 +193,7 @@ fn a_table_that_takes_damage_for_a_torn_write_is_caught() {
 }
 
 #[test]
-fn a_cut_file_is_damage_unless_what_is_cut_was_not_used() {
+fn truncation_is_damage_unless_the_bytes_were_unused() {
     let machine = settled(2);
     let (mut reported, mut harmless) = (0, 0);
     for file in machine.wal_files() {
@@ -218,10 +218,10 @@ fn a_cut_file_is_damage_unless_what_is_cut_was_not_used() {
 }
 
 #[test]
-fn a_torn_first_write_still_proves_the_file_before() {
+fn a_torn_first_write_proves_that_the_previous_file_was_synced() {
     let mut machine = Machine::new(3);
     let mut process = machine.start_and_check().unwrap();
-    // Until a write with a payload opened the second file, which leaves one more that was made ahead.
+    // Append until a write starts the second file, and so a third is preallocated.
     let mut index = 0;
     while machine.wal_files().len() < 3 {
         index += 1;

@@ -1,4 +1,4 @@
-//! The bytes on disk: what they were when the format was fixed, and what is not of this format.
+//! Golden bytes of the WAL, and rejection of unknown formats.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -40,7 +40,7 @@ fn records() -> Vec<WalRecord> {
 }
 
 #[test]
-fn the_format_is_what_it_was() {
+fn the_wal_matches_golden_bytes() {
     let mut machine = Machine::new(1);
     let mut process = machine.start_and_check().unwrap();
     machine.append(&mut process, records());
@@ -62,7 +62,6 @@ fn the_format_is_what_it_was() {
     machine.start_and_check().unwrap();
 }
 
-/// It came when the format was in use.
 #[test]
 fn a_trim_is_its_kind_and_four_numbers() {
     let record = WalRecord::Trim { group: GroupId(1), replica: ReplicaId(2), before: Offset(0x0304), position: 5 };
@@ -77,7 +76,7 @@ fn an_unknown_kind_stops_recovery() {
     let mut process = machine.start_and_check().unwrap();
     machine.append(&mut process, vec![WalRecord::Destroy { group: GroupId(1), replica: ReplicaId(2) }]);
     machine.settle(&mut process).unwrap();
-    // The same record under a kind of the future, all checksums right.
+    // Rewrite the record with an unknown kind and valid checksums.
     let name = FileName::Wal(FileSequence(1));
     let mut bytes = machine.disk.content(name).to_vec();
     bytes.truncate(8192);
@@ -116,9 +115,9 @@ fn an_unknown_version_stops_recovery() {
     }
 }
 
-/// A forged file, with checksums that fit: `kauri log verify` panicked when it counted on from such a number.
+/// Regression: a forged header with valid checksums overflowed a counter in `kauri log verify`.
 #[test]
-fn a_header_with_a_number_no_log_reaches_is_none() {
+fn a_header_with_a_huge_number_is_rejected() {
     let mut machine = Machine::new(1);
     let mut process = machine.start_and_check().unwrap();
     machine.append(&mut process, records());
@@ -136,7 +135,7 @@ fn a_header_with_a_number_no_log_reaches_is_none() {
 }
 
 #[test]
-fn an_entry_crc_names_its_entry() {
+fn an_entry_crc_covers_group_index_and_term() {
     let crc = entry_crc(GroupId(1), LogIndex(2), Term(3), b"ab", b"c");
     assert_eq!(crc, entry_crc(GroupId(1), LogIndex(2), Term(3), b"ab", b"c"));
     for other in [

@@ -1,4 +1,4 @@
-//! The identity file survives every crash as a whole, counts starts, and refuses what is not its own.
+//! The identity file is replaced atomically, counts boots, and refuses foreign data.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -98,7 +98,7 @@ fn a_crash_at_every_operation_leaves_the_old_identity_or_the_new_one() {
 }
 
 #[test]
-fn nothing_is_known_before_the_start_is_durable() {
+fn the_identity_is_hidden_until_the_boot_number_is_durable() {
     let mut disk = Disk::default();
     started(&mut disk, 1);
     for operations in 0.. {
@@ -117,7 +117,7 @@ fn nothing_is_known_before_the_start_is_durable() {
 }
 
 #[test]
-fn a_full_disk_has_room_to_count_starts() {
+fn a_node_boots_on_a_full_disk() {
     let mut disk = Disk::default();
     started(&mut disk, 1);
     disk.capacity = Some(disk.used());
@@ -128,7 +128,7 @@ fn a_full_disk_has_room_to_count_starts() {
 
 /// The file holds everything twice.
 #[test]
-fn a_flipped_bit_in_one_copy_costs_nothing() {
+fn a_flipped_bit_in_one_copy_is_harmless() {
     let mut disk = Disk::default();
     let before = started(&mut disk, 1).identity().cloned().unwrap();
     for byte in (0..100).chain(4090..4200) {
@@ -190,7 +190,7 @@ fn golden(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_format_is_what_it_was() {
+fn the_identity_matches_golden_bytes() {
     let identity = Identity {
         node: NodeId(3),
         directory: DirectoryId(Uuid(*b"directory id 16B")),

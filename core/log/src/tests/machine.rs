@@ -1,5 +1,4 @@
-//! One machine: a disk and a process that is started, used, killed or cut from power, and the truth about what it was
-//! told is durable.
+//! A test machine: a disk, a process that can crash, and a model of the durable writes.
 
 use std::collections::BTreeMap;
 
@@ -28,15 +27,15 @@ pub(super) const CONFIG: WalConfig =
 
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
-    /// Where the log of the checkpoints that count begins, oldest first; two at most. Nobody looks into a checkpoint here.
+    /// The WAL bases of the last two committed checkpoints, oldest first.
     pub(super) kept: Vec<Base>,
     pub(super) disk: Disk,
     pub(super) random: Stream,
-    /// What was appended and not yet known to be lost, by write.
+    /// The appended records that may have survived, by write.
     pub(super) history: BTreeMap<WriteNumber, Vec<WalRecord>>,
     /// The highest write that was ever reported durable.
     pub(super) durable: WriteNumber,
-    /// Disk operations until the process stops; `None`: it lives.
+    /// Disk operations until the process crashes. `None` means never.
     pub(super) operations_left: Option<u64>,
     now: Now,
 }
@@ -59,7 +58,7 @@ impl From<Exit> for End {
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) wal: Wal,
-    /// The write that names a checkpoint, and where its log begins.
+    /// The write that commits a pending checkpoint, and the checkpoint's base.
     checkpoint: Option<(WriteNumber, Base)>,
     ids: OperationIds,
     pending: Pending,
@@ -129,7 +128,7 @@ impl Machine {
         self.start_with(Recovery::new(CONFIG, self.durable.0 > 0, base))
     }
 
-    /// The half of a recovery that changes nothing.
+    /// Runs only the read-only half of recovery.
     pub(super) fn read_only(&mut self, recovery: Recovery) -> Result<Recovery, End> {
         self.read(recovery, &mut OperationIds::default(), &mut Vec::new())
     }
@@ -206,12 +205,12 @@ impl Machine {
         }
     }
 
-    /// Starts a process and holds what it found against the truth; what it did not find is forgotten.
+    /// Starts a process, checks its recovered records against the model, and forgets the lost ones.
     pub(super) fn start_and_check(&mut self) -> Result<Process, End> {
         let base = self.kept.last().copied();
         let (process, records) = self.start_from(base)?;
         self.check_from(base, &records);
-        // From here on the node may act on all of it.
+        // The node may now act on all recovered records.
         self.durable = process.wal.durable();
         Ok(process)
     }
@@ -220,7 +219,7 @@ impl Machine {
         self.check_from(self.kept.last().copied(), records);
     }
 
-    /// What was recovered from the log of a checkpoint against the truth.
+    /// Checks the records recovered from `base` against the model.
     pub(super) fn check_from(&mut self, base: Option<Base>, records: &[RecoveredRecord]) {
         let needed = self.history.split_off(&base.map_or(WriteNumber(0), |base| base.write));
         let mut found: BTreeMap<WriteNumber, Vec<WalRecord>> = BTreeMap::new();
@@ -234,7 +233,7 @@ impl Machine {
                 self.read_back(entry, *location);
             }
         }
-        // A start may carry what earlier ones wrote under a number of its own; order and bounds of writes stay.
+        // Recovery may renumber writes, but must keep their order and atomicity.
         let mut at = 0;
         for (number, written) in &needed {
             let there = records[at..].iter().take(written.len()).map(|found| &found.record);
@@ -263,7 +262,7 @@ impl Machine {
         assert_eq!(read.check(bytes), Ok((entry.context.clone(), entry.data.clone())));
     }
 
-    /// Names a checkpoint of everything up to now. It counts once that is durable.
+    /// Appends a checkpoint record, which takes effect when it is durable.
     pub(super) fn begin_checkpoint(&mut self, process: &mut Process) {
         let base = Base { file: process.wal.current_file(), write: WriteNumber(process.wal.last_sealed().0 + 1) };
         let number = self.append(process, vec![WalRecord::CheckpointDone { checkpoint: Bytes::from_static(b"done") }]);
@@ -352,7 +351,7 @@ impl Machine {
         }
     }
 
-    /// Until nothing is left to do, marks included.
+    /// Runs until the WAL is idle and has written its sync mark.
     pub(super) fn settle(&mut self, process: &mut Process) -> Result<(), End> {
         loop {
             self.turn(process)?;

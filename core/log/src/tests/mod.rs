@@ -1,4 +1,4 @@
-//! Tests of the log as a whole, on a disk that loses what was not synced.
+//! Tests of the WAL and the identity file, on a disk that loses unsynced changes.
 
 mod crash;
 mod damage;

@@ -1,4 +1,4 @@
-//! The offline reader finds at least what stops recovery, at the same place.
+//! The offline reader reports all damage that stops recovery, at the same location.
 
 use bytes::Bytes;
 use kauri_base::io::{Exit, FileName};
@@ -25,7 +25,7 @@ fn findings(machine: &Machine) -> Vec<Finding> {
 }
 
 #[test]
-fn an_intact_log_has_no_findings_and_every_record_is_told() {
+fn an_intact_log_has_no_findings_and_lists_every_record() {
     for seed in 0..4 {
         let machine = settled(seed);
         assert_eq!(findings(&machine), []);
@@ -39,13 +39,13 @@ fn an_intact_log_has_no_findings_and_every_record_is_told() {
             });
         }
         let written: usize = machine.history.values().map(Vec::len).sum();
-        // Writes that were copied forward by a later start stand in two files.
+        // Writes that recovery rewrote appear in two files.
         assert!(told >= written && written > 50, "{told} records told, {written} written");
     }
 }
 
 #[test]
-fn it_finds_what_stops_recovery_and_what_recovery_has_to_put_together_again() {
+fn both_fatal_and_recoverable_damage_is_found() {
     let machine = settled(1);
     let (mut found, mut repaired, mut clean) = (0, 0, 0);
     let weight = for_some_bits(&machine, 37, |file, byte, bit| {
@@ -54,9 +54,8 @@ fn it_finds_what_stops_recovery_and_what_recovery_has_to_put_together_again() {
         let findings = findings(&damaged);
         match damaged.start() {
             Ok((_, records)) => {
-                // Payloads of entries are told as damaged; directories stand twice in the log, and a header can be told
-                // from its neighbours.
-                let is_told = |finding: &Finding| match finding.entry {
+                // Recovery marks damaged entry payloads, and rebuilds directories and headers from neighbouring writes.
+                let is_reported = |finding: &Finding| match finding.entry {
                     Some((group, index)) => records.iter().any(|found| {
                         let is_it = |entry: &EntryRecord| (entry.group, entry.index) == (group, index);
                         found.payload == PayloadState::Damaged
@@ -64,7 +63,7 @@ fn it_finds_what_stops_recovery_and_what_recovery_has_to_put_together_again() {
                     }),
                     None => finding.file == file,
                 };
-                assert!(findings.iter().all(is_told), "recovery overlooks {findings:?}");
+                assert!(findings.iter().all(is_reported), "recovery overlooks {findings:?}");
                 if findings.is_empty() { clean += 1 } else { repaired += 1 }
             }
             Err(End::Exit(Exit::Damaged { file: named, offset, what })) => {

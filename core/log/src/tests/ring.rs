@@ -1,5 +1,4 @@
-//! The log as a ring: files are used again, recovery begins at a checkpoint's base, and neither crashes nor what an
-//! earlier life of a file left change what is recovered.
+//! Recycling of WAL files. Neither crashes nor stale contents change the records recovered from a checkpoint.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -19,7 +18,7 @@ use crate::{
     wal::{Fill, format::Header},
 };
 
-/// What became of a process that may crash.
+/// `None` if the process crashed. Panics if it exited with an error.
 fn ended<T>(result: Result<T, End>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
@@ -39,7 +38,7 @@ fn entry(index: u64, length: u64) -> WalRecord {
     })
 }
 
-/// Writes until so many further files were begun, with a checkpoint at the beginning of each.
+/// Fills `files` more files, with a checkpoint at the start of each.
 fn go_round(machine: &mut Machine, process: &mut Process, files: u64) {
     let mut index = 1;
     for _ in 0..files {
@@ -72,7 +71,7 @@ fn describe(machine: &Machine) -> Vec<String> {
     machine.wal_files().into_iter().map(writes).collect()
 }
 
-/// A ring that went round several times, and a process that runs on it.
+/// A running process whose WAL files have been recycled several times.
 fn ring(seed: u64) -> (Machine, Process) {
     let mut machine = Machine::new(seed);
     let mut process = machine.start_and_check().unwrap();
@@ -95,7 +94,7 @@ fn a_ring_needs_no_new_file_and_stays_small() {
 }
 
 #[test]
-fn without_checkpoints_a_log_grows_and_its_fill_says_so() {
+fn without_checkpoints_the_log_and_its_fill_grow() {
     let mut machine = Machine::new(2);
     let mut process = machine.start_and_check().unwrap();
     let mut fill = process.wal.fill();
@@ -106,7 +105,7 @@ fn without_checkpoints_a_log_grows_and_its_fill_says_so() {
         assert!(process.wal.fill() >= fill);
         fill = process.wal.fill();
     }
-    // Beyond the budget: what is needed is kept whatever it takes.
+    // Needed files are kept even beyond the budget.
     assert!(fill > Fill(1000) && machine.disk.wal_bytes() > CONFIG.budget_bytes, "{fill:?}");
     machine.begin_checkpoint(&mut process);
     machine.settle(&mut process).unwrap();
@@ -119,7 +118,7 @@ fn without_checkpoints_a_log_grows_and_its_fill_says_so() {
 }
 
 #[test]
-fn a_write_larger_than_a_file_leaves_none_of_that_size_behind() {
+fn an_oversized_file_is_not_recycled() {
     let (mut machine, mut process) = ring(3);
     machine.append(&mut process, vec![entry(1, FILE_BYTES * 2)]);
     machine.settle(&mut process).unwrap();
@@ -156,14 +155,14 @@ fn a_crash_at_every_operation_of_a_ring_loses_nothing_durable() {
 }
 
 #[test]
-fn many_lives_of_a_ring_lose_nothing_durable_from_either_checkpoint() {
+fn many_restarts_from_either_checkpoint_lose_nothing_durable() {
     for seed in sample(0..150, 31) {
         let mut machine = Machine::new(2000 + seed);
         for life in 0..14 {
             machine.operations_left = Some(machine.random.below(120));
             let turns = machine.random.below(150);
             let mut run = || {
-                // The newest checkpoint may be damaged: then the older one and its log serve.
+                // Sometimes use the older checkpoint, as if the newest were damaged.
                 let newest = machine.random.below(3) > 0;
                 let base = if newest { machine.kept.last() } else { machine.kept.first() }.copied();
                 let (mut process, records) = machine.start_from(base)?;
@@ -185,7 +184,7 @@ fn many_lives_of_a_ring_lose_nothing_durable_from_either_checkpoint() {
 }
 
 #[test]
-fn starts_that_come_to_nothing_take_a_bounded_number_of_files() {
+fn short_runs_use_a_bounded_number_of_files() {
     for mode in MODES {
         for seed in sample(0..20, 20) {
             let (mut machine, mut process) = ring(40 + seed);
@@ -195,7 +194,7 @@ fn starts_that_come_to_nothing_take_a_bounded_number_of_files() {
                 machine.operations_left = Some(machine.random.below(40));
                 let mut run = || {
                     let mut process = machine.start_and_check()?;
-                    // Some die at once, some after a mark or a few hard states, none writes a checkpoint.
+                    // Some runs crash at once, some after a mark or a few hard states, none writes a checkpoint.
                     for _ in 0..machine.random.below(3) {
                         let vote = WalRecord::Destroy { group: GroupId(start), replica: ReplicaId(1) };
                         machine.append(&mut process, vec![vote]);
@@ -220,7 +219,7 @@ fn starts_that_come_to_nothing_take_a_bounded_number_of_files() {
 }
 
 #[test]
-fn what_a_start_wrote_is_carried_into_the_next_one_until_it_is_much() {
+fn only_the_records_of_a_small_run_are_rewritten() {
     let (mut machine, process) = ring(60);
     drop(process);
     let mut process = machine.start_and_check().unwrap();
@@ -240,7 +239,7 @@ fn what_a_start_wrote_is_carried_into_the_next_one_until_it_is_much() {
     }
     assert!(numbers.is_sorted_by(|before, after| before < after), "numbers of writes only grow");
     assert!(!machine.wal_files().contains(&FileName::Wal(first)), "its file was used again");
-    // More than a part of a file is not written once more by each start.
+    // A run that wrote a quarter of a file is not rewritten.
     let mut process = machine.start_and_check().unwrap();
     machine.append(&mut process, vec![entry(100, FILE_BYTES / 4)]);
     machine.settle(&mut process).unwrap();
@@ -252,7 +251,7 @@ fn what_a_start_wrote_is_carried_into_the_next_one_until_it_is_much() {
 }
 
 #[test]
-fn a_file_with_a_checkpoint_is_not_carried() {
+fn a_file_with_a_checkpoint_is_not_rewritten() {
     let (mut machine, process) = ring(61);
     drop(process);
     let mut process = machine.start_and_check().unwrap();
@@ -279,7 +278,7 @@ fn recovery_begins_at_its_base() {
     assert!(records.iter().all(|found| found.write >= base.write));
     assert!(records.iter().any(|found| found.write == base.write));
 
-    // A checkpoint whose log was lost does not fit, and says which file it misses.
+    // If a checkpoint's WAL is lost, the error names the missing file.
     let later = Base { file: FileSequence(base.file.0 + 50), write: WriteNumber(base.write.0 + 1000) };
     match machine.clone().start_from(Some(later)) {
         Err(End::Exit(Exit::Damaged { file, .. })) => assert_eq!(file, FileName::Wal(later.file).path()),
@@ -290,9 +289,9 @@ fn recovery_begins_at_its_base() {
 }
 
 #[test]
-fn only_files_from_the_base_on_are_missed() {
+fn only_files_from_the_base_on_are_required() {
     let (mut machine, mut process) = ring(63);
-    // Several files behind the newest base.
+    // Fill several files after the newest base.
     for index in 1..30 {
         machine.append(&mut process, vec![entry(index, 9000)]);
         machine.settle(&mut process).unwrap();
@@ -303,7 +302,7 @@ fn only_files_from_the_base_on_are_missed() {
     for file in machine.wal_files() {
         let FileName::Wal(sequence) = file else { panic!("a WAL file") };
         if sequence == last {
-            // With the very end of the log its only trace is gone; peers remember how far it was durable.
+            // Losing the last file is undetectable locally. Peers remember the last durable write.
             continue;
         }
         let mut machine = machine.clone();
@@ -324,7 +323,7 @@ fn only_files_from_the_base_on_are_missed() {
 }
 
 #[test]
-fn nothing_changes_before_the_caller_goes_on() {
+fn reading_changes_nothing_on_disk() {
     let (mut machine, mut process) = ring(64);
     machine.work(&mut process, 20).unwrap();
     drop(process);
@@ -335,7 +334,7 @@ fn nothing_changes_before_the_caller_goes_on() {
 }
 
 #[test]
-fn a_full_disk_does_not_keep_a_ring_from_starting_or_going_on() {
+fn a_recycled_wal_starts_and_runs_on_a_full_disk() {
     let (mut machine, process) = ring(65);
     drop(process);
     machine.disk.capacity = Some(machine.disk.wal_bytes() as usize);
@@ -345,7 +344,7 @@ fn a_full_disk_does_not_keep_a_ring_from_starting_or_going_on() {
 }
 
 #[test]
-fn what_an_earlier_life_left_is_taken_for_new_by_a_planted_bug_only() {
+fn only_a_planted_bug_accepts_stale_writes() {
     let mut caught = 0;
     for seed in 0..20 {
         let (mut machine, mut process) = ring(100 + seed);
@@ -380,7 +379,7 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
             continue;
         }
         let bytes = machine.disk.content(file).to_vec();
-        // Not the first of a file, which alone knows what it follows, and not the last of all, which nothing follows.
+        // Skip each file's first write and the log's last write, which cannot be rebuilt.
         for at in (WAL_BLOCK_BYTES..bytes.len()).step_by(WAL_BLOCK_BYTES) {
             let Ok((header, _)) = Header::decode(&bytes[at..], CONFIG.key) else { continue };
             if !header.belongs(sequence, at as u64) || header.number == process.wal.durable() {
@@ -395,7 +394,7 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
                 damaged.disk.flip_bit(file, byte, 3);
                 let (_, mut records) =
                     damaged.start().unwrap_or_else(|end| panic!("{} at {byte}: {end:?}", file.path()));
-                // The location of what the first write took over depends on nothing that was damaged.
+                // The damage does not affect the locations of rewritten records.
                 records.retain(|found| expected.contains(found));
                 assert_eq!(records, expected, "{} at {byte}", file.path());
                 restored += 1;
@@ -406,18 +405,18 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
 }
 
 #[test]
-fn a_large_write_is_taken_over_by_one_start_after_the_other() {
+fn a_large_write_is_rewritten_by_each_restart() {
     let mut machine = Machine::new(67);
     let mut process = machine.start_and_check().unwrap();
     machine.settle(&mut process).unwrap();
-    // Whole, but proven by nothing, and larger than what recovery reads at once.
+    // A complete write without a successor, larger than recovery's read buffer.
     let number = machine.append(&mut process, vec![entry(1, 3 << 20)]);
     while process.wal.durable() < number {
         machine.turn(&mut process).unwrap();
         machine.complete_one(&mut process).unwrap();
     }
     for _ in 0..5 {
-        // Each start ends with its first write.
+        // Each run ends after its first write.
         machine.start_and_check().unwrap();
         assert!(machine.wal_files().len() <= 5, "{:#?}", describe(&machine));
     }
@@ -427,7 +426,7 @@ fn a_large_write_is_taken_over_by_one_start_after_the_other() {
 }
 
 #[test]
-fn a_first_write_that_fills_its_file_does_not_wait_for_its_own_proof() {
+fn a_first_write_that_fills_its_file_does_not_deadlock() {
     let mut machine = Machine::new(68);
     let mut process = machine.start_and_check().unwrap();
     machine.settle(&mut process).unwrap();

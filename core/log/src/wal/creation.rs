@@ -1,9 +1,7 @@
-//! Makes one WAL file ready for use: a new one, filled with zeros, or one of an earlier life under a new name; synced,
-//! and its name synced in the directory.
+//! Prepares a WAL file: creates it with zeros or renames a recycled one, then syncs it and its directory.
 //!
-//! Invariant: a file is ready only after all three completed, so that a write into it needs no change of metadata and
-//! can never be lost with the file's name. A file that is used again keeps its old blocks: they are on the disk already,
-//! and every header says which life it belongs to. Owns no file that holds a write the log needs.
+//! Invariant: a file is ready only after all three steps, so writes change no metadata and cannot be lost with the
+//! file's name. A recycled file keeps its stale blocks; the file sequence in each header identifies them.
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
@@ -21,14 +19,14 @@ pub(crate) struct FileCreation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Create,
-    /// The file of an earlier life gets its new name.
+    /// Renames a recycled file.
     Rename {
         from: FileSequence,
     },
     Sync,
     SyncDirectory,
     Ready,
-    /// There was no room; what was created of the file goes first.
+    /// The disk is full, so the partial file is removed.
     Remove,
     NoRoom,
 }
@@ -44,7 +42,7 @@ impl FileCreation {
         Self { file, size, stage: Stage::Sync, operation: None }
     }
 
-    /// Gives a file that nothing is needed of a new life.
+    /// Recycles a released file.
     pub(crate) fn reuse(from: FileSequence, file: FileSequence, size: u64) -> Self {
         assert!(from < file, "a file gets newer with each life");
         Self { file, size, stage: Stage::Rename { from }, operation: None }
@@ -62,7 +60,7 @@ impl FileCreation {
         self.stage == Stage::Ready
     }
 
-    /// The disk is full and nothing is left of the file.
+    /// Whether creation failed on a full disk and was cleaned up.
     pub(crate) fn has_no_room(&self) -> bool {
         self.stage == Stage::NoRoom
     }
@@ -101,7 +99,7 @@ impl FileCreation {
             (Stage::Sync, Ok(_)) => Stage::SyncDirectory,
             (Stage::SyncDirectory, Ok(_)) => Stage::Ready,
             (Stage::Remove, Ok(_)) => Stage::NoRoom,
-            // Nothing that anyone relies on is in the file yet, so a full disk is no reason to end.
+            // The file holds no data yet, so a full disk is not fatal.
             (Stage::Create | Stage::Sync, Err(DiskError::Full)) => Stage::Remove,
             (Stage::Create, Err(error)) => return Err(failed("creation", *error)),
             (Stage::Rename { .. }, Err(error)) => return Err(failed("renaming", *error)),

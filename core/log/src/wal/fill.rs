@@ -1,6 +1,6 @@
-//! How full the WAL is, measured by what its budget leaves for live data.
+//! How full the WAL is, relative to its budget for live data.
 
-/// A share in thousandths; more than 1000 if live data took what was reserved.
+/// In thousandths. Above 1000, live data is using the reserve.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fill(pub u32);
 

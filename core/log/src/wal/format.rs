@@ -1,10 +1,10 @@
-//! The bytes of the WAL, version 1. The same in words: docs/reference/wal-format.md; the same in bytes: the golden test below.
+//! The WAL format, version 1. See docs/reference/wal-format.md.
 //!
-//! A write is: header, directory, the previous write's directory once more, payloads, zeros up to the next block. All
-//! numbers are little-endian. The header's CRC covers the header, which holds the CRCs of both directories, which hold
-//! the CRC of every payload: one chain of checksums from header to payload, and from each header to the one before.
+//! A write has a header, a *directory* (its records without payloads), a copy of the previous write's directory, the
+//! payloads, and padding to a whole block. Numbers are little-endian. Checksums form a chain: the header holds the CRCs
+//! of the previous header and both directories, which hold the CRC of each payload.
 //!
-//! Invariant: a length is believed only after the checksum that covers it. Does not read, write or decide anything.
+//! Invariant: a length is used only after its checksum was verified. Does no I/O.
 
 use bytes::{BufMut, Bytes};
 use kauri_base::{
@@ -14,18 +14,17 @@ use kauri_base::{
 
 use crate::record::{BatchOrigin, EntryFile, EntryKind, EntryLocation, EntryRecord, WalRecord};
 
-/// Bytes of a header.
 pub(crate) const HEADER_BYTES: usize = 128;
 /// The version this build writes, and the only one it reads.
 pub(crate) const VERSION: u16 = 1;
-/// The flag of the first write of a start.
+/// Marks the first write after startup.
 const FLAG_OPENS: u16 = 1;
 const MAGIC: [u8; 8] = *b"KauriWAL";
-/// Where the header's own CRC stands.
+/// Byte offset of the CRC within a header.
 const CRC_AT: usize = 12;
 
-/// A random number minted with the data directory. It stands in every header, so that payload bytes sent by a client,
-/// or files of another directory, are never taken for a header.
+/// A random number minted with the data directory. It is in every header, so that payload bytes sent by a client, or
+/// files of another directory, are never taken for a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalKey(pub u64);
 
@@ -33,7 +32,7 @@ pub struct WalKey(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) key: WalKey,
-    /// The first write of a start. It may hold what an earlier start had in files that the log passes over from now on.
+    /// The first write after startup. It may hold rewritten records of files that the log now skips.
     pub(crate) opens: bool,
     pub(crate) file: FileSequence,
     /// Where the write starts in its file.
@@ -47,15 +46,15 @@ pub(crate) struct Header {
     pub(crate) directory: Extent,
     pub(crate) previous_directory: Extent,
     pub(crate) payload_length: u64,
-    /// The size the file had before its first write, so that a file that was cut is noticed.
+    /// The file's initial size, to detect truncation.
     pub(crate) file_bytes: u64,
 }
 
-/// How a write names the one before it.
+/// A write's link to its predecessor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PreviousWrite {
     pub(crate) file: FileSequence,
-    /// The exact end of the write, blocks included: in the same file the offset of this write.
+    /// The file offset after the predecessor's padding.
     pub(crate) end: u64,
     pub(crate) header_crc: u32,
 }
@@ -89,7 +88,7 @@ impl Extent {
 }
 
 impl Header {
-    /// The bytes and the CRC that the next header names.
+    /// Returns the header's bytes and CRC.
     pub(crate) fn encode(&self) -> ([u8; HEADER_BYTES], u32) {
         let mut bytes = [0; HEADER_BYTES];
         let mut out = &mut bytes[..];
@@ -117,8 +116,8 @@ impl Header {
         (bytes, crc)
     }
 
-    /// Parses the first [`HEADER_BYTES`] of `bytes`; also returns the header's CRC. In every version magic, CRC and key
-    /// stand where they stand in this one.
+    /// Parses the first [`HEADER_BYTES`] of `bytes`; also returns the header's CRC. Magic, CRC and key keep their
+    /// positions in all versions.
     pub(crate) fn decode(bytes: &[u8], key: WalKey) -> Result<(Self, u32), HeaderError> {
         let Some(bytes) = bytes.get(..HEADER_BYTES) else { return Err(HeaderError::Absent) };
         let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
@@ -135,7 +134,7 @@ impl Header {
         if version != VERSION {
             return Err(HeaderError::Version(version));
         }
-        // Writes and files are counted from 1, and no log lives to count this far: who reads a number may add to it.
+        // No real log reaches such numbers. Rejecting them lets readers increment without overflow.
         if [24, 40, 48, 56].into_iter().any(|at| u64_at(at) > u64::MAX / 2) {
             return Err(HeaderError::Absent);
         }
@@ -156,7 +155,7 @@ impl Header {
         Ok((header, u32_at(CRC_AT)))
     }
 
-    /// Whether this header was written for this place in this life of the file.
+    /// False for a misplaced header, or a stale one in a recycled file.
     pub(crate) fn belongs(&self, file: FileSequence, offset: u64) -> bool {
         self.file == file && self.offset == offset
     }
@@ -181,7 +180,7 @@ impl Header {
         block_end(self.payload_start().saturating_add(self.payload_length))
     }
 
-    /// How the next write names this one.
+    /// The next write's link to this one.
     pub(crate) fn as_previous(&self, crc: u32) -> PreviousWrite {
         PreviousWrite { file: self.file, end: self.end(), header_crc: crc }
     }
@@ -218,7 +217,7 @@ pub(crate) enum Item {
     Fetched { group: GroupId, replica: ReplicaId, origin: BatchOrigin },
 }
 
-/// An entry whose payload, context ++ data, lies `place` bytes behind the start of the write's payloads.
+/// An entry. Its payload, context then data, starts at byte `place` of the write's payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryItem {
     pub(crate) group: GroupId,
@@ -231,7 +230,7 @@ pub(crate) struct EntryItem {
     pub(crate) crc: u32,
 }
 
-/// Opaque bytes that lie `place` bytes behind the start of the write's payloads.
+/// Opaque bytes that start at byte `place` of the write's payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Blob {
     pub(crate) place: u32,
@@ -239,7 +238,7 @@ pub(crate) struct Blob {
     pub(crate) crc: u32,
 }
 
-/// Why a directory whose checksum holds cannot be read.
+/// Why a directory with a valid checksum cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DirectoryError {
     #[error("record kind {0} is unknown to this build")]
@@ -263,7 +262,7 @@ const KIND_CHECKPOINT_DONE: u8 = 8;
 const KIND_TRIM: u8 = 9;
 const KIND_FETCHED: u8 = 10;
 
-/// CRC-32C of an entry's payload and of what it is the payload of: the same on every replica.
+/// CRC-32C of an entry's group, index, term and payload. It is equal on all replicas.
 pub fn entry_crc(group: GroupId, index: LogIndex, term: Term, context: &[u8], data: &[u8]) -> u32 {
     let identity = entry_identity(group, index, term, length32(context.len()));
     let crc = crc32c::crc32c_append(crc32c::crc32c(&identity), context);
@@ -400,7 +399,7 @@ impl Item {
         }
     }
 
-    /// Place and length of the payload; length 0 if the record has none.
+    /// Position and length of the payload, if the record has one.
     pub(crate) fn payload(&self) -> Option<(u32, u64)> {
         match *self {
             Self::Entry(entry) | Self::Fill(entry) => {
@@ -429,7 +428,7 @@ impl Item {
         }
     }
 
-    /// Where the payload of an entry or fill lies, in a file whose payloads for this write start at `payload_start`.
+    /// The location of an entry's or fill's payload, given the file offset of the write's payloads.
     pub(crate) fn location(&self, file: FileSequence, payload_start: u64) -> Option<EntryLocation> {
         match *self {
             Self::Entry(entry) | Self::Fill(entry) => Some(EntryLocation {
@@ -474,7 +473,7 @@ impl Item {
         }
     }
 
-    /// The record again; `payload` has the length that [`Item::payload`] says and was checked.
+    /// Rebuilds the record from its verified payload.
     pub(crate) fn into_record(self, payload: Bytes) -> WalRecord {
         match self {
             Self::Entry(entry) => WalRecord::Entry(entry.into_record(payload)),
@@ -584,7 +583,7 @@ impl Directory {
         Self { bytes, items_left: header.items, place: 0, payload_length: header.payload_length }
     }
 
-    /// How many items whole directory bytes hold, and how long their payloads are together.
+    /// Returns a directory's number of items and their total payload length.
     pub(crate) fn measure(bytes: &[u8]) -> Result<(u32, u64), DirectoryError> {
         let mut fields = Fields(bytes);
         let (mut items, mut payload_length) = (0, 0);

@@ -1,7 +1,6 @@
-//! A write that is still being gathered: records in, slices for the disk out.
+//! Collects records into one WAL write and lays it out.
 //!
-//! Invariant: payloads are kept as the slices they came in and never copied; their order in the write is the order of
-//! the directory, without gaps. Does not know files, numbers in flight or durability.
+//! Invariant: payloads are never copied, and follow each other in directory order without gaps.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -13,13 +12,13 @@ use kauri_base::{
 use super::format::{Extent, HEADER_BYTES, Header, Item, PreviousWrite, WalKey, block_end};
 use crate::record::{WalEvent, WalRecord};
 
-/// What an entry takes in the directory of its write, beside its payload.
+/// The size of an entry's item in a write's directory.
 pub const ENTRY_ITEM_BYTES: usize = 42;
 
 static ZEROS: [u8; WAL_BLOCK_BYTES] = [0; WAL_BLOCK_BYTES];
 
 #[derive(Debug)]
-pub(super) struct Gathering {
+pub(super) struct PendingWrite {
     pub(super) number: WriteNumber,
     /// When the first record was seen waiting.
     pub(super) since: Option<Monotonic>,
@@ -36,7 +35,7 @@ pub(super) struct Place {
     /// Size of the file before its first write.
     pub(super) file_bytes: u64,
     pub(super) offset: u64,
-    /// It is the first write of a start.
+    /// The first write after startup.
     pub(super) opens: bool,
 }
 
@@ -50,7 +49,7 @@ pub(super) struct LaidOut {
     pub(super) slices: Vec<Bytes>,
 }
 
-impl Gathering {
+impl PendingWrite {
     pub(super) fn new(number: WriteNumber) -> Self {
         Self { number, since: None, items: Vec::new(), directory: Vec::new(), payloads: Vec::new(), payload_length: 0 }
     }
@@ -85,7 +84,7 @@ impl Gathering {
         }
     }
 
-    /// What a record adds to [`Gathering::bytes`].
+    /// The bytes that a record adds to [`PendingWrite::bytes`].
     pub(super) fn cost(record: &WalRecord) -> usize {
         let (item, payload) = match record {
             WalRecord::Entry(entry) | WalRecord::Fill(entry) => {
@@ -113,7 +112,7 @@ impl Gathering {
         self.directory.len() + self.payload_length
     }
 
-    /// Bytes the write takes on disk behind a write with this directory.
+    /// The padded size of the write, including the copy of the previous directory.
     pub(super) fn length_on_disk(&self, previous_directory: &Bytes) -> u64 {
         block_end((HEADER_BYTES + previous_directory.len() + self.bytes()) as u64)
     }

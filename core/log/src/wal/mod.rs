@@ -1,11 +1,10 @@
-//! The write-ahead log of a shard, as its writer sees it: records in, one write and one sync after the other out.
+//! The writer of a shard's write-ahead log.
 //!
-//! Owns the order of writes, their numbers, the files they go to and the moment they become durable. Invariants: at
-//! most one write is in flight, so the existence of a write proves that all before it were synced; the records of one
-//! append lie in one write; a block that was synced is not written again before its file was released. Files form a
-//! ring: what is released is used again under a new name, and live and released files together stay within the budget
-//! whenever the live ones allow it. Does not read: that is [`super::recovery`] and [`super::read`]. Does not know what
-//! is still needed: callers release files.
+//! Owns the order, numbers, files and durability of writes. Invariants: at most one write is in flight, so each write
+//! proves that all earlier ones were synced. An idle WAL writes an empty *mark* to prove its last write. The records of
+//! one append share one write. A synced block is not rewritten until its file is released. Released files are recycled,
+//! or removed to meet the budget. Callers decide when to release files; [`super::recovery`] and [`super::read`] read
+//! them.
 
 mod creation;
 mod fill;
@@ -36,24 +35,24 @@ pub use self::{
 };
 use self::{
     format::PreviousWrite,
-    gathering::{Gathering, Place},
+    gathering::{PendingWrite, Place},
 };
 use super::record::{WalEvent, WalRecord};
 
-/// What a WAL must know from its start.
+/// The fixed settings of a WAL.
 #[derive(Clone, Copy, Debug)]
 pub struct WalConfig {
     /// Size of a file. A multiple of the block size.
     pub file_bytes: u64,
-    /// What all files together may take; at least [`kauri_base::limits::WAL_FILES_MIN`] of them.
+    /// Limit on the size of all files. Must allow at least [`kauri_base::limits::WAL_FILES_MIN`] files.
     pub budget_bytes: u64,
     pub key: WalKey,
 }
 
-/// Where the first write of a [`Wal`] goes, and what it follows.
+/// The initial state of a [`Wal`], from recovery.
 #[derive(Debug)]
 pub(crate) struct WalStart {
-    /// A file that is ready, and where in it: its beginning, but for a planted bug.
+    /// A prepared file. `offset` is 0 unless a bug is planted.
     pub(crate) file: FileSequence,
     pub(crate) offset: u64,
     pub(crate) file_bytes: u64,
@@ -61,14 +60,14 @@ pub(crate) struct WalStart {
     pub(crate) number: WriteNumber,
     pub(crate) previous: PreviousWrite,
     pub(crate) previous_directory: Bytes,
-    /// What the first write holds; may be empty.
+    /// The records of the first write, possibly none.
     pub(crate) opening: Vec<WalRecord>,
     /// Older files that are needed, with their sizes.
     pub(crate) older: BTreeMap<FileSequence, u64>,
     pub(crate) pool: Pool,
 }
 
-/// The writer. Call [`Wal::poll`] after any number of calls of the others and before waiting.
+/// The WAL writer. Call [`Wal::poll`] after other methods and before waiting.
 #[derive(Debug)]
 pub struct Wal {
     config: WalConfig,
@@ -77,19 +76,19 @@ pub struct Wal {
     older: BTreeMap<FileSequence, u64>,
     pool: Pool,
     spare: Spare,
-    /// The first write of this start.
+    /// The first write after startup.
     opening: WriteNumber,
     previous: PreviousWrite,
     previous_directory: Bytes,
-    /// In order of their numbers; only the last one takes records.
-    queue: VecDeque<Gathering>,
+    /// Pending writes in order. Only the last accepts records.
+    queue: VecDeque<PendingWrite>,
     queued_bytes: usize,
     in_flight: Option<InFlight>,
     next_number: WriteNumber,
     durable: WriteNumber,
-    /// The last write holds records and nothing proves yet that it was synced.
+    /// When to write an empty mark, which proves that the last write was synced.
     mark_at: Option<Monotonic>,
-    /// [`WalEvent::Full`] was told and [`WalEvent::Room`] not yet.
+    /// True between [`WalEvent::Full`] and [`WalEvent::Room`].
     full: bool,
     times: Histogram,
 }
@@ -123,10 +122,10 @@ struct InFlight {
     bytes: usize,
     has_records: bool,
     file: FileSequence,
-    /// Kept to write the very same bytes again should the disk be full.
+    /// Kept for a retry if the disk is full.
     write: DiskAction,
     state: WriteState,
-    /// It was refused for want of room at least once.
+    /// The write has failed on a full disk at least once.
     had_no_room: bool,
 }
 
@@ -150,7 +149,7 @@ impl Wal {
             config.budget_bytes >= WAL_FILES_MIN * config.file_bytes,
             "a budget was checked with the configuration"
         );
-        let mut opening = Gathering::new(start.number);
+        let mut opening = PendingWrite::new(start.number);
         for record in start.opening {
             opening.push(record);
         }
@@ -181,12 +180,12 @@ impl Wal {
         if records.is_empty() {
             return WriteNumber(self.next_number.0 - 1);
         }
-        // An append that is larger than a write may be gets one of its own.
-        let bytes = records.iter().map(Gathering::cost).sum::<usize>();
+        // An oversized append gets its own write.
+        let bytes = records.iter().map(PendingWrite::cost).sum::<usize>();
         let fits =
-            |open: &Gathering| open.is_empty() || open.bytes() + bytes <= WAL_WRITE_BYTES_MAX && !rare!(LoneWrite);
+            |open: &PendingWrite| open.is_empty() || open.bytes() + bytes <= WAL_WRITE_BYTES_MAX && !rare!(LoneWrite);
         if !self.queue.back().is_some_and(fits) {
-            self.queue.push_back(Gathering::new(self.next_number));
+            self.queue.push_back(PendingWrite::new(self.next_number));
             self.next_number.0 += 1;
         }
         let open = self.queue.back_mut().expect("one was just made sure of");
@@ -213,12 +212,12 @@ impl Wal {
             }
             None => {
                 if self.queue.is_empty() && self.mark_at.is_some_and(|at| at <= now.monotonic) {
-                    self.queue.push_back(Gathering::new(self.next_number));
+                    self.queue.push_back(PendingWrite::new(self.next_number));
                     self.next_number.0 += 1;
                     self.mark_at = None;
                 }
                 self.start_write(effects, ids, events);
-                // A write may have taken the spare file: make the next one at once, it takes a while.
+                // The write may have used the spare file. Preparing the next is slow, so start now.
                 self.poll_spare(now, effects, ids, events);
             }
         }
@@ -228,7 +227,7 @@ impl Wal {
         self.pool.shrink(self.disk_bytes().saturating_sub(self.config.budget_bytes));
         self.pool.poll(effects, ids);
         let (wanted, may_create) = match self.spare {
-            // A write that does not fit into this file must not wait for a later one to prove the opening.
+            // Held files are released only by the next write, so that write must not wait for them.
             Spare::Wanted { file } => (Some(file), !self.pool.is_waiting() || self.is_file_over()),
             Spare::Waiting { until, file } => (Some(file), until <= now.monotonic),
             Spare::Creating(_) => (None, false),
@@ -348,7 +347,7 @@ impl Wal {
         self.queued_bytes -= done.bytes;
         self.times.record(done.since.map_or(Duration::ZERO, |since| now.monotonic.since(since)));
         events.push(WalEvent::Durable(done.number));
-        // The write behind the opening proves it: what it took over from other files is not needed there any more.
+        // The second write proves that the first was synced, so the originals of rewritten records can be recycled.
         if done.number > self.opening {
             self.pool.release_held();
         }
@@ -358,7 +357,7 @@ impl Wal {
         Ok(true)
     }
 
-    /// Whether this is the write whose sync was issued with it: nothing counts before that one is over.
+    /// Whether this operation is a WAL write whose sync is still pending.
     pub fn awaits_sync_of(&self, operation: OperationId) -> bool {
         let state = self.in_flight.as_ref().map(|in_flight| &in_flight.state);
         matches!(state, Some(WriteState::Issued { write, sync: Some(_), .. }) if *write == Some(operation))
@@ -389,7 +388,7 @@ impl Wal {
         self.durable
     }
 
-    /// Since when the oldest write that is not durable yet has been waiting.
+    /// When the oldest unsynced write was queued.
     pub fn oldest_waiting_since(&self) -> Option<Monotonic> {
         self.in_flight.as_ref().map_or_else(|| self.queue.front().and_then(|next| next.since), |write| write.since)
     }
@@ -404,18 +403,17 @@ impl Wal {
         self.queued_bytes
     }
 
-    /// The last write that was laid out; what is gathered and appended from now on comes behind it.
+    /// The last write that accepts no more records.
     pub fn last_sealed(&self) -> WriteNumber {
         WriteNumber(self.queue.front().map_or(self.next_number, |next| next.number).0 - 1)
     }
 
-    /// The file of the last write that was laid out. The next write lies in it or in one that is newer.
+    /// The file of the last issued write.
     pub fn current_file(&self) -> FileSequence {
         self.current.sequence
     }
 
-    /// Bytes from the beginning of all files to the current end, as if each file were full: grows with every write and
-    /// every file.
+    /// A monotonic byte position across all files, counting each earlier file as full.
     pub fn position(&self) -> u64 {
         self.current.sequence.0 * self.config.file_bytes + self.current.offset
     }
@@ -425,8 +423,8 @@ impl Wal {
         self.older.first_key_value().map_or(self.current.sequence, |(file, _)| *file)
     }
 
-    /// Nothing in files before this one is needed any more, by no checkpoint that may be recovered from and by no log:
-    /// they will be overwritten or removed. No read of them may be under way. The current file is never released.
+    /// Releases older files for recycling or removal. No checkpoint, Raft log or read in flight may need them. The
+    /// current file is never released.
     pub fn release_before(&mut self, file: FileSequence) {
         let needed = self.older.split_off(&file);
         for (released, size) in std::mem::replace(&mut self.older, needed) {
@@ -434,25 +432,23 @@ impl Wal {
         }
     }
 
-    /// The device could not read some of this file: it is removed instead of used again once it is released.
+    /// Prevents a file with unreadable sectors from being recycled.
     pub fn avoid(&mut self, file: FileSequence) {
         self.pool.avoid(file);
     }
 
-    /// How much of what the budget leaves for data is taken, from the oldest file that is needed to the current end
-    /// and what is queued behind it. Files that starts and the file made ahead need are set aside.
+    /// Live and queued bytes as a share of the budget, less the files reserved for restarts and preallocation.
     pub fn fill(&self) -> Fill {
         Fill::new(self.used_bytes(), self.capacity_bytes())
     }
 
-    /// What may be appended until [`Wal::fill`] is all.
+    /// The bytes left until [`Wal::fill`] reaches 100 %.
     pub fn room_bytes(&self) -> u64 {
         self.capacity_bytes().saturating_sub(self.used_bytes())
     }
 
-    /// Whether a follower writes what producers sent to its leader. It goes on a little when leaders stop: what they have
-    /// accepted already must find a majority, or nothing behind it does, not even what makes room. An eighth of a file is
-    /// left for that. `more`: bytes of appends that are not here yet, the one in question included.
+    /// Whether a follower accepts `more` bytes of produced entries. Followers stop later than leaders: accepted entries
+    /// must commit, or later entries that free space could not. An eighth of a file stays reserved for those.
     pub fn takes_appends(&self, more: u64) -> bool {
         let excess = (self.used_bytes() + more).saturating_sub(self.capacity_bytes());
         let rest = self.current.size.saturating_sub(self.current.offset + self.queued_bytes as u64 + more);
@@ -468,7 +464,7 @@ impl Wal {
         self.config.budget_bytes - WAL_RESERVED_FILES * self.config.file_bytes
     }
 
-    /// What all files take on disk: needed ones, the one made ahead, and those that wait to be used again.
+    /// The size of all files: live, preallocated and released.
     pub fn disk_bytes(&self) -> u64 {
         self.older.values().sum::<u64>() + self.current.bytes() + self.config.file_bytes + self.pool.bytes()
     }
@@ -501,7 +497,7 @@ impl InFlight {
             *write = None;
             match result {
                 Ok(_) => {}
-                // Nothing of it counts until it was written and synced without an error.
+                // The write is retried, and is durable only after an error-free write and sync.
                 Err(DiskError::Full) => *no_room = true,
                 Err(error) => return Err(failed("write", *error)),
             }

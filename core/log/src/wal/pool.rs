@@ -1,9 +1,8 @@
-//! WAL files whose content nobody needs any more: each is used again, under a new name, or removed.
+//! Released WAL files, which are recycled or removed.
 //!
-//! Invariants: a file leaves the pool once; it keeps its old name until then. A file of which the opening write of this
-//! start took something over is held until a later write proves that opening. Only files of the configured size are
-//! used again, and none that the device could not read everywhere: behind its last write, a start could not tell what
-//! an earlier life left from a write that is lost. Does not decide which files are needed, nor how many bytes are too many.
+//! Invariants: a file leaves the pool once and keeps its name until then. A file whose records recovery rewrote is held
+//! until a later write proves the rewrite durable. Only files of the configured size and without bad sectors are
+//! recycled: recovery could not tell a bad sector after the log's end from a lost write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +17,10 @@ use super::Removal;
 pub(crate) struct Pool {
     file_bytes: u64,
     free: BTreeSet<FileSequence>,
-    /// With their sizes.
+    /// Files that may not be overwritten yet, with their sizes.
     held: BTreeMap<FileSequence, u64>,
     useless: BTreeMap<FileSequence, u64>,
-    /// Files that are never used again, wherever they are now.
+    /// Files with bad sectors, released or not.
     avoided: BTreeSet<FileSequence>,
     removal: Option<(Removal, u64)>,
 }
@@ -47,7 +46,7 @@ impl Pool {
         }
     }
 
-    /// The device could not read some of this file, which is needed yet or is here already.
+    /// Prevents a file with unreadable sectors from being recycled.
     pub(crate) fn avoid(&mut self, file: FileSequence) {
         if self.free.remove(&file) {
             self.useless.insert(file, self.file_bytes);
@@ -67,30 +66,29 @@ impl Pool {
         }
     }
 
-    /// A file for its next life.
+    /// Takes a file to recycle.
     pub(crate) fn take(&mut self) -> Option<FileSequence> {
         self.free.pop_first()
     }
 
-    /// There is none to take now, but there will be.
+    /// Whether no file is free now, but a held one will be.
     pub(crate) fn is_waiting(&self) -> bool {
         let is_usable = |(file, size): (&FileSequence, &u64)| *size == self.file_bytes && !self.avoided.contains(file);
         self.free.is_empty() && self.held.iter().any(is_usable)
     }
 
-    /// What all of its files take on disk, those under removal included.
+    /// The size of all files, including those being removed.
     pub(crate) fn bytes(&self) -> u64 {
         let free = self.free.len() as u64 * self.file_bytes;
         let sizes = self.held.values().chain(self.useless.values());
         free + sizes.sum::<u64>() + self.removal.as_ref().map_or(0, |(_, bytes)| *bytes)
     }
 
-    /// Files are on their way out.
     pub(crate) fn is_removing(&self) -> bool {
         !self.useless.is_empty() || self.removal.as_ref().is_some_and(|(removal, _)| !removal.is_done())
     }
 
-    /// Gives up files until so many bytes less are taken, or none is left to give up.
+    /// Schedules free files for removal until at least `bytes` are being freed.
     pub(crate) fn shrink(&mut self, bytes: u64) {
         let mut going = self.useless.values().sum::<u64>() + self.removal.as_ref().map_or(0, |(_, bytes)| *bytes);
         while going < bytes

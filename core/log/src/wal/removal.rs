@@ -1,6 +1,6 @@
-//! Removes WAL files that hold nothing of the log, one after the other, and makes that durable.
+//! Durably removes unused WAL files.
 //!
-//! Invariant: it is done only after the directory was synced, so that none of the files comes back. Does not choose.
+//! Invariant: a removal is done only after the directory is synced, so no file reappears.
 
 use kauri_base::{
     ids::{FileSequence, OperationId},

@@ -4,11 +4,11 @@ use kauri_base::{ids::GroupId, io::FileName, limits::SEGMENT_CHUNK_BYTES};
 
 use super::{
     Compaction,
-    format::{Chunk, Head, TRAILER_BYTES, decode_head, decode_index, tail_bytes},
+    format::{Chunk, TRAILER_BYTES, Trailer, decode_head, decode_index, tail_bytes},
 };
 use crate::{offline::Finding, segment::format::DamageKind};
 
-/// One compacted file: read what [`CompactedCheck::wanted`] asks for, one piece after the other, then finish.
+/// Read each range that [`CompactedCheck::wanted`] returns, then call `finish`.
 #[derive(Debug)]
 pub struct CompactedCheck {
     file: FileName,
@@ -21,27 +21,27 @@ pub struct CompactedCheck {
 #[derive(Debug)]
 enum Stage {
     End,
-    Index(Head),
+    Index(Trailer),
     Chunks {
-        head: Head,
+        head: Trailer,
         chunks: Vec<Chunk>,
         checked: usize,
     },
-    /// Its end says nothing, so there is nothing to compare with.
+    /// The trailer or index is damaged, so no checksums are available.
     Unknown,
 }
 
 impl CompactedCheck {
-    /// `length`: of the file.
+    /// `length` is the file's size in bytes.
     ///
     /// # Panics
-    /// If it is the name of another file.
+    /// If `file` is not a compacted file.
     pub fn new(file: FileName, length: u64) -> Self {
         let FileName::Compacted { group, .. } = file else { panic!("{} is no compacted file", file.path()) };
         Self { file, group, length, stage: Stage::End, findings: Vec::new() }
     }
 
-    /// Place and length of the next piece to read; `None` when all were checked.
+    /// The offset and length of the next read, or `None` when done.
     pub fn wanted(&self) -> Option<(u64, usize)> {
         let tail = |bytes: u64| {
             let bytes = bytes.min(self.length);
@@ -59,7 +59,7 @@ impl CompactedCheck {
         }
     }
 
-    /// What was asked for, or fewer bytes if the file ends before.
+    /// Checks the requested bytes, which may be short at the end of the file.
     pub fn take(&mut self, bytes: &[u8]) {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Unknown) {
             Stage::End => decode_head(self.group, bytes, self.length).map_or(Stage::Unknown, Stage::Index),
@@ -85,7 +85,7 @@ impl CompactedCheck {
         self.findings.push(Finding { file: self.file, offset, what: what.to_string(), entry: None });
     }
 
-    /// How far the log was compacted that this file is of, and bytes of the batches in it; `None` if its end is damaged.
+    /// The file's compaction offsets and the size of its batches. `None` if its trailer is damaged.
     pub fn compaction(&self) -> Option<(Compaction, u64)> {
         match &self.stage {
             Stage::Index(head) | Stage::Chunks { head, .. } => Some((head.compaction, head.data_bytes)),

@@ -1,27 +1,27 @@
-//! Takes over the compacted file of another replica, byte by byte.
+//! Copies another replica's compacted file.
 //!
-//! Invariant: it is taken for what it says only when every chunk has the checksum that its end names.
+//! Invariant: the copy is accepted only if every chunk matches the checksum in the file's index.
 
 use bytes::Bytes;
 use kauri_base::ids::{GroupId, Offset};
 
 use super::{
-    format::{Chunk, Head, decode_head, decode_index, tail_bytes},
+    format::{Chunk, Trailer, decode_head, decode_index, tail_bytes},
     writer::{Chunks, Writer},
 };
 
 /// A compacted file that another replica has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// There.
+    /// The file's number on the offering replica.
     pub number: u64,
-    /// Everything before this offset is in it, as far as it is left.
+    /// The file covers the log below this offset.
     pub until: Offset,
     /// Bytes of its batches.
     pub data_bytes: u64,
 }
 
-/// The bytes that came are not the file that was offered.
+/// The received bytes do not match the offered file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotTheFile;
 
@@ -29,15 +29,14 @@ pub struct NotTheFile;
 pub(super) struct Copy {
     group: GroupId,
     offer: Offer,
-    /// Of the batches, as they came.
+    /// The checksums of the received batches.
     chunks: Chunks,
-    /// What follows them.
+    /// The received index and trailer.
     tail: Vec<u8>,
-    found: Option<(Head, Vec<Chunk>)>,
+    found: Option<(Trailer, Vec<Chunk>)>,
 }
 
 impl Offer {
-    /// Length of the file.
     pub fn file_bytes(&self) -> u64 {
         self.data_bytes + tail_bytes(self.data_bytes)
     }
@@ -48,7 +47,7 @@ impl Copy {
         Self { group, offer, chunks: Chunks::default(), tail: Vec::new(), found: None }
     }
 
-    /// So many bytes came.
+    /// Bytes received so far.
     pub(super) fn taken(&self) -> u64 {
         self.chunks.data_bytes + self.tail.len() as u64
     }
@@ -79,8 +78,8 @@ impl Copy {
         Ok(())
     }
 
-    /// What the whole file says.
-    pub(super) fn into_found(self) -> Option<(Head, Vec<Chunk>)> {
+    /// The trailer and index, once the copy is complete.
+    pub(super) fn into_found(self) -> Option<(Trailer, Vec<Chunk>)> {
         self.found
     }
 }

@@ -1,23 +1,23 @@
-//! Whether it is worth while to compact a log, and how far.
+//! Decides whether a log needs compaction, and up to which offset.
 //!
-//! By Kafka's rules: never the segment that is written, nothing that is too young, and not before enough of the log was
-//! written since the last time.
+//! Follows Kafka's rules: skip the active segment and recent records, and wait for the minimum dirty ratio.
 
 use kauri_base::ids::Offset;
 
 use super::Compacted;
 use crate::segment::store::{Segment, Segments};
 
-/// What a topic says about compaction, at one time.
+/// A topic's compaction settings, evaluated at the current time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Dirt {
-    /// More than this share of a log must never have been compacted.
+    /// `min.cleanable.dirty.ratio`: compaction is due when the uncompacted share exceeds this.
     pub ratio: f64,
-    /// Segments with a younger record stay as they are. Milliseconds since 1970.
+    /// Only segments whose records are all older are compacted. Milliseconds since 1970.
     pub settled_before: Option<i64>,
-    /// Unless something is older than this, and was never compacted.
+    /// An older uncompacted record makes compaction due regardless of `ratio`. Milliseconds since 1970.
     pub due_before: i64,
-    /// The last stable offset. The batch before it stays even if it is a marker, so that a consumer gets to that offset.
+    /// The last stable offset. The batch before it stays even if it is a marker, so that a consumer gets to that
+    /// offset.
     pub stable: Offset,
 }
 

@@ -1,7 +1,7 @@
-//! The end of a compacted file: what of it is where, and whether it is whole.
+//! The index and trailer at the end of a compacted file.
 //!
-//! Invariant: these bytes are written when all before them are synced. They say how many there are and prove the index, which
-//! proves every chunk; so a file is whole or it is none. The layout (version 1) is in docs/reference/segment-format.md.
+//! Invariant: both are written only after the batches are synced. The trailer has the data length and the index's CRC,
+//! and the index has each chunk's CRC. The layout (version 1) is in docs/reference/segment-format.md.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kauri_base::{
@@ -15,20 +15,20 @@ pub(super) const TRAILER_BYTES: usize = 72;
 const ENTRY_BYTES: usize = 24;
 const MAGIC: [u8; 4] = *b"KCMP";
 const VERSION: u16 = 1;
-/// In place of a position: no batch begins in the chunk.
+/// The position of a chunk in which no batch starts.
 const NO_BATCH: u32 = u32::MAX;
 
-/// What a compacted file says of itself.
+/// The fields of the trailer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct Trailer {
     pub(super) compaction: Compaction,
-    /// Behind the last batch; nothing lies between it and `until` any more.
+    /// The offset after the last batch. No records remain between it and `until`.
     pub(super) end: Offset,
     /// Bytes of all batches.
     pub(super) data_bytes: u64,
 }
 
-/// What is recorded of a chunk.
+/// The checksum and index entry of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
     pub(super) crc: u32,
@@ -38,20 +38,20 @@ pub(super) struct Chunk {
 /// The batches that begin in a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct First {
-    /// Of the first of them, in the chunk.
+    /// The first batch's byte position within the chunk.
     pub(super) place: u32,
     pub(super) offset: Offset,
-    /// Of all of them, in milliseconds since 1970.
+    /// The maximum over these batches, in milliseconds since 1970.
     pub(super) max_timestamp: i64,
 }
 
-/// Bytes of the index and what follows it, of a file with so many bytes of batches.
+/// The size of index and trailer for `data_bytes` of batches.
 pub(super) fn tail_bytes(data_bytes: u64) -> u64 {
     data_bytes.div_ceil(SEGMENT_CHUNK_BYTES as u64) * ENTRY_BYTES as u64 + TRAILER_BYTES as u64
 }
 
-/// What follows the batches.
-pub(super) fn encode(group: GroupId, head: Head, chunks: &[Chunk]) -> Bytes {
+/// Encodes the index and trailer.
+pub(super) fn encode(group: GroupId, head: Trailer, chunks: &[Chunk]) -> Bytes {
     let mut out = BytesMut::with_capacity(chunks.len() * ENTRY_BYTES + TRAILER_BYTES);
     for chunk in chunks {
         out.put_u32_le(chunk.crc);
@@ -78,8 +78,8 @@ pub(super) fn encode(group: GroupId, head: Head, chunks: &[Chunk]) -> Bytes {
     out.freeze()
 }
 
-/// The head of a file of which `tail` are the last bytes; `None` if it is not whole, or not ours.
-pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Option<Head> {
+/// Decodes the trailer from a file's last bytes. `None` if the file is incomplete, damaged or of another group.
+pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Option<Trailer> {
     let trailer: &[u8; TRAILER_BYTES] = tail.last_chunk()?;
     let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("four bytes"));
     let u64_at = |at: usize| u64::from_le_bytes(trailer[at..at + 8].try_into().expect("eight bytes"));
@@ -96,12 +96,12 @@ pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Optio
         && (end > Offset(0)) == (data_bytes > 0)
         && Offset(0) <= end
         && end <= until;
-    let head = Head { compaction: Compaction { until, tombstones }, end, data_bytes };
+    let head = Trailer { compaction: Compaction { until, tombstones }, end, data_bytes };
     (is_ours && is_possible).then_some(head)
 }
 
-/// The index of a file of which `tail` are the index and what follows it.
-pub(super) fn decode_index(head: Head, tail: &[u8]) -> Option<Vec<Chunk>> {
+/// Decodes the index. `tail` must be exactly the index and trailer.
+pub(super) fn decode_index(head: Trailer, tail: &[u8]) -> Option<Vec<Chunk>> {
     let index = tail.get(..tail.len().checked_sub(TRAILER_BYTES)?)?;
     let crc = &tail[tail.len() - 8..tail.len() - 4];
     if tail.len() as u64 != tail_bytes(head.data_bytes) || crc32c::crc32c(index).to_le_bytes() != crc {
@@ -117,7 +117,7 @@ pub(super) fn decode_index(head: Head, tail: &[u8]) -> Option<Vec<Chunk>> {
             Chunk { crc: u32_at(0), first: (place != NO_BATCH).then_some(first) }
         })
         .collect();
-    // It may come from another replica: whoever looks for a batch relies on this.
+    // The index may come from another replica, so validate the properties that lookups rely on.
     let firsts = || chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?)));
     let is_inside = |(number, first): (usize, First)| {
         let place = (number * SEGMENT_CHUNK_BYTES) as u64 + u64::from(first.place);
@@ -132,7 +132,7 @@ pub(super) fn decode_index(head: Head, tail: &[u8]) -> Option<Vec<Chunk>> {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head {
+    const HEAD: Trailer = Trailer {
         compaction: Compaction { until: Offset(1000), tombstones: Offset(90) },
         end: Offset(980),
         data_bytes: SEGMENT_CHUNK_BYTES as u64 + 5,
@@ -143,7 +143,6 @@ mod tests {
         vec![Chunk { crc: 1, first: Some(first) }, Chunk { crc: 2, first: None }]
     }
 
-    /// Files on disks end like this.
     #[test]
     fn golden_bytes() {
         let hex: String = encode(GroupId(9), HEAD, &chunks()).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_nothing_else() {
+    fn only_an_intact_index_and_trailer_decode() {
         let tail = encode(GroupId(9), HEAD, &chunks());
         let bytes = HEAD.data_bytes + tail.len() as u64;
         assert_eq!(decode_head(GroupId(9), &tail, bytes), Some(HEAD));

@@ -1,13 +1,13 @@
 //! The newest offset of every key in a range of a log.
 //!
-//! A key is represented by its 128-bit SipHash under a secret that each pass draws anew. Producers therefore cannot choose
-//! keys that collide, and the chance of a collision among a billion keys is below 10^-20.
+//! A key is represented by its 128-bit SipHash under a secret that each pass draws anew. Producers therefore cannot
+//! choose keys that collide, and the chance of a collision among a billion keys is below 10^-20.
 
 use std::fmt;
 
 use siphasher::sip128::SipHasher24;
 
-/// Of an [`Entry`], in memory and in the scratch file.
+/// The size of an [`Entry`], in memory and in the scratch file.
 pub(super) const ENTRY_BYTES: usize = 24;
 
 pub(super) type Digest = [u64; 2];
@@ -44,7 +44,7 @@ impl Keys {
         }
     }
 
-    /// Notes a record that is newer than all that were noted. Returns the offset of the record that it replaces.
+    /// Inserts a record, in offset order. Returns the previous offset of its key.
     pub(super) fn note(&mut self, (digest, offset): Entry) -> Option<i64> {
         if self.len + self.len / 3 + 1 >= self.slots.len() {
             self.reserve(2 * self.len + 1);

@@ -1,12 +1,10 @@
-//! What compaction left of the beginning of a log: one file that is written once, then read until the next one takes its
-//! place.
+//! The compacted prefix of a log: one immutable file, which each compaction pass replaces.
 //!
-//! A log is this file up to `until`, and segments from there on. Invariant: segments go because of it only when it is
-//! durable and the state machine has come past its end, so at any time everything is in one of them; and it goes only when
-//! a newer one is durable and nobody reads it. Positions of the partition count what was compacted as if it were still
-//! there, so segments are the same on all replicas as before, whichever of them are compacted already.
+//! A log is this file up to `until`, then segments. Invariants: compacted segments are removed only when the file is
+//! durable and apply has passed its end. A replaced file is removed only when its successor is durable and no read is
+//! in flight. Partition positions still count compacted bytes, so they stay equal on all replicas.
 //!
-//! Does not decide when to compact, nor how far: that is a command of the partition.
+//! A replicated command of the partition decides when and how far to compact.
 
 mod check;
 mod copy;
@@ -43,52 +41,50 @@ pub use self::{
 };
 use self::{
     copy::Copy,
-    format::{Chunk, Head},
-    part::Part,
+    format::{Chunk, Trailer},
+    part::CompactedFile,
     scratch::Scratch,
     steps::Progress,
     writer::Writer,
 };
-pub(super) use self::{opening::Opening, part::Stretch};
+pub(super) use self::{opening::Opening, part::ChunkSummary};
 use crate::segment::store::{LogSettings, Operations, Segments};
 
 record! {
-    /// How far a log is compacted: what is left follows from this and the log alone.
+    /// The extent of a compaction. Together with the log, it determines the result.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
     pub struct Compaction {
-        /// Of records before this offset only the newest of each key stays.
+        /// Below this offset, only the newest record of each key remains.
         pub until: Offset,
-        /// Of those that delete their key and lie before this offset none does.
+        /// Tombstones below this offset are removed.
         pub tombstones: Offset,
     }
 }
 
-/// See the module head.
 #[derive(Debug, Default)]
 pub(crate) struct Compacted {
-    part: Option<Part>,
-    making: Option<Making>,
-    /// The newest file that there ever was in this directory.
+    part: Option<CompactedFile>,
+    making: Option<PendingFile>,
+    /// The highest file number used so far.
     last_number: u64,
-    /// Reads under way.
-    lent: BTreeMap<FileName, usize>,
-    /// The one that counts, and older ones, as long as another replica copies them: with their lengths, and when somebody
-    /// asked for a part of them last.
+    /// The number of reads in flight, by file.
+    pinned: BTreeMap<FileName, usize>,
+    /// Files that other replicas are copying, with their length and the time of the last request.
     offered: Vec<(FileName, u64, Monotonic)>,
-    /// Files that are not whole, and perhaps the last that is left of what they were.
+    /// Damaged or incomplete files, kept because they may be the last copy.
     damaged: Vec<FileName>,
-    /// They go when nobody reads them.
+    /// Files to remove once no read is in flight.
     useless: BTreeSet<FileName>,
     removals: Operations,
-    /// Nothing is left anywhere of what lies before this offset.
+    /// No replica has records below this offset.
     known_gone: Offset,
-    /// Segments are damaged that had to be compacted up to here.
+    /// The target of a pass that failed on damaged segments.
     unreadable_before: Offset,
 }
 
-/// The next file.
+/// A compacted file that is being written.
 #[derive(Debug)]
-struct Making {
+struct PendingFile {
     writer: Writer,
     scratch: Scratch,
     source: Source,
@@ -106,26 +102,26 @@ impl Compacted {
         self.part.as_ref().map_or(Offset(0), |part| part.head.compaction.until)
     }
 
-    /// Bytes of the file that counts.
+    /// The size of the current file.
     pub(super) fn bytes(&self) -> u64 {
-        self.part.as_ref().map_or(0, Part::file_bytes)
+        self.part.as_ref().map_or(0, CompactedFile::file_bytes)
     }
 
-    pub(super) fn stretches(&self) -> impl Iterator<Item = Stretch> {
-        self.part.iter().flat_map(Part::stretches)
+    pub(super) fn stretches(&self) -> impl Iterator<Item = ChunkSummary> {
+        self.part.iter().flat_map(CompactedFile::stretches)
     }
 
-    /// See [`PartitionLog::max_timestamp`].
+    /// See `PartitionLog::max_timestamp`.
     pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
         self.part.as_ref()?.max_timestamp(from)
     }
 
     pub(super) fn damaged_chunks(&self) -> usize {
-        self.part.as_ref().map_or(0, Part::damaged_chunks)
+        self.part.as_ref().map_or(0, CompactedFile::damaged_chunks)
     }
 
     pub(super) fn reads(&self) -> usize {
-        self.lent.values().sum()
+        self.pinned.values().sum()
     }
 
     pub(super) fn in_flight(&self) -> bool {
@@ -138,7 +134,7 @@ impl Compacted {
             || self.making.as_ref().is_some_and(|making| making.writer.owns(id) || making.scratch.owns(id))
     }
 
-    /// An operation that is [owned](Self::owns) is over; [`Compacted::poll`] must follow.
+    /// Completes an [owned](Self::owns) operation. Call [`Compacted::poll`] afterwards.
     pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         match self.removals.take(id) {
             Some(removal) => removal.check(result).map(|_| ()),
@@ -150,7 +146,7 @@ impl Compacted {
                     making.writer.abandon();
                 }
                 if making.writer.is_durable() {
-                    let Making { writer, scratch, source } = self.making.take().expect("looked at above");
+                    let PendingFile { writer, scratch, source } = self.making.take().expect("looked at above");
                     assert!(!scratch.in_flight(), "a pass reads all that it has spilled before it ends");
                     self.useless.extend(scratch.file());
                     let (head, chunks) = source.into_found().expect("a file that is closed is whole");
@@ -173,9 +169,9 @@ impl Compacted {
                 self.making = None;
             }
         }
-        let Self { useless, lent, removals, .. } = self;
+        let Self { useless, pinned, removals, .. } = self;
         useless.retain(|file| {
-            let is_read = lent.contains_key(file);
+            let is_read = pinned.contains_key(file);
             if !is_read {
                 removals.start(DiskAction::Remove { file: *file }, effects, ids);
             }
@@ -183,11 +179,11 @@ impl Compacted {
         });
     }
 
-    /// From now on this file counts.
-    fn adopt(&mut self, file: FileName, head: Head, chunks: &[Chunk]) {
+    /// Makes this the current file.
+    fn adopt(&mut self, file: FileName, head: Trailer, chunks: &[Chunk]) {
         sometimes!(LogCompacted);
         let FileName::Compacted { group, .. } = file else { unreachable!("a compacted file has a number") };
-        let before = self.part.replace(Part::new(file, group, head, chunks));
+        let before = self.part.replace(CompactedFile::new(file, group, head, chunks));
         let before = before.map(|part| part.file);
         self.useless.extend(before.filter(|file| !self.is_offered(*file)));
         self.useless.extend(self.damaged.drain(..));
@@ -197,7 +193,7 @@ impl Compacted {
         self.offered.iter().any(|(offered, ..)| *offered == file)
     }
 
-    /// The file with this number, and its length: another replica copies it.
+    /// Pins the file with this number for a copy, and returns its name and length.
     fn offered(&mut self, now: Monotonic, number: u64) -> Option<(FileName, u64)> {
         let is_it = |file: FileName| matches!(file, FileName::Compacted { number: here, .. } if here == number);
         if let Some(part) = self.part.as_ref().filter(|part| is_it(part.file) && !self.is_offered(part.file)) {
@@ -217,37 +213,37 @@ impl Compacted {
             number: self.last_number + step,
         });
         self.last_number += 2;
-        self.making = Some(Making { writer: Writer::new(file), scratch: Scratch::new(scratch), source });
+        self.making = Some(PendingFile { writer: Writer::new(file), scratch: Scratch::new(scratch), source });
     }
 
-    /// What is being made is not wanted any more.
+    /// Abandons the pass or copy in progress.
     pub(super) fn abandon(&mut self) {
         if let Some(making) = &mut self.making {
             making.writer.abandon();
         }
     }
 
-    /// Lets go of what lies before the start of the log, or is damaged and still in segments.
+    /// Drops the file if it ends below the log start offset, or if it is damaged and segments still have its records.
     pub(super) fn forget_before(&mut self, log_start: Offset, begin: Offset) {
-        let is_damaged = self.part.as_ref().is_some_and(Part::is_damaged);
+        let is_damaged = self.part.as_ref().is_some_and(CompactedFile::is_damaged);
         if self.until() <= log_start || is_damaged && begin <= log_start {
-            if self.until() > log_start && matches!(self.making, Some(Making { source: Source::Pass(_), .. })) {
-                // It knows the transactions from the file's end on only, and would keep earlier aborted batches.
+            if self.until() > log_start && matches!(self.making, Some(PendingFile { source: Source::Pass(_), .. })) {
+                // The pass tracks transactions only from the file's end, so it would keep earlier aborted batches.
                 self.abandon();
             }
             self.useless.extend(self.part.take().map(|part| part.file));
         }
     }
 
-    fn lend(&mut self, file: FileName) {
-        *self.lent.entry(file).or_default() += 1;
+    fn pin(&mut self, file: FileName) {
+        *self.pinned.entry(file).or_default() += 1;
     }
 
-    pub(super) fn given_back(&mut self, file: FileName) {
-        let reads = self.lent.get_mut(&file).expect("every plan is given back once");
+    pub(super) fn unpin(&mut self, file: FileName) {
+        let reads = self.pinned.get_mut(&file).expect("every plan is given back once");
         *reads -= 1;
         if *reads == 0 {
-            self.lent.remove(&file);
+            self.pinned.remove(&file);
         }
     }
 
@@ -308,20 +304,20 @@ impl Compacted {
 
     pub(crate) fn copied(&self) -> Option<u64> {
         match &self.making {
-            Some(Making { writer, source: Source::Copy(copy), .. }) if writer.has_room() => Some(copy.taken()),
+            Some(PendingFile { writer, source: Source::Copy(copy), .. }) if writer.has_room() => Some(copy.taken()),
             Some(_) | None => None,
         }
     }
 
     pub(crate) fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
-        let Some(Making { writer, source: Source::Copy(copy), .. }) = &mut self.making else { return Ok(()) };
+        let Some(PendingFile { writer, source: Source::Copy(copy), .. }) = &mut self.making else { return Ok(()) };
         let taken = if writer.has_room() { copy.take(bytes, writer) } else { Ok(()) };
         taken.inspect_err(|_| writer.abandon())
     }
 }
 
 impl Source {
-    fn into_found(self) -> Option<(Head, Vec<Chunk>)> {
+    fn into_found(self) -> Option<(Trailer, Vec<Chunk>)> {
         match self {
             Self::Pass(Progress::Finished(head, chunks)) => Some((head, chunks)),
             Self::Pass(_) => None,

@@ -1,8 +1,8 @@
-//! Finds the compacted file that counts, at a start.
+//! Finds the current compacted file at startup.
 //!
-//! Invariant: of several the newest that is whole counts, and only when it is durable: a process that ended may have left the
-//! last word on it to the page cache. What is older goes, and what a crash left unfinished; but a file that may hold what
-//! nothing else here does stays until something takes its place.
+//! Invariant: the newest complete file is used, after a sync, because a killed process may have left its trailer in the
+//! page cache. Older and unfinished files are removed. A damaged file that may hold the only copy of records stays
+//! until it is replaced.
 
 use std::collections::VecDeque;
 
@@ -13,33 +13,32 @@ use kauri_base::{
 
 use super::{
     Compacted,
-    format::{Head, TRAILER_BYTES, decode_head, decode_index, tail_bytes},
-    part::Part,
+    format::{TRAILER_BYTES, Trailer, decode_head, decode_index, tail_bytes},
+    part::CompactedFile,
 };
 use crate::segment::store::read_bytes;
 
-/// What is read of a file at first: the whole index of most.
+/// Large enough for the whole index of most files.
 const FIRST_READ_BYTES: u64 = 16 << 10;
 
 #[derive(Debug)]
 pub(crate) struct Opening {
     group: GroupId,
-    /// With their lengths, the newest first.
+    /// Unexamined files and their lengths, newest first.
     waiting: VecDeque<(FileName, u64)>,
-    /// Its head says that more must be read.
-    head: Option<Head>,
+    /// Set if the index is larger than the first read.
+    head: Option<Trailer>,
     compacted: Compacted,
     is_durable: bool,
 }
 
 impl Opening {
-    /// Of what was found in the directory of a group.
+    /// `files` is the listing of the group's directory.
     pub(crate) fn new(group: GroupId, own: ReplicaId, files: &[(FileName, u64)]) -> Self {
         let mut waiting = Vec::new();
         let mut compacted = Compacted::default();
         for &(file, bytes) in files {
-            // What a replica left that had the place of this one may not be what its group goes on with, and is not this
-            // log's to remove.
+            // Files of an earlier replica on this node may have diverged, and this log does not own them.
             if let FileName::Compacted { replica, number, .. } = file
                 && replica == own
             {
@@ -51,7 +50,7 @@ impl Opening {
         Self { group, waiting: waiting.into(), head: None, compacted, is_durable: false }
     }
 
-    /// What is to be done next, all at once; nothing when it is known which file counts.
+    /// The next operations, which may run concurrently. Empty when done.
     pub(crate) fn next_actions(&self) -> Vec<DiskAction> {
         match &self.compacted.part {
             Some(_) if self.is_durable => Vec::new(),
@@ -71,17 +70,16 @@ impl Opening {
         Some(DiskAction::Read { file, offset: bytes - wanted, length })
     }
 
-    /// Whether the newest file that is whole is being synced.
+    /// Whether the chosen file is being synced.
     pub(crate) fn is_syncing(&self) -> bool {
         self.compacted.part.is_some()
     }
 
-    /// All syncs are over.
     pub(crate) fn synced(&mut self) {
         self.is_durable = true;
     }
 
-    /// The read is over. What cannot be read is not whole.
+    /// Handles a completed read. An unreadable file counts as damaged.
     pub(crate) fn take(&mut self, result: Result<DiskOutput, DiskError>) {
         let tail = result.map(read_bytes).unwrap_or_default();
         let (file, bytes) = *self.waiting.front().expect("it was read");
@@ -90,7 +88,7 @@ impl Opening {
         debug_assert!(length >= TRAILER_BYTES);
         let Some(begin) = tail.len().checked_sub(length) else {
             if self.head.replace(head).is_some() {
-                // The whole of it was wanted, and is not there.
+                // The second read did not return the whole index either.
                 self.pass_over();
             }
             return;
@@ -98,20 +96,20 @@ impl Opening {
         match decode_index(head, &tail[begin..]) {
             Some(chunks) => {
                 self.waiting.pop_front();
-                self.compacted.part = Some(Part::new(file, self.group, head, &chunks));
+                self.compacted.part = Some(CompactedFile::new(file, self.group, head, &chunks));
             }
             None => self.pass_over(),
         }
     }
 
-    /// This one is not whole: an older one may be.
+    /// Skips a damaged or incomplete file.
     fn pass_over(&mut self) {
         let (file, _) = self.waiting.pop_front().expect("it was read");
         self.head = None;
         self.compacted.damaged.push(file);
     }
 
-    /// `needed`: before this offset there are no segments.
+    /// The compacted file must cover the log below `needed`, where there are no segments.
     pub(crate) fn finish(mut self, needed: Offset) -> Compacted {
         self.compacted.useless.extend(self.waiting.into_iter().map(|(file, _)| file));
         if self.compacted.until() >= needed {

@@ -1,7 +1,6 @@
-//! A finished compacted file: where in it to look for a batch.
+//! The in-memory index and damage marks of a finished compacted file.
 //!
-//! Invariant: its batches are in the order of their offsets, with gaps; a chunk that is known to be damaged is not handed
-//! to readers.
+//! Invariant: batches are in offset order, with gaps. Readers never get a chunk that is marked as damaged.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -12,18 +11,18 @@ use kauri_base::{
     limits::FETCH_BYTES_MAX,
 };
 
-use super::format::{Chunk, First, Head, decode_head, decode_index, encode};
+use super::format::{Chunk, First, Trailer, decode_head, decode_index, encode};
 use crate::segment::{
     format::{CHUNK, chunks_in},
     store::{Goal, ReadPlan},
 };
 
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct CompactedFile {
     pub(super) file: FileName,
     group: GroupId,
-    pub(super) head: Head,
-    /// Of all chunks.
+    pub(super) head: Trailer,
+    /// One per chunk.
     crcs: Vec<u32>,
     /// The chunks in which a batch begins, by their numbers.
     firsts: Vec<(usize, First)>,
@@ -32,59 +31,59 @@ pub(super) struct Part {
 
 /// Batches that begin in one chunk, as retention counts them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stretch {
-    /// No record of it is at or behind this offset.
+pub(crate) struct ChunkSummary {
+    /// An exclusive upper bound of the batches' offsets.
     pub(crate) next_offset: Offset,
     pub(crate) bytes: u64,
     pub(crate) max_timestamp: i64,
 }
 
-impl Part {
-    pub(super) fn new(file: FileName, group: GroupId, head: Head, chunks: &[Chunk]) -> Self {
+impl CompactedFile {
+    pub(super) fn new(file: FileName, group: GroupId, head: Trailer, chunks: &[Chunk]) -> Self {
         let firsts = chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?))).collect();
         let crcs = chunks.iter().map(|chunk| chunk.crc).collect();
         Self { file, group, head, crcs, firsts, damaged: BTreeSet::new() }
     }
 
-    /// Length of the file.
     pub(super) fn file_bytes(&self) -> u64 {
         self.head.data_bytes + super::format::tail_bytes(self.head.data_bytes)
     }
 
-    /// The last of the chunks in which a batch begins at or before an offset; the first one if there is none.
+    /// The last index entry at or before `from`, or else the first entry.
     fn first_of(&self, from: Offset) -> usize {
         self.firsts.partition_point(|(_, first)| first.offset <= from).saturating_sub(1)
     }
 
-    /// Where to begin looking for the batch that holds an offset, or for the next one.
+    /// The file position at which a scan for `from` starts.
     pub(super) fn place_of(&self, from: Offset) -> u64 {
         place(self.firsts[self.first_of(from)])
     }
 
-    /// Where to begin looking, from an offset and a chunk on, for a batch with a timestamp of at least this.
+    /// The file position at which a scan for `timestamp` starts, not before `from` and `chunk`.
     pub(super) fn find_timestamp(&self, from: Offset, chunk: usize, timestamp: i64) -> Option<u64> {
         let later = self.firsts.get(self.first_of(from)..)?;
         later.iter().find(|(number, first)| *number >= chunk && first.max_timestamp >= timestamp).copied().map(place)
     }
 
-    /// The largest timestamp from the chunk of an offset on, and the offset of a batch at or before the one that has it.
+    /// The largest timestamp from the chunk of an offset on, and the offset of a batch at or before the one that has
+    /// it.
     pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
         let later = self.firsts.iter().skip(self.first_of(from));
         let latest = later.map(|(_, first)| (first.max_timestamp, first.offset));
         latest.reduce(|best, next| if next.0 > best.0 { next } else { best })
     }
 
-    pub(super) fn stretches(&self) -> impl Iterator<Item = Stretch> + '_ {
+    pub(super) fn stretches(&self) -> impl Iterator<Item = ChunkSummary> + '_ {
         let next = self.firsts.iter().skip(1).map(|next| (next.1.offset, place(*next)));
         let next = next.chain([(self.head.compaction.until, self.head.data_bytes)]);
-        self.firsts.iter().zip(next).map(|(first, (next_offset, end))| Stretch {
+        self.firsts.iter().zip(next).map(|(first, (next_offset, end))| ChunkSummary {
             next_offset,
             bytes: end - place(*first),
             max_timestamp: first.1.max_timestamp,
         })
     }
 
-    /// A read from the batch at `place` on; at least `needed` bytes of it. `None` if these are damaged.
+    /// Plans a read of at least `needed` bytes from the batch at `place`. `None` if they are damaged.
     pub(super) fn plan(&self, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<ReadPlan> {
         let wanted = match goal {
             Goal::Batches(allowance) => allowance.max_bytes.min(FETCH_BYTES_MAX).max(needed),
@@ -103,7 +102,7 @@ impl Part {
         Some(ReadPlan::of_part(self.file, self.group, begin..end, checksums, place, from, goal))
     }
 
-    /// The chunks of a read that failed.
+    /// Marks chunks as damaged.
     pub(super) fn damage(&mut self, chunks: Range<usize>) {
         self.damaged.extend(chunks);
     }
@@ -116,20 +115,19 @@ impl Part {
         self.damaged.len()
     }
 
-    /// Nobody has another copy: whoever reads it next finds out whether it is still damaged.
     pub(super) fn forget_damage(&mut self) {
         self.damaged.clear();
     }
 
-    /// The next chunks for a walk over the file, with their bytes; `None` behind the last one. The tail counts as one more
-    /// chunk: readers use the index in memory, but the next start needs the one in the file.
+    /// The next chunks to scrub and their byte range, or `None` at the end. Index and trailer count as one more chunk,
+    /// because the next startup needs them.
     pub(super) fn chunks_from(&self, chunk: usize, most: usize) -> Option<(Range<usize>, Range<u64>)> {
         let tail = self.crcs.len();
         let chunks = chunk..if chunk < tail { tail.min(chunk + most) } else { tail + 1 };
         (chunk <= tail).then(|| (chunks.clone(), self.span(chunk).start..self.span(chunks.end - 1).end))
     }
 
-    /// Where a chunk lies in the file.
+    /// The byte range of a chunk.
     pub(super) fn span(&self, chunk: usize) -> Range<u64> {
         if chunk == self.crcs.len() {
             return self.head.data_bytes..self.file_bytes();
@@ -137,8 +135,8 @@ impl Part {
         chunk as u64 * CHUNK..((chunk as u64 + 1) * CHUNK).min(self.head.data_bytes)
     }
 
-    /// What another replica gets of a read from `at` on; `None` if batches are damaged. The tail comes from memory, so wrong
-    /// bytes there do not reach the copy. The disk must still complete the read.
+    /// Verifies a read at `at` for another replica. `None` if batches are damaged. Index and trailer are re-encoded
+    /// from memory, so damage there is not copied.
     pub(super) fn for_copy(&mut self, at: u64, read: Bytes) -> Option<Bytes> {
         let batches = usize::try_from(self.head.data_bytes.saturating_sub(at)).unwrap_or(usize::MAX).min(read.len());
         if self.verify(at..at + batches as u64, &read).is_some() {
@@ -154,7 +152,7 @@ impl Part {
         Some([&read[..batches], &tail[skipped..][..read.len() - batches]].concat().into())
     }
 
-    /// Checks the chunks that lie wholly within a read of `asked`, and remembers those that are damaged. Returns the first.
+    /// Verifies the whole chunks within `asked` and marks damaged ones. Returns the first of those.
     pub(super) fn verify(&mut self, asked: Range<u64>, bytes: &[u8]) -> Option<usize> {
         let tail = self.crcs.len();
         let is_damaged = |chunk: &usize| {

@@ -1,11 +1,11 @@
-//! Goes over a log and keeps the newest record of every key. Pure computation, which may run on any thread.
+//! A compaction pass keeps the newest record of every key. Pure computation, which may run on any thread.
 //!
-//! A pass notes the keys of the records that were never compacted, and then rewrites the log from its start. If the keys do
-//! not fit into memory, it starts again with a [`Spill`].
+//! A pass notes the keys of the records that were never compacted, and then rewrites the log from its start. If the
+//! keys do not fit into memory, it starts again with a [`Spill`].
 //!
-//! Invariant: what stays follows from the log and the [`Compaction`] alone, whatever an earlier pass left and however much
-//! memory this one has. A record goes only if a later one of its key is below `until`, or if it is a tombstone before
-//! `tombstones`. Records without a key and malformed batches stay. Markers and aborted batches go, and replace nothing.
+//! Invariant: the result depends only on the log and the [`Compaction`], not on earlier passes or available memory. A
+//! record is removed only if its key recurs below `until`, or if it is a tombstone below `tombstones`. Keyless records
+//! and malformed batches stay. Markers and aborted batches are removed and supersede nothing.
 
 use bytes::Bytes;
 use kauri_base::{ids::Offset, limits::COMPACTION_RECORDS_BYTES_MAX};
@@ -13,7 +13,7 @@ use kauri_protocol::records::{BatchView, Batches as RecordBatches, Retained};
 
 use super::{
     Compaction,
-    format::{Chunk, Head},
+    format::{Chunk, Trailer},
     keys::{self, Entry, Keys},
     spill::{Block, Spill},
     transactions::Transactions,
@@ -28,12 +28,12 @@ const READ_BYTES_MIN: usize = 32 << 10;
 const STEP_RECORDS_MAX: usize = 1 << 19;
 const STEP_BYTES_MAX: usize = 64 << 20;
 
-/// What a pass may use.
+/// The resources of a compaction pass.
 #[derive(Clone, Copy, Debug)]
 pub struct PassSettings {
-    /// For keys. A single batch may exceed it.
+    /// Memory for keys. A single batch may exceed it.
     pub memory_bytes: usize,
-    /// Keys beyond that go to a scratch file. Otherwise the pass stops short of its target.
+    /// Whether excess keys go to a scratch file. Otherwise the pass stops short of its target.
     pub may_spill: bool,
     /// Random bytes that no client knows.
     pub secret: [u8; 16],
@@ -75,7 +75,7 @@ enum Stage {
 
 /// The input of the next step.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Want {
+pub(super) enum PassInput {
     Batches { from: Offset, upper: Offset, max_bytes: usize },
     Block(Block),
     Nothing,
@@ -84,16 +84,16 @@ pub(super) enum Want {
 /// The result of a step.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// For the compacted file. It is a copy, because a small slice would keep a whole read in memory.
+    /// Batches for the compacted file. They are copied, because a small slice would keep a whole read in memory.
     pub(super) kept: Vec<u8>,
-    /// For the scratch file.
+    /// Blocks for the scratch file.
     pub(super) spilled: Vec<Bytes>,
     records: usize,
     record_bytes: usize,
 }
 
 impl Pass {
-    /// Over a log from `start` on, in which every key occurs once before `compacted`.
+    /// `start` is the log start offset. Keys are already unique below `compacted`.
     pub(super) fn new(settings: PassSettings, target: Compaction, start: Offset, compacted: Offset) -> Self {
         Self {
             settings,
@@ -111,27 +111,27 @@ impl Pass {
         }
     }
 
-    pub(super) fn wants(&self) -> Want {
+    pub(super) fn wants(&self) -> PassInput {
         let upper = match self.stage {
             Stage::Noting => self.target.until,
             Stage::Resolving(_) => Offset(i64::MAX),
             Stage::NotingCompacted => self.compacted,
             Stage::Keeping => self.range_end().unwrap_or(self.target.until),
-            Stage::Loading(block) => return Want::Block(block),
-            Stage::Done => return Want::Nothing,
+            Stage::Loading(block) => return PassInput::Block(block),
+            Stage::Done => return PassInput::Nothing,
         };
-        Want::Batches {
+        PassInput::Batches {
             from: self.from,
             upper,
             max_bytes: self.settings.memory_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX),
         }
     }
 
-    /// Takes what the pass wants: a verified block, or batches. No batches mean that there are no more.
+    /// Processes the requested input: a verified block, or batches. Empty input ends the stage.
     pub(super) fn step(&mut self, input: Bytes, start: Offset) -> Output {
         self.start = start;
         if matches!(self.stage, Stage::Resolving(_)) && self.from < start {
-            // All that was seen is deleted by now, and the read may have skipped markers.
+            // Retention deleted all scanned batches, and the read may have skipped markers.
             self.transactions = Some(Transactions::default());
         }
         let mut output = Output::default();
@@ -142,17 +142,17 @@ impl Pass {
         } else {
             self.take_batches(input, &mut output);
         }
-        while matches!(self.wants(), Want::Batches { from, upper, .. } if from >= upper) {
+        while matches!(self.wants(), PassInput::Batches { from, upper, .. } if from >= upper) {
             self.end_stage();
         }
         output.spilled = self.spill.as_mut().map(Spill::take_unwritten).unwrap_or_default();
         output
     }
 
-    /// The head and index of the file, when the pass wants nothing more.
-    pub(super) fn finish(mut self) -> (Head, Vec<Chunk>) {
+    /// The trailer and index of the finished file.
+    pub(super) fn finish(mut self) -> (Trailer, Vec<Chunk>) {
         self.chunks.finish();
-        (Head { compaction: self.target, end: self.end, data_bytes: self.chunks.data_bytes }, self.chunks.finished)
+        (Trailer { compaction: self.target, end: self.end, data_bytes: self.chunks.data_bytes }, self.chunks.finished)
     }
 
     fn take_batches(&mut self, bytes: Bytes, output: &mut Output) {

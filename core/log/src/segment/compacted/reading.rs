@@ -1,8 +1,8 @@
-//! Reads of what is compacted: for clients, for whoever looks for damage, and for other replicas.
+//! Reads of the compacted file, for clients, the scrubber and other replicas.
 //!
-//! Invariant: a batch that was taken out is no reason to end: whoever asks for an offset gets the next batch that is left,
-//! here or in the segments behind. Bytes for readers are verified. Those for other replicas are verified by them, and here as
-//! far as a read holds whole chunks: a replica that joins knows only the leader, which must notice its own damage.
+//! Invariant: a read of a removed offset returns the next remaining batch, from this file or the segments. Client reads
+//! are verified. Reads for a copy are verified by the receiver, and whole chunks here too, so the leader notices its
+//! own damage.
 
 use std::ops::{
     ControlFlow::{self, Break, Continue},
@@ -23,14 +23,14 @@ use crate::segment::{
     store::{Goal, ReadPlan, ReadResult, Scan, read_bytes},
 };
 
-/// A read of a compacted file as bytes. Must be given back to its log, as a [`ReadPlan`].
+/// A raw read of a compacted file. Like a [`ReadPlan`], it must be returned to its log.
 #[derive(Debug)]
 #[must_use]
 pub struct PartPlan {
     pub(crate) file: FileName,
     offset: u64,
     length: usize,
-    /// What counts as damaged if the disk fails the read of a walk.
+    /// The chunks to mark if a scrub read fails.
     chunks: Range<usize>,
 }
 
@@ -49,7 +49,7 @@ impl PartPlan {
 }
 
 impl Compacted {
-    /// Looks in the compacted file for what begins in a chunk from this one on; `None` if nothing there is wanted.
+    /// Searches the compacted file; for a timestamp, from `chunk` on. `None` if the file has no match.
     pub(crate) fn look_in_part(&mut self, from: Offset, chunk: usize, goal: Goal) -> Option<ReadResult> {
         let part = self.part.as_ref()?;
         let place = match goal {
@@ -66,7 +66,7 @@ impl Compacted {
         let part = self.part.as_ref().expect("the caller looked");
         let Some(plan) = part.plan(place, needed, from, goal) else { return ReadResult::Damaged };
         let file = part.file;
-        self.lend(file);
+        self.pin(file);
         ReadResult::NeedsDisk(plan)
     }
 
@@ -76,8 +76,8 @@ impl Compacted {
         plan: &ReadPlan,
         result: Result<DiskOutput, DiskError>,
     ) -> Result<ControlFlow<ReadResult, Offset>, ReadError> {
-        self.given_back(plan.file);
-        // Another one may have taken its place; what was read is as good.
+        self.unpin(plan.file);
+        // The file may have been replaced meanwhile. The batches that were read are still valid.
         let current = self.part.as_mut().filter(|part| part.file == plan.file);
         let data_bytes = current.as_ref().map(|part| part.head.data_bytes);
         match plan.scan(result) {
@@ -88,8 +88,8 @@ impl Compacted {
                 Err(error)
             }
             Ok(Scan::Found(batches)) => Ok(Break(ReadResult::Ready(batches))),
-            Ok(Scan::Learnt(_)) => unreachable!("a compacted file has no side file"),
-            // Another file has its batches elsewhere.
+            Ok(Scan::Checksums(_)) => unreachable!("a compacted file has no checksum file"),
+            // The file was replaced, so its positions are stale.
             Ok(Scan::Passed { next }) if data_bytes.is_none() => Ok(Continue(next)),
             Ok(Scan::Passed { next }) => Ok(self
                 .look_in_part(next, plan.chunks().end, plan.goal)
@@ -116,12 +116,12 @@ impl Compacted {
         let left = bytes.checked_sub(offset).filter(|left| *left > 0)?;
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(bytes_max);
         let plan = PartPlan { file, offset, length, chunks: 0..0 };
-        self.lend(plan.file);
+        self.pin(plan.file);
         Some(plan)
     }
 
     pub(crate) fn complete_offered(&mut self, plan: PartPlan, result: Result<DiskOutput, DiskError>) -> Option<Bytes> {
-        self.given_back(plan.file);
+        self.unpin(plan.file);
         match result {
             Ok(DiskOutput::Read(bytes)) if bytes.len() == plan.length => {
                 match self.part.as_mut().filter(|part| part.file == plan.file) {
@@ -134,14 +134,14 @@ impl Compacted {
         }
     }
 
-    /// The next read of a walk over the compacted file, from a chunk on, and the chunk behind it.
+    /// Plans a scrub read from `chunk` on, and returns the chunk after it.
     pub(crate) fn scrub_part(&mut self, chunk: usize) -> Option<(PartPlan, usize)> {
         let part = self.part.as_ref()?;
         let (chunks, span) = part.chunks_from(chunk, SEGMENT_REPAIR_CHUNKS_MAX)?;
         let length = usize::try_from(span.end - span.start).expect("a few chunks, or the index that is in memory too");
         let next = chunks.end;
         let plan = PartPlan { file: part.file, offset: span.start, length, chunks };
-        self.lend(plan.file);
+        self.pin(plan.file);
         Some((plan, next))
     }
 
@@ -150,7 +150,7 @@ impl Compacted {
         plan: &PartPlan,
         result: Result<DiskOutput, DiskError>,
     ) -> Option<ReadError> {
-        self.given_back(plan.file);
+        self.unpin(plan.file);
         let part = self.part.as_mut().filter(|part| part.file == plan.file)?;
         let bytes = match result.map(read_bytes) {
             Ok(bytes) => bytes,

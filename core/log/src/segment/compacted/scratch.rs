@@ -1,7 +1,8 @@
 //! The scratch file of a pass whose keys do not fit into memory.
 //!
-//! It has the name of a compacted file and never gets a trailer, so a start removes it like any unfinished one. Invariant:
-//! one operation runs at a time, and a read follows all earlier writes. Nothing relies on the file being durable.
+//! It has the name of a compacted file and never gets a trailer, so a start removes it like any unfinished one.
+//! Invariant: one operation runs at a time, and a read follows all earlier writes. Nothing relies on the file being
+//! durable.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -14,7 +15,7 @@ use super::{super::store::Operations, spill::Block};
 #[derive(Debug)]
 pub(super) struct Scratch {
     file: FileName,
-    /// Bytes that are written or on their way.
+    /// Bytes written or in flight.
     written: u64,
     pending: Vec<Bytes>,
     block: Loading,
@@ -51,7 +52,7 @@ impl Scratch {
         self.block = Loading::Wanted(block);
     }
 
-    /// The block that was asked for, once it is read and verified.
+    /// The requested block, once it is read and verified.
     pub(super) fn take_loaded(&mut self) -> Option<Bytes> {
         let Loading::Ready(bytes) = &self.block else { return None };
         let bytes = bytes.clone();
@@ -83,7 +84,8 @@ impl Scratch {
         }
     }
 
-    /// Takes the result of an operation that it [owns](Self::owns). Returns false if the disk is full or a block is damaged.
+    /// Takes the result of an operation that it [owns](Self::owns). Returns false if the disk is full or a block is
+    /// damaged.
     pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match (&self.block, result) {

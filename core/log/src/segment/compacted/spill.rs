@@ -4,8 +4,8 @@
 //! 2. Bucket by bucket, the offsets of replaced records are found and split by ranges of the log.
 //! 3. The offsets of one range at a time are loaded, while the pass rewrites that range.
 //!
-//! Every entry and offset is written and read at most once, so the cost is linear. Invariant: a record is named as replaced
-//! only if a later entry of its key was seen, and every block from the disk has passed its checksum.
+//! Every entry and offset is written and read at most once, so the cost is linear. Invariant: a record is named as
+//! replaced only if a later entry of its key was seen, and every block from the disk has passed its checksum.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,8 @@ use super::keys::{self, ENTRY_BYTES, Entry, Keys};
 
 /// More buckets would make their blocks too small for a disk.
 const BUCKETS_MAX: usize = 1024;
-/// Up to this many buckets are used although fewer would fit: a table of [`CACHED_KEYS`] stays in the processor's cache.
+/// Up to this many buckets are used although fewer would fit: a table of [`CACHED_KEYS`] stays in the processor's
+/// cache.
 const BUCKETS_FOR_SPEED: usize = 32;
 const CACHED_KEYS: usize = 1 << 16;
 const BLOCK_BYTES_MIN: usize = 64;
@@ -34,7 +35,7 @@ pub(super) struct Block {
 #[derive(Clone, Debug, Default)]
 struct Bucket {
     blocks: VecDeque<Block>,
-    /// Follows the blocks, and stays in memory.
+    /// The bytes after the last block, which stay in memory.
     rest: Vec<u8>,
 }
 
@@ -45,7 +46,7 @@ struct Blocks {
     end: u64,
 }
 
-/// See the module head. It uses a quarter of its memory for each set of buckets, and half for a table or a range.
+/// Uses a quarter of its memory for each set of buckets, and half for a table or a range.
 #[derive(Debug)]
 pub(super) struct Spill {
     memory_bytes: usize,
@@ -60,7 +61,7 @@ pub(super) struct Spill {
     ranges: VecDeque<(i64, Bucket)>,
     /// Entries since the last range began.
     range_entries: usize,
-    /// Of the loaded range, the highest first.
+    /// The replaced offsets of the loaded range, highest first.
     replaced: Vec<i64>,
 }
 
@@ -77,12 +78,12 @@ impl Bucket {
 }
 
 impl Spill {
-    /// How many records that were never compacted one join takes: two billion with 128 MiB.
+    /// The most uncompacted records that one join can handle: two billion with 128 MiB.
     pub(super) fn records_max(memory_bytes: usize) -> usize {
         keys::capacity(memory_bytes / 2).saturating_mul(BUCKETS_MAX)
     }
 
-    /// For at most `records` from `compacted` on, and any number before.
+    /// Sized for at most `records` from `compacted` on, and any number before.
     pub(super) fn new(memory_bytes: usize, records: usize, compacted: Offset) -> Self {
         let records = records.clamp(1, Self::records_max(memory_bytes));
         let needed = records.div_ceil(keys::capacity(memory_bytes / 2));
@@ -126,8 +127,8 @@ impl Spill {
         std::mem::take(&mut self.blocks.unwritten)
     }
 
-    /// Works towards the next range, after all entries were added. Returns the block that the next call needs as `read`, or
-    /// `None` when the range is loaded. The first call for a range has nothing as `read`.
+    /// Works towards the next range, after all entries were added. Returns the block that the next call needs as
+    /// `read`, or `None` when the range is loaded. The first call for a range passes an empty `read`.
     pub(super) fn load_range(&mut self, read: &[u8]) -> Option<Block> {
         if self.entries.is_empty() {
             self.load(read);
@@ -178,7 +179,7 @@ impl Spill {
         self.ranges.front().map(|(start, _)| Offset(*start))
     }
 
-    /// Whether a later record has the same key. Offsets are asked for in rising order, within the loaded range.
+    /// Whether a later record has the same key. Call with ascending offsets, within the loaded range.
     pub(super) fn is_replaced(&mut self, offset: i64) -> bool {
         while self.replaced.pop_if(|next| *next < offset).is_some() {}
         self.replaced.last() == Some(&offset)

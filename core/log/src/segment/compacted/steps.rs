@@ -1,7 +1,7 @@
 //! Runs a compaction pass step by step: a read, then computation that may leave the log's thread, then writes.
 //!
-//! Invariant: the state of a pass is either in its log or in one [`PassWork`]. The result of a step is dropped if its pass
-//! was abandoned meanwhile.
+//! Invariant: the state of a pass is either in its log or in one [`PassWork`]. The result of a step is dropped if its
+//! pass was abandoned meanwhile.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
@@ -9,9 +9,9 @@ use bytes::Bytes;
 use kauri_base::{ids::Offset, io::FileName};
 
 use super::{
-    Compacted, Compaction, Making, Source,
-    format::{self, Chunk, Head},
-    pass::{Output, Pass, PassSettings, Want},
+    Compacted, Compaction, PendingFile, Source,
+    format::{self, Chunk, Trailer},
+    pass::{Output, Pass, PassInput, PassSettings},
 };
 use crate::segment::store::{LogSettings, Read, ReadResult};
 
@@ -20,19 +20,19 @@ use crate::segment::store::{LogSettings, Read, ReadResult};
 pub(super) enum Progress {
     Ready(Box<Pass>),
     Computing,
-    Finished(Head, Vec<Chunk>),
+    Finished(Trailer, Vec<Chunk>),
 }
 
-/// What a pass needs to go on.
+/// The next step of a compaction pass.
 #[derive(Debug)]
 #[must_use]
 pub enum PassStep {
-    /// Batches for [`PartitionLog::feed_pass`], or a plan that leads to them.
+    /// Batches for `PartitionLog::feed_pass`, or a plan that leads to them.
     Read(ReadResult),
     Compute(PassWork),
-    /// It waits for an operation of its files.
+    /// The pass waits for a disk operation.
     Waits,
-    /// It has ended or was abandoned.
+    /// The pass has finished or was abandoned.
     Over,
 }
 
@@ -46,7 +46,7 @@ pub struct PassWork {
     log_start: Offset,
 }
 
-/// For [`PartitionLog::complete_step`].
+/// The input of `PartitionLog::complete_step`.
 #[derive(Debug)]
 #[must_use]
 pub struct PassResult {
@@ -66,7 +66,7 @@ impl PassWork {
 }
 
 impl PassResult {
-    /// What the step reads and writes.
+    /// Bytes read and written by the step.
     pub fn disk_bytes(&self) -> usize {
         self.read_bytes + self.output.kept.len() + self.output.spilled.iter().map(Bytes::len).sum::<usize>()
     }
@@ -103,12 +103,12 @@ impl Compacted {
         }
         making.scratch.append(output.spilled);
         making.source = Source::Pass(match pass.wants() {
-            Want::Batches { .. } => Progress::Ready(pass),
-            Want::Block(block) => {
+            PassInput::Batches { .. } => Progress::Ready(pass),
+            PassInput::Block(block) => {
                 making.scratch.load(block);
                 Progress::Ready(pass)
             }
-            Want::Nothing => {
+            PassInput::Nothing => {
                 let (head, chunks) = pass.finish();
                 making.writer.close(format::encode(settings.group, head, &chunks));
                 Progress::Finished(head, chunks)
@@ -118,19 +118,19 @@ impl Compacted {
 
     /// `Continue` has the read of the log that the pass needs.
     pub(crate) fn next_step(&mut self, log_start: Offset) -> ControlFlow<PassStep, Read> {
-        let Some(Making { writer, scratch, source: Source::Pass(progress) }) = &mut self.making else {
+        let Some(PendingFile { writer, scratch, source: Source::Pass(progress) }) = &mut self.making else {
             return Break(PassStep::Over);
         };
         let want = match progress {
             Progress::Ready(pass) if writer.has_room() && scratch.has_room() => pass.wants(),
-            Progress::Ready(_) | Progress::Computing | Progress::Finished(..) => Want::Nothing,
+            Progress::Ready(_) | Progress::Computing | Progress::Finished(..) => PassInput::Nothing,
         };
         match want {
-            Want::Batches { from, upper, max_bytes } => {
+            PassInput::Batches { from, upper, max_bytes } => {
                 let from = from.max(log_start);
                 Continue(Read { from, upper, max_bytes, at_least_one: true })
             }
-            Want::Block(_) => {
+            PassInput::Block(_) => {
                 let block = scratch.take_loaded();
                 Break(
                     block
@@ -138,7 +138,7 @@ impl Compacted {
                         .map_or(PassStep::Waits, PassStep::Compute),
                 )
             }
-            Want::Nothing => Break(PassStep::Waits),
+            PassInput::Nothing => Break(PassStep::Waits),
         }
     }
 }

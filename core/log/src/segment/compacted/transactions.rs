@@ -1,12 +1,13 @@
 //! The transactions that a compaction pass meets. The pass reads their markers itself and needs no index.
 //!
-//! Invariant: a transaction is open from its first batch until its marker, and only aborted ones are remembered afterwards.
+//! Invariant: a transaction is open from its first batch until its marker, and only aborted ones are remembered
+//! afterwards.
 
 use std::collections::BTreeMap;
 
 use kauri_protocol::records::{BatchHeader, BatchView};
 
-/// What a transaction takes in a map.
+/// The approximate memory size of a map entry.
 const TRANSACTION_BYTES: usize = 64;
 
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
-//! Writes a compacted file from its first byte to its last.
+//! Writes a compacted file sequentially.
 //!
-//! Invariant: one write at a time, in order; its end, which proves the rest, is written when that is synced, and it counts
-//! when all of it is, with the directories above it. Whoever gives it bytes asks first whether there is room.
+//! Invariant: one write at a time, in order. Index and trailer are written after the data is synced. The file is
+//! durable when they and the parent directories are synced too. Callers check `has_room` before appending.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -21,11 +21,11 @@ const WRITE_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub(super) struct Writer {
     pub(super) file: FileName,
-    /// Bytes that are written or on their way.
+    /// Bytes written or in flight.
     written: u64,
     pending: Vec<Bytes>,
     pending_bytes: usize,
-    /// What proves the rest.
+    /// The index and trailer.
     end: Bytes,
     stage: Stage,
     operations: Operations,
@@ -34,12 +34,12 @@ pub(super) struct Writer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Open,
-    /// Nothing but the end follows what is pending.
+    /// No more batches will be appended.
     Closed,
     SyncingData,
     WritingEnd,
     SyncingEnd,
-    /// Nobody wants it any more, or there is no room for it.
+    /// Cancelled, or the disk is full.
     Abandoned,
 }
 
@@ -54,7 +54,7 @@ impl Writer {
         self.stage == Stage::Open
     }
 
-    /// Whether more should come now.
+    /// Backpressure: whether more bytes may be appended.
     pub(super) fn has_room(&self) -> bool {
         // Without a write in flight, the next poll takes all that is pending.
         self.is_open() && (self.pending_bytes < WRITE_BYTES || !self.in_flight())
@@ -66,7 +66,7 @@ impl Writer {
         self.pending.push(slice);
     }
 
-    /// Nothing follows but this.
+    /// Finishes the file with its index and trailer.
     pub(super) fn close(&mut self, end: Bytes) {
         (self.end, self.stage) = (end, Stage::Closed);
     }
@@ -79,7 +79,7 @@ impl Writer {
         self.stage == Stage::SyncingEnd && !self.in_flight()
     }
 
-    /// Whether it was abandoned, and nothing is under way any more.
+    /// Whether the file was abandoned and no operation is in flight.
     pub(super) fn is_over(&self) -> bool {
         self.stage == Stage::Abandoned && !self.in_flight()
     }
@@ -104,7 +104,7 @@ impl Writer {
                 let slices = std::mem::take(&mut self.pending);
                 self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
             }
-            // Nothing was written that could be synced.
+            // The file does not exist yet, so it cannot be synced.
             Stage::Closed if self.written == 0 => self.write_end(effects, ids),
             Stage::Closed => {
                 self.operations.start(DiskAction::Sync { file: self.file }, effects, ids);
@@ -128,7 +128,7 @@ impl Writer {
         self.stage = Stage::WritingEnd;
     }
 
-    /// An operation that is [owned](Self::owns) is over; [`Writer::poll`] must follow.
+    /// Completes an [owned](Self::owns) operation. Call [`Writer::poll`] afterwards.
     pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         if let Err(DiskError::Full) = result {
@@ -147,7 +147,7 @@ pub(super) struct Chunks {
     pub(super) data_bytes: u64,
 }
 
-/// The chunk in which the file ends.
+/// The last, partial chunk.
 #[derive(Debug, Default)]
 struct Open {
     crc: u32,
@@ -156,7 +156,7 @@ struct Open {
 }
 
 impl Chunks {
-    /// A batch begins where the next byte goes.
+    /// Indexes a batch that starts at the next byte.
     pub(super) fn begin_batch(&mut self, offset: Offset, max_timestamp: i64) {
         let place = u32::try_from(self.open.bytes).expect("less than a chunk");
         let first = self.open.first.get_or_insert(First { place, offset, max_timestamp });

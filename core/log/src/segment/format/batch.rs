@@ -1,7 +1,7 @@
-//! The few fields of a record batch header that storage needs, read in place.
+//! Applied batches, and the header fields that storage needs.
 //!
-//! Batches were validated before they were proposed; here a header either comes from our own memory, where a wrong
-//! field is a broken invariant, or from a disk read whose checksum matched, where it is damage.
+//! Batches are validated before they are proposed. A bad header is therefore a broken invariant in memory, and damage
+//! on disk.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -13,7 +13,7 @@ use kauri_protocol::records::{self, BatchError, HEADER_BYTES};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     pub(crate) base_offset: Offset,
-    /// The offset behind the last one of the batch.
+    /// The batch's last offset plus one.
     pub(crate) next_offset: Offset,
     pub(crate) leader_epoch: LeaderEpoch,
     /// Milliseconds since 1970.
@@ -23,12 +23,12 @@ pub(crate) struct BatchHeader {
     pub(crate) bytes: usize,
 }
 
-/// No batch begins like this.
+/// The bytes are not a valid batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoBatch;
 
 impl BatchHeader {
-    /// The header at the beginning of `bytes`; `None` if they are too few to tell.
+    /// Parses the header at the start of `bytes`. Returns `None` if it is incomplete.
     pub(crate) fn read(bytes: &[u8]) -> Result<Option<Self>, NoBatch> {
         let header = match records::BatchHeader::parse(bytes) {
             Ok(header) => header,
@@ -38,7 +38,6 @@ impl BatchHeader {
         Self::of(&header).map(Some)
     }
 
-    /// What storage needs of a header.
     pub(crate) fn of(header: &records::BatchHeader) -> Result<Self, NoBatch> {
         if header.base_offset < 0 || header.last_offset() == i64::MAX {
             return Err(NoBatch);
@@ -54,7 +53,7 @@ impl BatchHeader {
     }
 }
 
-/// The batches in `bytes`, with the place of each; ends before the first that is not complete.
+/// Yields the byte position and header of each complete batch.
 pub(crate) fn batches(bytes: &[u8]) -> impl Iterator<Item = Result<(usize, BatchHeader), (usize, NoBatch)>> {
     let mut at = 0;
     std::iter::from_fn(move || match BatchHeader::read(&bytes[at..]) {
@@ -72,12 +71,12 @@ pub(crate) fn batches(bytes: &[u8]) -> impl Iterator<Item = Result<(usize, Batch
     })
 }
 
-/// One applied batch. The fields repeat what the header says; a difference is a broken invariant.
+/// One applied batch. The fields must match its header.
 #[derive(Clone, Debug)]
 pub struct AppliedBatch {
     /// The header's [`HEADER_BYTES`], base offset and leader epoch already set.
     pub header: Bytes,
-    /// Everything behind the header.
+    /// Everything after the header.
     pub body: Bytes,
     pub base_offset: Offset,
     /// Offsets the batch takes: last offset delta + 1.
@@ -85,8 +84,7 @@ pub struct AppliedBatch {
     /// Milliseconds since 1970.
     pub max_timestamp: i64,
     pub leader_epoch: LeaderEpoch,
-    /// Bytes that `header` and `body` keep alive, for example the frame they came in; what is charged for a batch that
-    /// is shared and not copied.
+    /// The size of the allocations that `header` and `body` keep alive. Charged if the batch is shared, not copied.
     pub allocation_bytes: usize,
 }
 
@@ -105,8 +103,7 @@ pub(crate) fn check_header(batch: &AppliedBatch) {
     assert!(header.bytes <= BATCH_BYTES_MAX, "larger batches are refused before they are proposed");
 }
 
-/// A batch that lies in an allocation with others, as it is appended. It keeps nothing of that allocation: a small one
-/// is copied by the tail anyway, and one that the tail would share is copied here.
+/// Wraps a slice of a larger buffer without keeping that alive: a large batch is copied here, a small one by the tail.
 pub(crate) fn applied_batch(header: BatchHeader, bytes: &Bytes) -> AppliedBatch {
     let own = if bytes.len() < BATCH_SHARED_BYTES_MIN { bytes.clone() } else { Bytes::copy_from_slice(bytes) };
     let records = header.next_offset.0 - header.base_offset.0;

@@ -1,10 +1,11 @@
-//! The side file of a segment: a CRC-32C and an index entry for each finished chunk of its raw bytes.
+//! The checksum file of a segment: a CRC-32C and an index entry for each finished chunk of its raw bytes.
 //!
-//! Invariant: an entry is written after a sync of its chunk, and the next ones after a sync of these. So a valid entry
-//! proves its chunk; an invalid one with one of a later write behind it is damage, else a torn last write, and is cut.
+//! Invariant: an entry is written only after its chunk and all earlier writes of entries are synced. So a valid entry
+//! *proves* that its chunk is durable. An invalid entry is damage if a later write follows it, and otherwise a torn
+//! write.
 //!
-//! The layout (version 2) is in docs/reference/segment-format.md. Entries take 32 bytes and never straddle a sector. The last
-//! entry of a closed segment, and no other, is for less than a full chunk, possibly none.
+//! The layout (version 2) is in docs/reference/segment-format.md. Entries take 32 bytes and never straddle a sector.
+//! Only a closed segment's last entry covers a partial, possibly empty, chunk.
 
 use std::ops::Range;
 
@@ -19,40 +20,39 @@ use super::{
     content::Closing,
     damage::{Damage, DamageKind},
     discarded::Discarded,
-    index::Stretch,
+    index::IndexEntry,
 };
 
 pub(crate) const HEADER_BYTES: usize = 32;
 pub(super) const ENTRY_BYTES: usize = 32;
-/// What of an entry says something about its chunk.
+/// The encoded size of a [`ChunkEntry`].
 pub(super) const ENTRY_FIELDS_BYTES: usize = 24;
-/// No segment needs a longer side file: a segment passes [`SEGMENT_BYTES_MAX`] by less than its last batch.
+/// The maximum size of a checksum file. A segment exceeds [`SEGMENT_BYTES_MAX`] by less than one batch.
 pub(crate) const FILE_BYTES_MAX: u64 =
     (HEADER_BYTES as u64) + (SEGMENT_BYTES_MAX * 2 / SEGMENT_CHUNK_BYTES as u64 + 1) * ENTRY_BYTES as u64;
 
 const MAGIC: [u8; 4] = *b"KCRC";
 const VERSION: u16 = 2;
-/// A flag of the header: it describes the discarded start of the segment.
+/// Header flag: the segment has a discarded prefix.
 const HAS_DISCARDED: u16 = 1;
-/// In place of a position: no batch begins in the chunk.
+/// The position of a chunk in which no batch starts.
 const NO_BATCH: u32 = u32::MAX;
-/// A bit beside the position: a control batch begins in the chunk.
+/// Flag in the position: a control batch starts in the chunk.
 const HAS_CONTROL: u32 = 1 << 31;
 
-/// What is recorded of a chunk.
+/// The checksum and index entry of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkEntry {
     pub(crate) bytes: u32,
     pub(crate) crc: u32,
-    /// The batches that begin in it, if any do.
-    pub(crate) stretch: Option<Stretch>,
+    /// `None` if no batch starts in the chunk.
+    pub(crate) stretch: Option<IndexEntry>,
 }
 
-/// What a side file proves.
+/// The valid entries of a checksum file. Their chunks are durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Proof {
     pub(crate) discarded: Discarded,
-    /// The full chunks, from the first on.
     pub(crate) chunks: Vec<ChunkEntry>,
     /// Present if the segment was closed.
     pub(crate) closing: Option<ChunkEntry>,
@@ -63,7 +63,7 @@ impl ChunkEntry {
         Closing { bytes: self.bytes, crc: self.crc }
     }
 
-    /// The fields that entries of side files and of images share: 24 bytes.
+    /// The fields that entries of checksum files and of images share: 24 bytes.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.bytes);
         out.put_u32_le(self.crc);
@@ -82,7 +82,7 @@ impl ChunkEntry {
         }
     }
 
-    /// The entry of chunk `number` from its [`ENTRY_FIELDS_BYTES`]; `None` if they make no sense.
+    /// Decodes the entry of chunk `number`. Returns `None` if it is invalid.
     pub(crate) fn decode(number: usize, fields: &[u8]) -> Option<Self> {
         let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
         let (bytes, crc, place, offset_delta) = (u32_at(0), u32_at(4), u32_at(8), u32_at(12));
@@ -92,7 +92,7 @@ impl ChunkEntry {
             _ if place == NO_BATCH => None,
             place if place < bytes => {
                 let place = u32::try_from(number * SEGMENT_CHUNK_BYTES + place as usize).ok()?;
-                Some(Stretch { offset_delta, place, max_timestamp, has_control })
+                Some(IndexEntry { offset_delta, place, max_timestamp, has_control })
             }
             _ => return None,
         };
@@ -105,12 +105,12 @@ impl Proof {
         self.chunks.len() + usize::from(self.closing.is_some())
     }
 
-    /// Bytes of the segment that are proven.
+    /// The segment bytes that the entries cover.
     pub(crate) fn segment_bytes(&self) -> u64 {
         (self.chunks.len() * SEGMENT_CHUNK_BYTES) as u64 + self.closing.map_or(0, |closing| u64::from(closing.bytes))
     }
 
-    /// Forgets what is behind so many full chunks, unless `closed` says that the closing entry is to be kept.
+    /// Keeps the first `chunks` entries, and the closing entry if `closed`.
     pub(crate) fn shorten(&mut self, chunks: usize, closed: bool) {
         self.chunks.truncate(chunks);
         if !closed {
@@ -118,13 +118,13 @@ impl Proof {
         }
     }
 
-    /// Bytes of the side file that hold it.
+    /// The length of a checksum file with these entries.
     pub(crate) fn file_bytes(&self) -> u64 {
         entry_offset(self.entries())
     }
 }
 
-/// Where an entry stands in the side file.
+/// The byte offset of an entry in the checksum file.
 pub(crate) fn entry_offset(number: usize) -> u64 {
     (HEADER_BYTES + number * ENTRY_BYTES) as u64
 }
@@ -162,18 +162,18 @@ pub(crate) fn encode_entries(group: GroupId, base: Offset, first: usize, entries
     out.freeze()
 }
 
-/// What of a side file can be believed, whatever is wrong with the rest: every entry proves itself.
+/// The intact parts of a possibly damaged checksum file. Each entry has its own CRC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Salvaged {
     pub(crate) has_header: bool,
     pub(crate) discarded: Discarded,
-    /// By number.
+    /// Indexed by chunk. `None` for a damaged entry.
     pub(crate) entries: Vec<Option<ChunkEntry>>,
 }
 
 impl Salvaged {
-    /// The entries of a side file of which so many are known to have been synced, with gaps filled by entries that say
-    /// nothing; `rest`: the bytes that a closing entry among them is for. Also the numbers of those gaps.
+    /// Returns the entries, with placeholders for gaps among the first `recorded`, and the numbers of those gaps.
+    /// `rest` is the length of the partial chunk, if the last recorded entry closes the segment.
     pub(crate) fn fill(&self, recorded: usize, rest: Option<u32>) -> (Proof, Vec<usize>) {
         let (mut proof, mut lost) = (Proof { discarded: self.discarded, ..Proof::default() }, Vec::new());
         let closing = rest.map(|_| recorded - 1);
@@ -199,7 +199,7 @@ impl Salvaged {
     }
 }
 
-/// Reads a side file that may be damaged. An error says that it is one of a version that is not known.
+/// Decodes a possibly damaged checksum file. Fails only for an unknown version.
 pub(crate) fn salvage(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Salvaged, DamageKind> {
     let header = decode_header(group, base, bytes);
     if let Err(kind @ DamageKind::ChecksumVersion { .. }) = header {
@@ -210,7 +210,7 @@ pub(crate) fn salvage(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Salv
     Ok(Salvaged { has_header: header.is_ok(), discarded: header.unwrap_or_default(), entries })
 }
 
-/// Reads a whole side file. An error says what is wrong, and with which entry if it is one.
+/// Decodes a checksum file strictly. An error includes the number of the bad entry, if any.
 pub(crate) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Proof, (Option<usize>, DamageKind)> {
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
     let mut valid =
@@ -274,7 +274,7 @@ pub(crate) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Resul
         discarded =
             Discarded { place: u32_at(8), offset_delta: u32_at(12), verified_from: u32_at(16), crc: u32_at(20) };
     }
-    // A sound header that names another group, segment or chunk size is a misplaced file, not a torn one.
+    // A valid header of another group, segment or chunk size is a misplaced file, not a torn one.
     if header != encode_header(group, base, discarded) { Err(DamageKind::ChecksumOwner) } else { Ok(discarded) }
 }
 
@@ -289,13 +289,13 @@ fn number_u32(number: usize) -> u32 {
     u32::try_from(number).expect("a segment has fewer than 2^32 chunks")
 }
 
-/// Base offset and file position of the first batch of a segment that is not discarded, according to its side file.
+/// Base offset and file position of the first batch of a segment that is not discarded, according to its checksum file.
 pub fn first_batch(group: GroupId, base: Offset, side_file: &[u8]) -> (Offset, usize) {
     let discarded = decode_header(group, base, side_file).unwrap_or_default();
     (base.plus(discarded.offset_delta), discarded.place as usize)
 }
 
-/// A segment whose bytes, as far as its proof goes, need not be written again.
+/// A segment newer than the image. The bytes that its checksums cover need no rewrite.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProvenSegment {
     pub(crate) base: Offset,
@@ -303,14 +303,13 @@ pub(crate) struct ProvenSegment {
 }
 
 impl Damage {
-    /// An entry of a side file.
+    /// Damage in an entry of a checksum file.
     pub(crate) fn entry(file: FileName, number: usize, kind: DamageKind) -> Self {
         let offset = entry_offset(number);
         Self { file, offset, bytes: ENTRY_BYTES as u64, kind }
     }
 
-    /// Chunks of the segment that are lost, or whose checksums are: numbers of [`SEGMENT_CHUNK_BYTES`] each, from the
-    /// first byte of its file on. `None` if nothing of the segment can be told to be sound.
+    /// The numbers of the chunks whose data or checksum is lost. `None` if the whole segment is affected.
     pub fn lost_chunks(&self) -> Option<Range<u64>> {
         let FileName::Segment { kind, .. } = self.file else { unreachable!("damage of a segment's files") };
         let end = self.offset + self.bytes;

@@ -10,23 +10,22 @@ use kauri_protocol::records;
 
 use super::position::CHUNK;
 
-/// What replicas of a partition agree on: those with the same next offset, that count from the same place, have the same
-/// value.
+/// A log's fingerprint. It is equal on replicas with the same `next_offset` and `counted_from`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Content {
     pub next_offset: Offset,
     pub bytes: u64,
-    /// The bytes before this one do not count for the checksum: a replica that missed them for good never had them.
+    /// The partition position at which the CRC starts. This replica may never have had earlier bytes.
     pub counted_from: u64,
-    /// CRC-32C of the others, wherever segments begin.
+    /// CRC-32C of the bytes from `counted_from` on, independent of segment boundaries.
     pub crc: u32,
 }
 
-/// What a full chunk of zeros makes of each single bit of a CRC. A CRC is linear, so these make up any other one.
+/// The matrix that advances a CRC over one chunk of zeros, one row per input bit.
 static CHUNK_SHIFT: LazyLock<[u32; 32]> =
     LazyLock::new(|| std::array::from_fn(|bit| records::combine(1 << bit, 0, CHUNK as usize)));
 
-/// The CRC of everything up to a place between two chunks.
+/// The CRC of a log up to a chunk boundary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContentCrc(u32);
 
@@ -40,12 +39,12 @@ impl ContentCrc {
         self.0 = shifted.fold(crc, |sum, (_, shift)| sum ^ shift);
     }
 
-    /// The CRC of so many bytes that follow, if `whole` is that of everything including them.
+    /// The CRC of the next `bytes` bytes alone, given the CRC `whole` that includes them.
     pub(super) fn rest_of(self, whole: u32, bytes: usize) -> u32 {
         whole ^ records::combine(self.0, 0, bytes)
     }
 
-    /// With the unfinished chunk of a segment behind it.
+    /// Appends a segment's partial chunk.
     pub(crate) fn with_rest(self, rest: Closing) -> Self {
         Self(records::combine(self.0, rest.crc, rest.bytes as usize))
     }
@@ -55,10 +54,10 @@ impl ContentCrc {
     }
 }
 
-/// The CRC of bytes that so many others followed, if `whole` is that of both and `behind` that of the others. A CRC is
-/// linear, so this is a system of 32 equations over bits.
+/// The CRC of a prefix, given the CRC of the `whole` and the CRC (`behind`) and length of the suffix. A CRC is linear,
+/// so this solves 32 equations over GF(2).
 pub(super) fn without_end(whole: u32, behind: u32, bytes: usize) -> u32 {
-    // By their highest bits: what becomes of a bit, or of several, when the bytes follow.
+    // Gaussian elimination: pairs of a shifted value and its input bits, indexed by the value's highest bit.
     let mut basis = [(0u32, 0u32); 32];
     let reduce = |basis: &[(u32, u32); 32], mut value: u32, mut made_of: u32| {
         while let Some(top) = value.checked_ilog2() {
@@ -80,7 +79,7 @@ pub(super) fn without_end(whole: u32, behind: u32, bytes: usize) -> u32 {
     made_of
 }
 
-/// The rest of a closed segment behind its last full chunk.
+/// The partial chunk at the end of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Closing {
     /// Less than a chunk.
@@ -96,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_end_of_a_crc_can_be_taken_off(
+        fn a_suffix_can_be_removed_from_a_crc(
             first in prop::collection::vec(any::<u8>(), 0..300),
             rest in prop::collection::vec(any::<u8>(), 0..300),
             end in prop::collection::vec(any::<u8>(), 0..300),

@@ -1,7 +1,6 @@
-//! What can be wrong with the files of a segment.
+//! Errors for damaged segment files.
 //!
-//! Damage is reported with the file and the bytes that are not what was written; nothing is changed or cut because of
-//! it. Repair fetches the chunks it names from another replica, so they are named exactly.
+//! Damage is reported with its exact byte range, which repair fetches from another replica. It never causes truncation.
 
 use std::{fmt, ops::Range};
 
@@ -11,18 +10,17 @@ use kauri_base::{
     limits::SEGMENT_CHUNK_BYTES,
 };
 
-/// A file of a segment does not hold what was written to it.
+/// A damaged range of a segment's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damage {
     pub file: FileName,
     /// Byte of the file at which the damaged part begins.
     pub offset: u64,
-    /// Length of the damaged part; zero if the file as a whole is not what it should be.
+    /// Length of the damaged range, or zero if the whole file is affected.
     pub bytes: u64,
     pub kind: DamageKind,
 }
 
-/// How damage shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DamageKind {
     #[error("the bytes of this chunk do not have the checksum that was recorded for them")]
@@ -68,12 +66,10 @@ impl fmt::Display for Damage {
 impl std::error::Error for Damage {}
 
 impl Damage {
-    /// Something is wrong with a file as a whole.
     pub(crate) fn whole(file: FileName, kind: DamageKind) -> Self {
         Self { file, offset: 0, bytes: 0, kind }
     }
 
-    /// A chunk of a segment.
     pub(crate) fn chunk(file: FileName, chunk: usize, kind: DamageKind) -> Self {
         Self::chunks(file, chunk..chunk + 1, kind)
     }

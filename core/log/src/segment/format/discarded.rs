@@ -1,10 +1,12 @@
-//! The damaged start of a segment that holds only deleted records and that no other replica has.
+//! Discards a segment's damaged prefix if it holds only deleted records that no other replica has.
 //!
-//! Segments end at different positions on different replicas. One replica may therefore hold records that all others have
-//! removed, in the same chunk as records that are needed. Nobody can restore that chunk if it is damaged. The segment then
-//! discards everything before a batch boundary. Its side file records the boundary and a checksum for the rest of the chunk.
+//! Segments end at different positions on different replicas. One replica may therefore hold records that all others
+//! have removed, in the same chunk as records that are needed. Nobody can restore that chunk if it is damaged. The
+//! segment then discards everything before a batch boundary. Its checksum file records the boundary and a checksum for
+//! the rest of the chunk.
 //!
-//! Invariant: only bytes before [`PartitionLog::needed_from`] are discarded, and they are never verified or served again.
+//! Invariant: only bytes before `PartitionLog::needed_from` are discarded, and they are never verified or served
+//! again.
 
 use super::{
     content::without_end,
@@ -16,7 +18,7 @@ use super::{
 pub(crate) struct Discarded {
     /// File position of the first remaining batch.
     pub(crate) place: u32,
-    /// Its base offset, relative to the segment's.
+    /// That batch's base offset, relative to the segment's.
     pub(crate) offset_delta: u32,
     /// File position where verification starts: in that batch's chunk, and not after the batch's start.
     pub(crate) verified_from: u32,

@@ -1,8 +1,7 @@
-//! What a checkpoint keeps of a partition's log: where its files end, and the batches behind that.
+//! A log's state in a checkpoint: the lengths of its files, and the batches not yet in them.
 //!
-//! Invariant: an image names only bytes whose sync had completed when it was taken, and holds everything else of the
-//! log itself, and what a later write may destroy. Files only grow, so whoever restores it finds at least what it names,
-//! however much was written since. Taking one costs no I/O and copies no batch. The encoded form (version 2) is in
+//! Invariant: an image refers only to synced bytes. It contains all other batches, and the last partial block, which a
+//! torn write may destroy. Files only grow, so an old image stays valid. The encoding (version 2) is in
 //! docs/reference/segment-format.md.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -33,28 +32,27 @@ const HAS_TIMESTAMP: u32 = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogImage {
     pub(crate) log_start: Offset,
-    /// Where the first segment begins.
     pub(crate) begin: Begin,
-    /// Base offset of the first batch that is not wholly in the files: of the tail's first one, or the log's end.
+    /// The base offset of the tail's first batch, or the log end offset.
     pub(crate) next_offset: Offset,
-    /// Of all bytes up to the last full chunk of the last segment.
+    /// Covers all bytes up to the last full chunk of the last segment.
     pub(crate) content_crc: ContentCrc,
-    /// Of everything, tail included.
+    /// Covers the whole log, including the tail.
     pub(crate) content: Content,
     pub(crate) segments: Vec<SegmentImage>,
     /// Bytes of the tail's first batch that are in the files.
     pub(crate) overlap: u32,
-    /// Up to where batches are applied, if not all of them are.
+    /// Set if the state machine is behind the log.
     pub(crate) applied: Option<AppliedImage>,
-    /// What stands in the last block of the last segment already, unless that is closed.
+    /// The partial last block of the last segment, unless that is closed.
     pub(crate) edge: Bytes,
     /// Batches that are not wholly in the files, back to back.
     pub(crate) tail: Vec<Bytes>,
-    /// Batches are missing before what is here only because they were let go since: nothing else is behind. Never written.
+    /// `applied` is set only because of [`LogImage::trim`], not a state transfer. Not encoded.
     pub(crate) only_trimmed: bool,
 }
 
-/// What is on disk of one segment.
+/// The synced part of one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentImage {
     pub(crate) base: Offset,
@@ -64,25 +62,25 @@ pub(crate) struct SegmentImage {
     pub(crate) max_timestamp: Option<(i64, Offset)>,
     /// Largest timestamp of the first batch.
     pub(crate) first_timestamp: i64,
-    /// The side file is complete.
+    /// The checksum file is complete.
     pub(crate) closed: bool,
-    /// Full chunks whose entries are in the side file.
+    /// Full chunks whose entries are in the checksum file.
     pub(crate) proven_chunks: u32,
-    /// Entries of the others, the unfinished one included.
+    /// The entries of the remaining chunks, including a partial one.
     pub(crate) entries: Vec<ChunkEntry>,
 }
 
-/// Where the state machine is, if its batches are here already.
+/// The progress of a state machine that is behind its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppliedImage {
     pub(crate) next_offset: Offset,
-    /// In the bytes of the partition.
+    /// A byte position in the partition.
     pub(crate) position: u64,
-    /// CRC of the bytes before it in its chunk, if it is known.
+    /// CRC from the start of the chunk to `position`, if known.
     pub(crate) rest_crc: Option<u32>,
 }
 
-/// These bytes are no image of a log.
+/// Why a log image cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogImageError {
     #[error("the image of a log has version {version}, which this build does not know")]
@@ -106,14 +104,13 @@ pub enum LogImageError {
 }
 
 impl SegmentImage {
-    /// The unfinished chunk, if its entry is not in the side file.
+    /// The unfinished chunk, if its entry is not in the checksum file.
     pub(crate) fn rest(&self) -> Option<ChunkEntry> {
         self.entries.last().copied().filter(|entry| (entry.bytes as usize) < SEGMENT_CHUNK_BYTES)
     }
 }
 
 impl LogImage {
-    /// Of a log without a batch.
     pub fn empty(start: Offset) -> Self {
         Self {
             log_start: start,
@@ -130,12 +127,11 @@ impl LogImage {
         }
     }
 
-    /// The first offset that may be read.
     pub fn log_start(&self) -> Offset {
         self.log_start
     }
 
-    /// What the log holds, tail included.
+    /// The log's fingerprint, including the tail.
     pub fn content(&self) -> Content {
         self.content
     }
@@ -145,7 +141,7 @@ impl LogImage {
         self.applied.map_or(self.content.next_offset, |applied| applied.next_offset)
     }
 
-    /// For a state machine that is replaced by one that has applied all batches: nothing will be compared any more.
+    /// Marks all batches as applied, for a snapshot that covers the whole log.
     #[must_use]
     pub fn applied_to_end(self) -> Self {
         Self { applied: None, ..self }
@@ -156,7 +152,7 @@ impl LogImage {
         self.content.next_offset
     }
 
-    /// Whether batches are here that the state machine comes to later.
+    /// Whether the log has batches that the state machine has not applied yet.
     pub fn is_ahead(&self) -> bool {
         self.applied.is_some()
     }
@@ -171,7 +167,6 @@ impl LogImage {
         self.tail.iter().map(Bytes::len).sum()
     }
 
-    /// Length of the encoded form.
     pub fn encoded_bytes(&self) -> usize {
         let applied = if self.applied.is_some() { APPLIED_BYTES } else { 0 };
         let entries: usize = self.segments.iter().map(|segment| segment.entries.len() * ENTRY_FIELDS_BYTES).sum();
@@ -184,7 +179,7 @@ impl LogImage {
             + self.tail_bytes()
     }
 
-    /// Adds the encoded form to `out`, the tail as the slices it is held in.
+    /// Appends the encoding to `out`, without copying the tail.
     pub fn encode(&self, out: &mut Vec<Bytes>) {
         let mut head = BytesMut::with_capacity(self.encoded_bytes() - self.tail_bytes());
         head.put_u16_le(VERSION);
@@ -227,7 +222,7 @@ impl LogImage {
         out.extend(self.tail.iter().cloned());
     }
 
-    /// Reads what [`LogImage::encode`] wrote, all of `bytes`; the tail stays a slice of them.
+    /// Decodes all of `bytes`. The tail shares their memory.
     pub fn decode(mut bytes: Bytes) -> Result<Self, LogImageError> {
         if bytes.len() < HEAD_BYTES {
             return Err(LogImageError::Short);
@@ -298,7 +293,7 @@ impl LogImage {
         Ok(image)
     }
 
-    /// Finds the end of the log, and checks what the parts say about one another.
+    /// Computes the end of the log and checks that the fields are consistent.
     fn check(&mut self) -> Result<(), LogImageError> {
         let on_disk: u64 = self.segments.iter().map(|segment| u64::from(segment.bytes)).sum();
         let overlap = self.overlap as usize;
@@ -319,7 +314,7 @@ impl LogImage {
         let there = on_disk + (tail.len() - overlap) as u64;
         let bytes = self.begin.position.0.checked_add(there).ok_or(LogImageError::Begin)?;
         let last = self.segments.last();
-        // The CRC of a closed segment's rest is in its side file only.
+        // Only the checksum file has the CRC of a closed segment's partial chunk.
         if last.is_none_or(|last| !last.closed) {
             let (rest_bytes, rest_crc) =
                 last.and_then(SegmentImage::rest).map_or((0, 0), |rest| (rest.bytes as usize, rest.crc));
@@ -338,7 +333,7 @@ impl LogImage {
         Ok(())
     }
 
-    /// The CRC of the bytes of the last segment behind its last full chunk, as it follows from that of everything.
+    /// Derives the CRC of the last segment's partial chunk from the content CRC.
     pub(crate) fn rest_crc(&self) -> u32 {
         let tail = self.tail.concat();
         let behind = &tail[self.overlap as usize..];
@@ -347,14 +342,13 @@ impl LogImage {
         self.content_crc.rest_of(on_disk, usize::try_from(rest).expect("less than a chunk"))
     }
 
-    /// Whether the files that it names end there.
+    /// Whether the image's segments end at this position.
     pub(crate) fn ends_at(&self, end: Position) -> bool {
         let on_disk: u64 = self.segments.iter().map(|segment| u64::from(segment.bytes)).sum();
         end == self.begin.position + on_disk
     }
 
-    /// How many of the first segments nobody appends to or compares with any more: all that is known of them is in
-    /// their side files, which are read when it is needed.
+    /// The number of leading segments that are closed and fully applied. Their checksum files are loaded on demand.
     pub(crate) fn settled(&self) -> usize {
         let compared_from = self.applied.map_or(u64::MAX, |applied| applied.position);
         let before_last = self.segments.len().saturating_sub(1);
@@ -366,7 +360,7 @@ impl LogImage {
         settled.count()
     }
 
-    /// The tail, batch by batch. What is small beside the allocation it lies in is copied out of it later.
+    /// Splits the tail into batches.
     pub(crate) fn tail_batches(&self) -> impl Iterator<Item = (BatchHeader, Bytes)> + use<> {
         let tail = match self.tail.as_slice() {
             [] => Bytes::new(),
@@ -377,13 +371,13 @@ impl LogImage {
         places.into_iter().map(move |(place, header)| (header, tail.slice(place..place + header.bytes)))
     }
 
-    /// The offset of the first batch that is here, or of the next one.
+    /// The base offset of the first stored batch, or the log end offset.
     pub fn begin(&self) -> Offset {
         self.begin.offset
     }
 
-    /// Forgets what lies before an offset, at which a segment begins, behind so many bytes of the partition: a replica let it
-    /// go after this image was taken. If the log was shorter then, the write-ahead log leads its state machine there.
+    /// Applies a trim record that is newer than this image: drops the data below the segment at `before` and
+    /// `position`. If the image ends earlier, WAL replay advances the state machine to there.
     pub fn trim(&mut self, before: Offset, position: u64) {
         if before <= self.begin.offset {
             return;
@@ -420,12 +414,12 @@ impl LogImage {
         self.tail = if tail.is_empty() { Vec::new() } else { vec![tail] };
     }
 
-    /// Whether the state machine has yet to come to the first batch: the log began anew.
+    /// Whether the state machine has not reached the first stored batch.
     pub fn begins_ahead(&self) -> bool {
         self.applied.is_some_and(|applied| applied.next_offset < self.begin.offset)
     }
 
-    /// Base offsets of the segments that it names.
+    /// The base offsets of the image's segments.
     pub fn segments(&self) -> impl Iterator<Item = Offset> + '_ {
         self.segments.iter().map(|segment| segment.base)
     }

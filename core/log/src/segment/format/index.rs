@@ -1,45 +1,44 @@
 //! The sparse offset and time index of one segment.
 //!
-//! Invariant: a stretch is a chunk of the file in which at least one batch begins; the index names the first such batch
-//! of each, and the largest timestamp of all of them. It is derived from the batches while they are appended, and
-//! recorded in the side file with the chunk's checksum, so that a restored segment has it without reading its data.
+//! The index has one entry per chunk in which a batch starts. It is built while appending and stored in the checksum
+//! file, so a restored segment has it without reading any batches.
 
 use kauri_base::{ids::Offset, limits::SEGMENT_CHUNK_BYTES};
 
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    stretches: Vec<Stretch>,
+    stretches: Vec<IndexEntry>,
 }
 
-/// The batches that begin in one chunk.
+/// The index entry for the batches that start in one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stretch {
-    /// First of them: offset above the segment's base.
+pub(crate) struct IndexEntry {
+    /// The first batch's base offset, relative to the segment's.
     pub(crate) offset_delta: u32,
-    /// Its place in the file.
+    /// The first batch's file position.
     pub(crate) place: u32,
-    /// Largest timestamp of all of them, in milliseconds since 1970.
+    /// The maximum over these batches, in milliseconds since 1970.
     pub(crate) max_timestamp: i64,
-    /// One of them is a control batch: a search for transaction markers reads only such chunks.
+    /// A control batch starts in the chunk.
     pub(crate) has_control: bool,
 }
 
-/// Where to begin looking for a batch.
+/// A batch boundary at which a scan can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     /// Base offset of a batch.
     pub(crate) offset: Offset,
-    /// Its place in the file.
+    /// The batch's file position.
     pub(crate) place: u64,
 }
 
 impl Index {
-    /// Of memory.
+    /// Memory used.
     pub(crate) fn bytes(&self) -> usize {
-        self.stretches.capacity() * size_of::<Stretch>()
+        self.stretches.capacity() * size_of::<IndexEntry>()
     }
 
-    /// Notes a batch that was appended at `place` of the file of the segment with base offset `base`.
+    /// Indexes a batch at file position `place`. `base` is the segment's base offset.
     pub(crate) fn append(&mut self, base: Offset, offset: Offset, place: u64, max_timestamp: i64, is_control: bool) {
         let place = u32::try_from(place).expect("a segment is smaller than 4 GiB");
         match self.stretches.last_mut() {
@@ -47,7 +46,7 @@ impl Index {
                 last.max_timestamp = last.max_timestamp.max(max_timestamp);
                 last.has_control |= is_control;
             }
-            Some(_) | None => self.stretches.push(Stretch {
+            Some(_) | None => self.stretches.push(IndexEntry {
                 offset_delta: u32::try_from(offset.0 - base.0)
                     .expect("a segment rolls before its offsets leave 32 bits"),
                 place,
@@ -57,8 +56,8 @@ impl Index {
         }
     }
 
-    /// Adds what was recorded of the next chunk in which a batch begins.
-    pub(crate) fn restore(&mut self, stretch: Stretch) {
+    /// Appends a stored entry.
+    pub(crate) fn restore(&mut self, stretch: IndexEntry) {
         assert!(
             self.stretches.last().is_none_or(|last| last.chunk() < stretch.chunk()),
             "chunks are restored in their order"
@@ -66,9 +65,9 @@ impl Index {
         self.stretches.push(stretch);
     }
 
-    /// Adds what was found out of all batches of a chunk of which nothing was recorded. The last of them may be here: a start
-    /// appends the batch again in which a write had ended.
-    pub(crate) fn insert(&mut self, stretch: Stretch) {
+    /// Inserts a rebuilt entry. It replaces the partial one that startup creates by re-appending a partly written
+    /// batch.
+    pub(crate) fn insert(&mut self, stretch: IndexEntry) {
         let place = self.stretches.partition_point(|known| known.chunk() < stretch.chunk());
         match self.stretches.get_mut(place).filter(|known| known.chunk() == stretch.chunk()) {
             Some(known) => *known = stretch,
@@ -76,32 +75,30 @@ impl Index {
         }
     }
 
-    /// The last stretch before a chunk.
-    pub(crate) fn before_chunk(&self, chunk: usize) -> Option<Stretch> {
+    /// The last entry before a chunk.
+    pub(crate) fn before_chunk(&self, chunk: usize) -> Option<IndexEntry> {
         let behind = self.stretches.partition_point(|stretch| stretch.chunk() < chunk);
         self.stretches[..behind].last().copied()
     }
 
-    /// The first stretch of a chunk or of one behind it.
-    pub(crate) fn stretch_from(&self, chunk: usize) -> Option<Stretch> {
+    /// The first entry at or after a chunk.
+    pub(crate) fn stretch_from(&self, chunk: usize) -> Option<IndexEntry> {
         self.stretches.get(self.stretches.partition_point(|stretch| stretch.chunk() < chunk)).copied()
     }
 
-    /// What begins in a chunk of the file.
-    pub(crate) fn of_chunk(&self, chunk: usize) -> Option<Stretch> {
-        let place = self.stretches.binary_search_by_key(&chunk, Stretch::chunk).ok()?;
+    pub(crate) fn of_chunk(&self, chunk: usize) -> Option<IndexEntry> {
+        let place = self.stretches.binary_search_by_key(&chunk, IndexEntry::chunk).ok()?;
         Some(self.stretches[place])
     }
 
-    /// The first batch of the stretch in which the batch with `offset` begins.
+    /// The last indexed batch at or before `offset`.
     pub(crate) fn at_or_before(&self, base: Offset, offset: Offset) -> Entry {
         let behind = self.stretches.partition_point(|stretch| base.0 + i64::from(stretch.offset_delta) <= offset.0);
-        // A segment begins with a batch, whether that is recorded or lost.
+        // A segment starts with a batch even if its first entry is lost.
         self.stretches[..behind].last().map_or(Entry { offset: base, place: 0 }, |stretch| stretch.entry(base))
     }
 
-    /// Where to begin looking for the first batch that ends behind `from` and has a timestamp of at least
-    /// `timestamp`; `None` if no stretch from there on holds one.
+    /// Where a scan for `timestamp` from offset `from` starts. `None` if all later batches are older.
     pub(crate) fn timestamp(&self, base: Offset, from: Offset, timestamp: i64) -> Option<Entry> {
         let later = &self.stretches[self.stretch_of(base, from)..];
         later.iter().find(|stretch| stretch.max_timestamp >= timestamp).map(|stretch| stretch.entry(base))
@@ -113,8 +110,7 @@ impl Index {
     }
 }
 
-impl Stretch {
-    /// Number of the chunk.
+impl IndexEntry {
     pub(crate) fn chunk(&self) -> usize {
         chunk_of(self.place)
     }

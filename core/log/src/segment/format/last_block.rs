@@ -1,19 +1,18 @@
-//! The bytes of the block in which a file ends.
+//! Protects the *edge*, a file's partial last block, against torn writes.
 //!
-//! A file grows in the middle of a block, and a power loss during such a write may take with it what was synced there
-//! before: on all replicas, for they write the same at the same time. So a write begins with its block, and an image holds
-//! what stands there already; the start after a power loss leads to the same write again, and puts the block right.
+//! A power loss during an append may destroy the synced bytes in the same block, on all replicas at once. So every
+//! write starts at a block boundary, and the image stores the edge. After a restart the same write is repeated and
+//! restores the block.
 //!
-//! A process that is killed leaves such a write in the page cache. If the segment grows no more in the next one, its end is
-//! written once more all the same, before another segment begins: else a power loss could take it long after.
+//! A killed process leaves such a write in the page cache, where a much later power loss can tear it. The next process
+//! therefore rewrites the edge even if it continues in a new segment.
 
 use bytes::Bytes;
 
-/// What a device may destroy together, in bytes.
+/// The bytes that one torn write may destroy.
 pub(super) const BLOCK: u64 = 4 << 10;
 
-/// The last block of a file of `length` bytes, as far as the file goes and copied out of what was written last; nothing
-/// if that does not reach back to its beginning.
+/// Copies the partial last block of a file of `length` bytes from its last write. Empty if the write does not cover it.
 pub(crate) fn edge(written: &[Bytes], length: u64) -> Bytes {
     let mut missing = usize::try_from(length % BLOCK).expect("less than a block");
     let mut parts: Vec<&[u8]> = Vec::new();

@@ -23,7 +23,7 @@ pub(super) use self::{
     content::{Closing, ContentCrc},
     discarded::Discarded,
     image::{AppliedImage, SegmentImage},
-    index::{Entry, Index, Stretch},
+    index::{Entry, Index, IndexEntry},
     last_block::edge,
     position::{Begin, CHUNK, Position, chunks_in},
 };

@@ -1,11 +1,10 @@
-//! A place in the bytes of a partition.
+//! Byte positions in a partition, and chunk arithmetic.
 
 use std::ops::{Add, Sub};
 
 use kauri_base::{ids::Offset, limits::SEGMENT_CHUNK_BYTES};
 
-/// Bytes of a partition before this place, counted over all its segments. Not a place in a file: a segment knows the
-/// position at which its file begins.
+/// A byte position in a partition, counted across all segments ever written. Not a file position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position(pub(crate) u64);
 
@@ -35,7 +34,7 @@ impl Sub for Position {
 
 pub(crate) const CHUNK: u64 = SEGMENT_CHUNK_BYTES as u64;
 
-/// Full chunks in so many bytes of a file.
+/// The number of full chunks in `bytes`.
 pub(crate) fn chunks_in(bytes: u64) -> usize {
     usize::try_from(bytes / CHUNK).expect("a segment is smaller than 4 GiB")
 }
@@ -44,9 +43,9 @@ pub(crate) fn chunks_in(bytes: u64) -> usize {
 /// are equal on all replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Begin {
-    /// Of the first batch that is here, or of the next one if there is none.
+    /// The base offset of the first stored batch, or the log end offset.
     pub(crate) offset: Offset,
     pub(crate) position: Position,
-    /// From here on bytes count for the checksum of the log's content: what came before, this replica may never have had.
+    /// The position at which the content CRC starts. This replica may never have had earlier bytes.
     pub(crate) counted: Position,
 }

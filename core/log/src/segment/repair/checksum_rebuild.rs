@@ -1,9 +1,8 @@
-//! Makes lost entries of a side file again from the bytes of the segment.
+//! Rebuilds lost entries of a checksum file from the segment's batches.
 //!
-//! Each batch proves itself: its own checksum, an offset that continues the one before, a leader epoch that does not go
-//! back. Invariant: an entry is made only when every batch that lies in its chunk, in whole or in part, is proven so,
-//! from a batch whose place is recorded to the next such batch, or to the end of the segment. What is not proven so
-//! needs another replica's copy.
+//! A batch is verified by its own CRC, a consecutive offset and a non-decreasing leader epoch. Invariant: an entry is
+//! rebuilt only if all batches verify between the indexed batches (or segment ends) around its chunk. Otherwise the
+//! chunk needs another replica's copy.
 
 use std::ops::Range;
 
@@ -15,33 +14,33 @@ use kauri_base::{
 use kauri_protocol::records::{self, HEADER_BYTES};
 
 use crate::segment::{
-    format::{BatchHeader, CHUNK, ChunkEntry, Stretch, chunks_in},
+    format::{BatchHeader, CHUNK, ChunkEntry, IndexEntry, chunks_in},
     store::Segment,
 };
 
-/// Bytes of a batch before those that its checksum covers, which begin with the attributes.
+/// The length of the batch prefix that the batch's CRC does not cover.
 const UNCOVERED_BYTES: u64 = 21;
 
 /// A walk over the batches of a segment, chunk by chunk.
 #[derive(Debug)]
 pub(crate) struct Rebuild {
     pub(crate) segment: usize,
-    /// The next chunk to be given.
+    /// The next chunk to scan.
     pub(crate) chunk: usize,
-    /// The first chunk whose checksum is lost, and the first behind it whose is not.
+    /// `first..end` are the chunks with lost checksums.
     first: usize,
     end: usize,
     next: Offset,
     /// Where the next batch begins.
     place: u64,
     epoch: LeaderEpoch,
-    /// A header that lies in two chunks.
+    /// Buffers a header that spans two chunks.
     header: Vec<u8>,
     batch: Option<Open>,
     made: Vec<(usize, ChunkEntry)>,
 }
 
-/// A batch whose end has not come yet.
+/// A partly scanned batch.
 #[derive(Debug)]
 struct Open {
     end: u64,
@@ -49,24 +48,24 @@ struct Open {
     expected: u32,
 }
 
-/// What came of a chunk.
+/// The result of scanning a chunk.
 #[derive(Debug)]
 pub(crate) enum Step {
     More,
-    /// The entries of the chunks that were lost.
+    /// The rebuilt entries, by chunk number.
     Done(Vec<(usize, ChunkEntry)>),
-    /// Something between the first and the last of them is not what was written.
+    /// A batch failed verification.
     Unproven,
-    /// The last batch is not written to its end yet.
+    /// The last batch is only partly on disk.
     Early,
 }
 
 impl Rebuild {
-    /// For the first chunks of a segment whose checksums are lost; `None` if none are.
+    /// Starts at the segment's first lost checksum, if there is one.
     pub(crate) fn new(number: usize, segment: &Segment) -> Option<Self> {
         let first = segment.marks.first_unknown()?;
         let end = (first..).find(|chunk| segment.marks.knows_checksum(*chunk)).expect("a segment ends");
-        // A batch that begins in the first of them is known only by the one before.
+        // The batch boundaries in the lost chunk can only be found from an earlier indexed batch.
         let known = segment.index.before_chunk(first).filter(|stretch| stretch.place >= segment.discarded.place);
         let (place, next) = known.map_or((segment.discarded.place.into(), segment.first_offset()), |stretch| {
             (u64::from(stretch.place), segment.base.plus(stretch.offset_delta))
@@ -85,15 +84,14 @@ impl Rebuild {
         })
     }
 
-    /// The chunks that it is for.
     pub(crate) fn lost(&self) -> Range<usize> {
         self.first..self.end
     }
 
-    /// The next chunk, which has its checksum if that is known.
+    /// Scans the next chunk. The caller has verified it if its checksum is known.
     pub(crate) fn take(&mut self, segment: &Segment, bytes: &Bytes) -> Step {
         let start = self.chunk as u64 * CHUNK;
-        let mut stretch: Option<Stretch> = None;
+        let mut stretch: Option<IndexEntry> = None;
         let mut at = start.max(if self.batch.is_some() || !self.header.is_empty() { start } else { self.place });
         let end = start + bytes.len() as u64;
         while at < end {
@@ -114,7 +112,7 @@ impl Rebuild {
                     if self.place >= start {
                         note(&mut stretch, segment.base, self.place, &header);
                     } else if let Some((_, before)) = self.made.last_mut() {
-                        // It began in the chunk before.
+                        // The batch started in the previous chunk.
                         note(&mut before.stretch, segment.base, self.place, &header);
                     }
                     (self.next, self.epoch) = (header.next_offset, header.leader_epoch);
@@ -144,9 +142,9 @@ impl Rebuild {
         self.arrive(segment, end)
     }
 
-    /// Whether the walk is where the rest is known.
+    /// Finishes if the scan has reached an indexed batch or the end of the segment.
     fn arrive(&mut self, segment: &Segment, at: u64) -> Step {
-        // A batch whose place is recorded may begin in this chunk, or in one that follows.
+        // The next indexed batch may start in this chunk or a later one.
         let known = segment.index.stretch_from(self.end);
         if let Some(known) = known.filter(|known| u64::from(known.place) < at) {
             let (_, last) = self.made.last().expect("a chunk was just taken");
@@ -158,7 +156,7 @@ impl Rebuild {
         if at < segment.disk_bytes {
             return Step::More;
         }
-        // What is written of a segment that still grows may end within a batch.
+        // The file of the active segment may end within a batch.
         let is_between = self.batch.is_none() && self.header.is_empty();
         if !is_between && (!segment.rolled || at < segment.bytes) {
             return Step::Early;
@@ -173,7 +171,7 @@ impl Rebuild {
         Step::Done(made)
     }
 
-    /// Checks a header that is complete.
+    /// Validates the buffered header.
     fn open(&self) -> Option<(BatchHeader, Open)> {
         let parsed = records::BatchHeader::parse(&self.header).ok()?;
         let header = BatchHeader::of(&parsed).ok()?;
@@ -188,14 +186,14 @@ impl Rebuild {
     }
 }
 
-fn note(stretch: &mut Option<Stretch>, base: Offset, place: u64, header: &BatchHeader) {
+fn note(stretch: &mut Option<IndexEntry>, base: Offset, place: u64, header: &BatchHeader) {
     match stretch {
         Some(stretch) => {
             stretch.max_timestamp = stretch.max_timestamp.max(header.max_timestamp);
             stretch.has_control |= header.is_control;
         }
         None => {
-            *stretch = Some(Stretch {
+            *stretch = Some(IndexEntry {
                 offset_delta: u32::try_from(header.base_offset.0 - base.0).unwrap_or(u32::MAX),
                 place: u32::try_from(place).expect("a segment is smaller than 4 GiB"),
                 max_timestamp: header.max_timestamp,

@@ -1,8 +1,7 @@
-//! Whole chunks, each verified by itself: for repair, for other replicas, and for whoever looks for damage.
+//! Reads of whole chunks, for repair, scrubbing and other replicas.
 //!
-//! Invariant: a chunk is marked when its bytes do not have the checksum that was recorded for them, or cannot be read,
-//! and the mark is taken away when they do; bytes that leave here were verified. What replicas ask each other for is
-//! named by its position in the bytes of the partition, which are the same on all of them wherever segments begin.
+//! Invariant: a chunk is marked as damaged when it is unreadable or fails its checksum, and unmarked when it verifies.
+//! Replicas address bytes by partition position, which is independent of segment boundaries.
 
 use std::ops::Range;
 
@@ -13,13 +12,13 @@ use kauri_base::{
     limits::{SEGMENT_CHUNK_BYTES, SEGMENT_SALVAGE_BYTES},
 };
 
-use super::writes::Mending;
+use super::writes::RepairWriter;
 use crate::segment::{
     format::{CHUNK, Damage, DamageKind, Position, ReadError, chunks_in},
     store::{ReadPlan, Segment, Segments, Tail, read_bytes},
 };
 
-/// A read of whole chunks of one segment. Must be given back to its log, as a [`ReadPlan`].
+/// A read of whole chunks of one segment. Like a [`ReadPlan`], it must be returned to its log.
 #[derive(Debug)]
 #[must_use]
 pub struct ChunkPlan {
@@ -27,28 +26,28 @@ pub struct ChunkPlan {
     base: Offset,
     chunks: Range<usize>,
     length: usize,
-    /// `None`: not known.
+    /// `None` for a lost checksum.
     checksums: Vec<Option<u32>>,
-    /// They are read piece by piece, because they cannot be read as a whole.
+    /// Set when reading page by page.
     salvage: Option<Salvage>,
 }
 
-/// What was read of chunks piece by piece.
+/// The progress of a page-by-page read.
 #[derive(Debug, Default)]
 struct Salvage {
-    /// From the first byte on; zeros for what cannot be read.
+    /// The bytes so far, with zeros for unreadable pages.
     bytes: Vec<u8>,
-    /// The first error that was met.
+    /// The first error.
     error: Option<DiskError>,
 }
 
-/// What a [`ChunkPlan`] found.
+/// The result of a [`ChunkPlan`].
 #[derive(Debug)]
 pub struct ChunkRead {
     pub base: Offset,
     pub chunks: Range<usize>,
     pub bytes: Bytes,
-    /// The first chunk that is damaged, if one is; chunks of which no checksum is known count as neither.
+    /// The first damage found. Chunks with a lost checksum are not verified.
     pub damage: Option<ReadError>,
 }
 
@@ -56,7 +55,7 @@ pub struct ChunkRead {
 #[derive(Debug)]
 #[must_use]
 pub enum ServePlan {
-    /// Of the side file, without which nothing can be verified.
+    /// Loads the checksum file first.
     Learn {
         plan: ReadPlan,
         position: u64,
@@ -71,30 +70,30 @@ pub enum ServePlan {
     },
 }
 
-/// What another replica gets.
+/// Whether bytes for another replica must pass their checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Care {
     Verified,
-    /// Whatever can be read: who asks finds out what of it is sound.
+    /// Sends all readable bytes. The requester verifies them.
     AsItIs,
 }
 
 /// Bytes for another replica.
 #[derive(Debug)]
 pub enum Serving {
-    /// At least one, and fewer than were asked for where a segment ends.
+    /// At least one byte. Stops at the end of a segment.
     Ready(Vec<Bytes>),
     NeedsDisk(ServePlan),
-    /// They are not here, or damaged here, too.
+    /// This replica has no intact copy either.
     Unavailable,
 }
 
 impl ChunkPlan {
     /// Pins a segment whose checksums are loaded.
     pub(crate) fn new(segments: &mut Segments, number: usize, chunks: Range<usize>) -> Self {
-        segments.lend(number);
+        segments.pin(number);
         let segment = &segments[number];
-        assert!(segment.known, "the side file is read first");
+        assert!(segment.known, "the checksum file is read first");
         let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
         let start = chunks.start as u64 * CHUNK;
         assert!(start < end, "the chunks are on disk");
@@ -108,7 +107,7 @@ impl ChunkPlan {
         }
     }
 
-    /// With checksums that were read just now, of a segment that may not be known.
+    /// Uses the caller's checksums, so the segment's own need not be loaded.
     pub(super) fn with(segment: &Segment, chunks: Range<usize>, checksums: &[u32]) -> Self {
         let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
         Self {
@@ -132,7 +131,7 @@ impl ChunkPlan {
         }
     }
 
-    /// How much is read next of what cannot be read as a whole.
+    /// The length of the next read of a page.
     fn piece_bytes(&self, salvage: &Salvage) -> usize {
         (self.length - salvage.bytes.len()).min(SEGMENT_SALVAGE_BYTES)
     }
@@ -153,10 +152,10 @@ impl ChunkPlan {
     pub(crate) fn complete(
         self,
         segments: &mut Segments,
-        mending: &Mending,
+        mending: &RepairWriter,
         result: Result<DiskOutput, DiskError>,
     ) -> ChunkRead {
-        segments.given_back(self.file);
+        segments.unpin(self.file);
         let Self { file, base, chunks, length, checksums, salvage: _ } = self;
         let number = segments.segment_of(base);
         let segment = &mut segments[number];
@@ -173,7 +172,7 @@ impl ChunkPlan {
         for (place, (chunk, checksum)) in chunks.clone().zip(checksums).enumerate() {
             let whole = place * SEGMENT_CHUNK_BYTES..((place + 1) * SEGMENT_CHUNK_BYTES).min(length);
             let found = bytes.get(whole);
-            // Whoever repairs a chunk says when it is sound.
+            // The repair in flight clears the mark itself.
             if mending.is_mending(number, chunk) {
                 continue;
             }
@@ -196,7 +195,7 @@ impl ChunkPlan {
     pub(crate) fn complete_piece(
         mut self,
         segments: &mut Segments,
-        mending: &Mending,
+        mending: &RepairWriter,
         result: Result<DiskOutput, DiskError>,
     ) -> Result<ChunkRead, Self> {
         let Some(mut salvage) = self.salvage.take() else { return Ok(self.complete(segments, mending, result)) };
@@ -221,7 +220,7 @@ impl ChunkPlan {
         let Some(error) = salvage.error else {
             return Ok(self.complete(segments, mending, Ok(DiskOutput::Read(bytes))));
         };
-        segments.given_back(self.file);
+        segments.unpin(self.file);
         let damage = Some(ReadError::Disk { file: self.file, error });
         Ok(ChunkRead { base: self.base, chunks: self.chunks, bytes, damage })
     }
@@ -257,7 +256,7 @@ pub(crate) fn serve(segments: &mut Segments, tail: &mut Tail, position: u64, len
         return Serving::Ready(tail.slices(at..end));
     }
     if !segment.known {
-        segments.lend(number);
+        segments.pin(number);
         let segment = &segments[number];
         let plan = ReadPlan::to_learn(segment);
         return Serving::NeedsDisk(ServePlan::Learn { plan, position, length, care });
@@ -275,8 +274,8 @@ pub(crate) fn serve(segments: &mut Segments, tail: &mut Tail, position: u64, len
     Serving::NeedsDisk(ServePlan::Chunks { plan, position, length, care })
 }
 
-/// A read met damage: what it was to read is not handed out again until it is repaired.
-pub(crate) fn mark_unread(segments: &mut Segments, mending: &Mending, plan: &ReadPlan, error: &ReadError) {
+/// Marks the chunks of a failed read as damaged.
+pub(crate) fn mark_unread(segments: &mut Segments, mending: &RepairWriter, plan: &ReadPlan, error: &ReadError) {
     let number = segments.segment_of(plan.base);
     let segment = &mut segments[number];
     assert_eq!(segment.base, plan.base, "a segment stays while it is read");
@@ -286,7 +285,7 @@ pub(crate) fn mark_unread(segments: &mut Segments, mending: &Mending, plan: &Rea
         ReadError::Damaged(damage) => match damage.kind {
             DamageKind::ChunkChecksum => chunks_of(damage.offset, damage.bytes),
             DamageKind::ReadShort => chunks_in(damage.offset)..plan.chunks().end,
-            // The bytes are what was written; what is wrong is not on the disk.
+            // These errors do not indicate a damaged chunk.
             DamageKind::ChunkRegenerated
             | DamageKind::SegmentRegenerated
             | DamageKind::SegmentOrder { .. }
@@ -334,7 +333,7 @@ impl ChunkRead {
         let missing = (length - bytes.len()) as u64;
         let end = (at + missing).min(segment.end());
         let mut slices = vec![bytes];
-        // What lies behind may be in memory.
+        // The remaining bytes may be in the tail.
         if at < end && at >= segment.disk_end() {
             slices.extend(tail.slices(at..end));
         }

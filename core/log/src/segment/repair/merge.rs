@@ -1,7 +1,7 @@
 //! Assembles a chunk that is damaged in every copy, batch by batch.
 //!
-//! Each batch comes from a copy in which its offset and its own CRC are right. That CRC cannot verify the leader epoch, nor
-//! the two batches that the chunk's edges cut: where copies disagree on those, the chunk's checksum decides.
+//! Each batch comes from a copy in which its offset and its own CRC are right. That CRC cannot verify the leader epoch,
+//! nor the two batches that the chunk's edges cut: where copies disagree on those, the chunk's checksum decides.
 //!
 //! Invariant: the result has the chunk's recorded checksum. Does not read or fetch anything.
 
@@ -12,7 +12,8 @@ use kauri_protocol::records::BatchView;
 use crate::segment::format::BatchHeader;
 
 /// `copies` start at the chunk's first byte. They may end early, and hold zeros for unreadable pages. `first` is the
-/// position and base offset of the first batch that starts in the chunk. Returns `None` if a batch is intact in no copy.
+/// position and base offset of the first batch that starts in the chunk. Returns `None` if a batch is intact in no
+/// copy.
 pub(crate) fn merge(
     copies: &[&[u8]],
     length: usize,

@@ -20,5 +20,5 @@ pub(super) use self::{
     planner::RepairPlanner,
     rescue::{plan_rescue, read_rescued, rescue_batches},
     want::still_damaged,
-    writes::Mending,
+    writes::RepairWriter,
 };

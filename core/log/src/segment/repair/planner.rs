@@ -10,7 +10,7 @@ use kauri_base::{
 use super::{
     checksum_rebuild::{Rebuild, Step},
     chunks::ChunkPlan,
-    writes::Mending,
+    writes::RepairWriter,
 };
 use crate::segment::{
     format::{CHUNK, chunks_in},
@@ -22,22 +22,22 @@ pub(crate) struct RepairPlanner {
     rebuild: Option<Rebuild>,
 }
 
-/// What to do next about damage.
+/// The next step of a repair.
 #[derive(Debug)]
 #[must_use]
 pub enum Look {
-    /// A side file; what it says is marked by [`PartitionLog::complete_read`].
+    /// Load a checksum file, then call `PartitionLog::complete_read`.
     Learn(ReadPlan),
-    /// Bytes from which entries of a side file are found out: for [`PartitionLog::complete_rebuild`].
+    /// Read batches to rebuild lost checksums, then call `PartitionLog::complete_rebuild`.
     Rebuild(ChunkPlan),
     Chunks {
         plan: ChunkPlan,
-        /// Behind the chunks: where to look next.
+        /// The partition position after these chunks, where the next step starts.
         position: u64,
-        /// There is no damage behind them.
+        /// No damage follows these chunks.
         is_last: bool,
     },
-    /// Something is being written; or there is no damage left.
+    /// A repair write is in flight, or no damage is left.
     Nothing,
 }
 
@@ -56,13 +56,13 @@ impl RepairPlanner {
         self.rebuild.is_none()
     }
 
-    pub(crate) fn look_again(&mut self, segments: &mut Segments, mending: &mut Mending, from: u64) -> Look {
+    pub(crate) fn look_again(&mut self, segments: &mut Segments, mending: &mut RepairWriter, from: u64) -> Look {
         if !mending.is_idle() {
             return Look::Nothing;
         }
         mending.try_again();
         if let Some(number) = segments.iter().position(|segment| segment.marks.is_suspect()) {
-            segments.lend(number);
+            segments.pin(number);
             return Look::Learn(ReadPlan::to_learn(&segments[number]));
         }
         if let Some(look) = look_at_damage(segments, from, true) {
@@ -71,7 +71,7 @@ impl RepairPlanner {
         self.rebuild_plan(segments).or_else(|| look_at_damage(segments, from, false)).unwrap_or(Look::Nothing)
     }
 
-    /// Goes on with finding out what a side file said.
+    /// Plans the next read of a checksum rebuild.
     fn rebuild_plan(&mut self, segments: &mut Segments) -> Option<Look> {
         if self.rebuild.is_none() {
             let mut segments = segments.iter().enumerate();
@@ -93,7 +93,7 @@ impl RepairPlanner {
     pub(crate) fn complete_rebuild(
         &mut self,
         segments: &mut Segments,
-        mending: &Mending,
+        mending: &RepairWriter,
         plan: ChunkPlan,
         result: Result<DiskOutput, DiskError>,
     ) -> Option<usize> {
@@ -112,7 +112,7 @@ impl RepairPlanner {
                 Step::More => {}
                 Step::Done(entries) => {
                     let found = entries.iter().filter(|(chunk, _)| !segment.marks.knows_checksum(*chunk)).count();
-                    entries.into_iter().for_each(|(chunk, entry)| segment.find_again(chunk, entry));
+                    entries.into_iter().for_each(|(chunk, entry)| segment.restore_entry(chunk, entry));
                     self.rebuild = None;
                     return Some(found);
                 }
@@ -134,8 +134,8 @@ impl RepairPlanner {
 }
 
 fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<Look> {
-    // One at a time: a read that meets a sector which cannot be read says nothing about the chunks around it, and two
-    // replicas that ask each other for all of them could both be unable to help.
+    // One chunk at a time: a bad sector fails a whole read, so two replicas with different bad chunks could not serve
+    // each other a larger range.
     let run = |from: u64| {
         segments.iter().enumerate().find_map(|(number, segment)| {
             let first = chunks_in(from.saturating_sub(segment.start.0) + CHUNK - 1);
@@ -146,7 +146,7 @@ fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<
     let segment = &segments[number];
     if !segment.known {
         let plan = ReadPlan::to_learn(segment);
-        segments.lend(number);
+        segments.pin(number);
         return Some(Look::Learn(plan));
     }
     let position = (segment.start + chunks.end as u64 * CHUNK).0;

@@ -3,8 +3,8 @@
 //! The chunk's checksum cannot verify them. So each batch needs its own CRC, the leader epoch that the replicated state
 //! names, and an offset that follows from the index through its neighbours.
 //!
-//! Invariant: only consumers get rescued batches, from memory. The file stays as it is and marked, so a replica that comes
-//! back can still repair all of it.
+//! Invariant: only consumers get rescued batches, from memory. The file stays as it is and marked, so a replica that
+//! comes back can still repair all of it.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -20,10 +20,10 @@ use super::{
 use crate::segment::{
     compacted::Compacted,
     format::{BatchHeader, CHUNK, Entry, chunks_in},
-    store::{Allowance, Batches, Read, Segments, Selection, Tail},
+    store::{Batches, Read, ReadLimits, Segments, Selection, Tail},
 };
 
-/// Of the batches around one chunk. A rescue holds that much for each copy.
+/// Limit on the batches around one chunk. A rescue holds this much memory per copy.
 const SPAN_BYTES_MAX: u64 = 4 << 20;
 
 fn copied_bytes(want: &Want) -> usize {
@@ -134,7 +134,7 @@ pub(crate) fn read_rescued(segments: &Segments, compacted: &Compacted, read: Rea
     if from >= header.next_offset || from < compacted.until() {
         return None;
     }
-    let mut selection = Selection::new(Allowance { upper, max_bytes, at_least_one });
+    let mut selection = Selection::new(ReadLimits { upper, max_bytes, at_least_one });
     if selection.wants(header) {
         selection.take(batch.clone());
         selection.hold(batch.len());

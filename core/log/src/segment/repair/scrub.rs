@@ -1,8 +1,7 @@
-//! A walk over everything that is finished on disk, to find damage before a reader does.
+//! Scrubbing: reads a log's files in the background, to find damage before a client does.
 //!
-//! For each segment its side file, then its chunks, a few at a time, then what is on disk of a chunk that still grows.
-//! Invariant: walking teaches the log nothing but damage: what it needs of a segment that nobody reads is kept only
-//! until the walk leaves it. A segment that was found whole has a digest, which other replicas are asked to confirm.
+//! Reads each segment's checksum file, then its chunks, a few at a time. Invariant: scrubbing an intact segment does
+//! not load its index. An intact closed segment gets a digest, which replicas compare.
 
 use kauri_base::{
     ids::{GroupId, Offset},
@@ -10,22 +9,22 @@ use kauri_base::{
     limits::SEGMENT_REPAIR_CHUNKS_MAX,
 };
 
-use super::{chunks::ChunkPlan, writes::Mending};
+use super::{chunks::ChunkPlan, writes::RepairWriter};
 use crate::segment::{
     compacted::{Compacted, PartPlan},
     format::{CHUNK, ContentCrc, Damage, DamageKind, ReadError, checksums, chunks_in},
     store::{Segments, read_bytes},
 };
 
-/// Where a walk over a partition stands.
+/// The progress of one partition's scrub.
 #[derive(Debug, Default)]
 pub struct ScrubCursor {
-    /// Base offset of the segment that is walked; segments before it are done.
+    /// The base offset of the current segment.
     base: Option<Offset>,
-    /// The checksums of its chunks, once its side file was read.
+    /// The current segment's checksums, once they are read.
     checksums: Option<Vec<u32>>,
     chunk: usize,
-    /// Of the compacted file, which comes first.
+    /// The next chunk of the compacted file, which is scrubbed first.
     compacted_chunk: usize,
     /// The unfinished chunk was read.
     has_rest: bool,
@@ -33,7 +32,7 @@ pub struct ScrubCursor {
     is_whole: bool,
 }
 
-/// Where the walk over all partitions goes on after a restart. Every value is valid, and the default is the beginning.
+/// Where scrubbing resumes after a restart. Every value is valid, and the default is the beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubPosition {
     pub group: GroupId,
@@ -41,7 +40,6 @@ pub struct ScrubPosition {
     pub place: i64,
 }
 
-/// A read of the walk.
 #[derive(Debug)]
 #[must_use]
 pub enum ScrubPlan {
@@ -50,17 +48,17 @@ pub enum ScrubPlan {
     Compacted(PartPlan),
 }
 
-/// A closed segment that was found whole.
+/// The checksum of an intact, closed segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentDigest {
-    /// Where it begins in the bytes of the partition.
+    /// The segment's start in the partition.
     pub position: u64,
     pub bytes: u64,
-    /// CRC-32C of all of them.
+    /// CRC-32C of the whole segment.
     pub crc: u32,
 }
 
-/// What a step of the walk found.
+/// The result of one scrub read.
 #[derive(Debug, Default)]
 pub struct Scrubbed {
     pub damage: Option<ReadError>,
@@ -68,7 +66,7 @@ pub struct Scrubbed {
 }
 
 impl ScrubCursor {
-    /// Continues with the segment, or the chunk of the compacted file, at which a walk was.
+    /// Resumes at a saved position.
     pub fn at(ScrubPosition { place, .. }: ScrubPosition) -> Self {
         let compacted_chunk = usize::try_from(place.saturating_neg()).unwrap_or(0);
         Self { base: (place > 0).then_some(Offset(place)), compacted_chunk, ..Self::default() }
@@ -78,7 +76,7 @@ impl ScrubCursor {
         ScrubPosition { group, place: self.base.map_or(-(self.compacted_chunk as i64), |base| base.0) }
     }
 
-    /// Whether the walk has finished all segments with records before this offset.
+    /// Whether the scrub has finished all segments with records before this offset.
     pub fn has_passed(&self, offset: Offset) -> bool {
         self.base.is_some_and(|base| base >= offset)
     }
@@ -111,7 +109,7 @@ impl ScrubCursor {
                     let chunks = segment.disk_chunks();
                     let grows = segment.proven_closing.is_none() && !segment.disk_bytes.is_multiple_of(CHUNK);
                     if !self.has_rest && grows && segment.marks.is_empty() {
-                        // Its checksum is that of now: it may have grown since the side file was read.
+                        // Use the current checksum: the chunk may have grown since the checksum file was read.
                         self.has_rest = true;
                         return Some(ScrubPlan::Chunks(ChunkPlan::new(segments, number, chunks - 1..chunks)));
                     }
@@ -120,18 +118,18 @@ impl ScrubCursor {
                 }
                 let chunks = self.chunk..end;
                 let plan = ChunkPlan::with(segment, chunks.clone(), &known[chunks]);
-                segments.lend(number);
+                segments.pin(number);
                 return Some(ScrubPlan::Chunks(plan));
             }
             let (file, group, base) = (segment.checksum_file(), segment.group, segment.base);
             *self = Self { base: Some(base), is_whole: true, ..Self::default() };
             if segment.known && !segment.marks.is_empty() {
-                // It is being repaired, and looked at with every step of that.
+                // Skip a segment under repair, which rereads it anyway.
                 *self = Self { base: Some(Offset(base.0 + 1)), ..Self::default() };
                 continue;
             }
             let entries = if segment.known { segment.recorded_entries() } else { chunks_in(segment.bytes) + 1 };
-            segments.lend(number);
+            segments.pin(number);
             return Some(ScrubPlan::Side { file, group, base, entries });
         }
     }
@@ -139,14 +137,14 @@ impl ScrubCursor {
     pub(crate) fn complete(
         &mut self,
         segments: &mut Segments,
-        mending: &Mending,
+        mending: &RepairWriter,
         compacted: &mut Compacted,
         plan: ScrubPlan,
         result: Result<DiskOutput, DiskError>,
     ) -> Scrubbed {
         match plan {
             ScrubPlan::Side { file, group, base, entries } => {
-                segments.given_back(file);
+                segments.unpin(file);
                 self.scrub_side_file(segments, (file, group, base), entries, result)
             }
             ScrubPlan::Chunks(plan) => self.scrub_chunks(segments, mending, plan, result),
@@ -203,7 +201,7 @@ impl ScrubCursor {
     fn scrub_chunks(
         &mut self,
         segments: &mut Segments,
-        mending: &Mending,
+        mending: &RepairWriter,
         plan: ChunkPlan,
         result: Result<DiskOutput, DiskError>,
     ) -> Scrubbed {
@@ -246,7 +244,7 @@ impl ScrubPlan {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Side { entries, .. } => {
-                usize::try_from(checksums::entry_offset(*entries)).expect("a side file has a largest length")
+                usize::try_from(checksums::entry_offset(*entries)).expect("a checksum file has a largest length")
             }
             Self::Chunks(plan) => plan.bytes(),
             Self::Compacted(plan) => plan.bytes(),

@@ -1,8 +1,7 @@
-//! What of a log's files is to be repaired, and whether what another replica sent is what was lost.
+//! A damaged range of a segment, and the validation of the copies that other replicas send for it.
 //!
-//! Invariant: bytes from elsewhere are installed only if they have the checksum that is recorded here, or if two copies agree
-//! where that says nothing. The order is:
-//! look at the damaged place once more (a read may have gone wrong), fetch what is still damaged, write it where it was.
+//! Invariant: fetched bytes are installed only if they match the local checksum or, if that is lost, a second copy. A
+//! repair rereads the range in case the error was transient, then fetches it and overwrites it in place.
 
 use std::ops::Range;
 
@@ -13,33 +12,32 @@ use kauri_protocol::records::HEADER_BYTES;
 use super::{
     chunks::{ChunkPlan, ChunkRead},
     merge::merge,
-    writes::Mending,
+    writes::RepairWriter,
 };
 use crate::segment::{
     format::{CHUNK, Discarded},
     store::Segments,
 };
 
-/// Damaged bytes that follow one another, all of one segment.
+/// A contiguous range of damaged bytes in one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Want {
     pub chunks: Range<usize>,
-    /// In the bytes of the partition.
+    /// A byte position in the partition.
     pub position: u64,
     pub bytes: usize,
-    /// Copies that agree with no other one so far, if nothing here says what the bytes were.
+    /// If the checksum is lost: the copies so far, of which no two agree.
     pub witnesses: Vec<Bytes>,
-    /// What could be read, here first, of bytes whose checksums are known: each of these copies is damaged somewhere, and
-    /// may end early.
+    /// If the checksum is known: damaged, possibly short copies for merging, the local one first.
     pub copies: Vec<Bytes>,
-    /// So many of the first bytes are [discarded](super::discarded) and need not be fetched. Zeros take their place.
+    /// The number of leading bytes that are discarded. They are filled with zeros instead of fetched.
     pub skipped: usize,
-    /// What the repair will discard.
+    /// The segment prefix that the repair will discard.
     pub(crate) discard: Option<Discarded>,
 }
 
 impl Want {
-    /// Whether [`PartitionLog::skip_deleted`] succeeded.
+    /// Whether `PartitionLog::skip_deleted` succeeded.
     pub fn discards(&self) -> bool {
         self.discard.is_some()
     }
@@ -103,7 +101,13 @@ impl Want {
         Some(ChunkPlan::new(segments, number, self.chunks.clone()).in_pieces())
     }
 
-    pub(crate) fn mend(&self, segments: &mut Segments, mending: &mut Mending, bytes: &Bytes, only: bool) -> Mended {
+    pub(crate) fn mend(
+        &self,
+        segments: &mut Segments,
+        mending: &mut RepairWriter,
+        bytes: &Bytes,
+        only: bool,
+    ) -> Mended {
         let Some(number) = segments.segment_at(self.position) else { return Mended::Moot };
         let segment = &mut segments[number];
         let is_one = self.chunks.end <= segment.disk_chunks() && segment.known;
@@ -160,16 +164,16 @@ impl Want {
     }
 }
 
-/// What became of bytes that another replica sent.
+/// The result of offering a fetched copy to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mended {
-    /// They are on their way to the disk.
+    /// The copy is being written.
     Accepted,
-    /// They are not what was lost.
+    /// The copy fails the checksum.
     Mismatch,
-    /// Nothing here says what was lost: another copy must say the same.
+    /// The checksum is lost, so a second copy must agree.
     NeedsWitness,
-    /// What is wanted has changed meanwhile.
+    /// The damaged range has changed, or another repair is in flight.
     Moot,
 }
 

@@ -1,8 +1,7 @@
-//! Brings repaired chunks, and entries of side files that were lost, to the disk.
+//! Writes repaired chunks and rebuilt checksum entries.
 //!
-//! One step in flight: write, sync, and the sync of the directory if the file may be new. Invariant: what is written is
-//! what a checksum proves or what two copies agree on, in the place where it was before, and counts as sound only after
-//! the sync. Nothing else is ever written over bytes that are on disk.
+//! One step at a time: write, sync, sync the directory. Invariant: only verified bytes are written, in place, and their
+//! damage marks are cleared only after the syncs.
 
 use std::ops::Range;
 
@@ -17,14 +16,14 @@ use crate::segment::{
     store::{Operations, Segment},
 };
 
-/// Side files are written again in whole blocks of this size, as far as their entries are known.
+/// Checksum files are rewritten in blocks of this size, where their entries are known.
 const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Debug, Default)]
-pub(crate) struct Mending {
+pub(crate) struct RepairWriter {
     stage: Stage,
     operations: Operations,
-    /// The last write found no room: nothing begins by itself until somebody asks for it.
+    /// The last write found the disk full. No write starts until the caller retries.
     disk_full: bool,
 }
 
@@ -33,28 +32,28 @@ enum Stage {
     #[default]
     Idle,
     /// Verified, and about to be written.
-    Wanted(Mend, Vec<Bytes>),
-    Writing(Mend),
-    Syncing(Mend),
-    SyncingDirectory(Mend),
+    Wanted(RepairWrite, Vec<Bytes>),
+    Writing(RepairWrite),
+    Syncing(RepairWrite),
+    SyncingDirectory(RepairWrite),
 }
 
 #[derive(Clone, Debug)]
-struct Mend {
+struct RepairWrite {
     segment: usize,
     file: FileName,
     offset: u64,
-    what: What,
+    what: RepairTarget,
 }
 
 #[derive(Clone, Debug)]
-enum What {
+enum RepairTarget {
     Chunks(Range<usize>),
     Entries(Range<usize>),
 }
 
 impl Stage {
-    fn mend(&self) -> Option<&Mend> {
+    fn mend(&self) -> Option<&RepairWrite> {
         match self {
             Self::Idle => None,
             Self::Wanted(mend, _) | Self::Writing(mend) | Self::Syncing(mend) | Self::SyncingDirectory(mend) => {
@@ -64,17 +63,16 @@ impl Stage {
     }
 }
 
-impl Mending {
+impl RepairWriter {
     pub(crate) fn is_idle(&self) -> bool {
         matches!(self.stage, Stage::Idle)
     }
 
-    /// Whether what was last begun found no room.
     pub(crate) fn disk_full(&self) -> bool {
         self.disk_full
     }
 
-    /// There may be room by now.
+    /// Allows a retry after a full disk.
     pub(super) fn try_again(&mut self) {
         self.disk_full = false;
     }
@@ -83,12 +81,12 @@ impl Mending {
         !self.operations.is_empty()
     }
 
-    /// Whether something of this segment is being written again.
+    /// Whether this segment is being repaired.
     pub(crate) fn is_in(&self, segment: usize) -> bool {
         self.stage.mend().is_some_and(|mend| mend.segment == segment)
     }
 
-    /// The first segments were let go, none of them one that is being repaired.
+    /// Renumbers the repair after the first `count` segments were removed.
     pub(crate) fn segments_gone(&mut self, count: usize) {
         match &mut self.stage {
             Stage::Idle => {}
@@ -98,19 +96,20 @@ impl Mending {
         }
     }
 
-    /// Whether a chunk is being written again.
+    /// Whether this chunk is being rewritten.
     pub(crate) fn is_mending(&self, segment: usize, chunk: usize) -> bool {
         self.stage.mend().is_some_and(|mend| {
-            mend.segment == segment && matches!(&mend.what, What::Chunks(chunks) if chunks.contains(&chunk))
+            mend.segment == segment && matches!(&mend.what, RepairTarget::Chunks(chunks) if chunks.contains(&chunk))
         })
     }
 
-    /// These bytes are those of the chunks.
+    /// Queues verified bytes to overwrite these chunks.
     pub(super) fn mend_chunks(&mut self, number: usize, segment: &Segment, chunks: Range<usize>, bytes: Vec<Bytes>) {
         assert!(self.is_idle(), "one repair at a time");
         self.disk_full = false;
         let offset = chunks.start as u64 * CHUNK;
-        let mend = Mend { segment: number, file: segment.log_file(), offset, what: What::Chunks(chunks) };
+        let mend =
+            RepairWrite { segment: number, file: segment.log_file(), offset, what: RepairTarget::Chunks(chunks) };
         self.stage = Stage::Wanted(mend, bytes);
     }
 
@@ -128,7 +127,7 @@ impl Mending {
         self.stage = match std::mem::take(&mut self.stage) {
             Stage::Idle => Stage::Idle,
             Stage::Wanted(mend, slices) => {
-                let Mend { file, offset, .. } = mend;
+                let RepairWrite { file, offset, .. } = mend;
                 self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
                 Stage::Writing(mend)
             }
@@ -137,7 +136,7 @@ impl Mending {
                 Stage::Syncing(mend)
             }
             Stage::Syncing(mend) => {
-                // The file may have been gone, and this write have made it anew.
+                // The write may have recreated a missing file.
                 let directory = Directory::Group(group);
                 self.operations.start(DiskAction::SyncDirectory { directory }, effects, ids);
                 Stage::SyncingDirectory(mend)
@@ -150,7 +149,7 @@ impl Mending {
         self.operations.holds(id)
     }
 
-    /// An operation that is [owned](Self::owns) is over. [`Mending::poll`] must follow.
+    /// Completes an [owned](Self::owns) operation. Call [`RepairWriter::poll`] afterwards.
     pub(crate) fn handle(
         &mut self,
         segments: &mut [Segment],
@@ -159,7 +158,7 @@ impl Mending {
     ) -> Result<(), Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match (&self.stage, result) {
-            // It stays marked and is tried again.
+            // The damage stays marked, so the repair is retried.
             (Stage::Writing(_), Err(DiskError::Full)) => {
                 self.stage = Stage::Idle;
                 self.disk_full = true;
@@ -171,15 +170,15 @@ impl Mending {
         if let Stage::SyncingDirectory(mend) = &self.stage {
             let marks = &mut segments[mend.segment].marks;
             match mend.what.clone() {
-                What::Chunks(chunks) => chunks.for_each(|chunk| marks.is_sound(chunk)),
-                What::Entries(entries) => marks.restored(entries),
+                RepairTarget::Chunks(chunks) => chunks.for_each(|chunk| marks.is_sound(chunk)),
+                RepairTarget::Entries(entries) => marks.restored(entries),
             }
             self.stage = Stage::Idle;
         }
         Ok(())
     }
 
-    /// For a log that is removed: what is under way is waited for, and leads to nothing.
+    /// Completes an operation of a removed log, without starting another.
     pub(crate) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match result {
@@ -189,8 +188,8 @@ impl Mending {
     }
 }
 
-/// A write of lost entries whose chunks are known, with those beside them in the same block.
-fn entries_of(number: usize, segment: &Segment) -> Option<(Mend, Bytes)> {
+/// Builds a write of lost entries whose values are known, with their neighbours in the same block.
+fn entries_of(number: usize, segment: &Segment) -> Option<(RepairWrite, Bytes)> {
     if !segment.known || !segment.marks.has_lost_entries() {
         return None;
     }
@@ -206,12 +205,13 @@ fn entries_of(number: usize, segment: &Segment) -> Option<(Mend, Bytes)> {
     if first == 0 {
         slice.extend_from_slice(&checksums::encode_header(segment.group, segment.base, segment.discarded));
     }
-    // Each counts as a write of its own: the bytes that it proves are on disk, whatever becomes of the others.
+    // Encode each entry as its own write: its chunk is durable even if the other entries are torn.
     for entry in first..end {
         let bytes = checksums::encode_entries(segment.group, segment.base, entry, &[segment.side_entry(entry)]);
         slice.extend_from_slice(&bytes);
     }
     let offset = if first == 0 { 0 } else { checksums::entry_offset(first) };
-    let mend = Mend { segment: number, file: segment.checksum_file(), offset, what: What::Entries(first..end) };
+    let mend =
+        RepairWrite { segment: number, file: segment.checksum_file(), offset, what: RepairTarget::Entries(first..end) };
     Some((mend, slice.into()))
 }

@@ -1,8 +1,7 @@
-//! What of a segment is known to be damaged.
+//! The known damage of a segment.
 //!
-//! Invariant: a marked chunk is never handed to a reader. A mark is made by whoever finds the damage and cleared by
-//! whoever reads the chunk and finds it sound, or by a repair that is durable. Marks live in memory only: damage that a
-//! restart forgets is found again where it was found before.
+//! Invariant: readers never get a marked chunk. A mark is cleared when the chunk verifies or its repair is durable.
+//! Marks are not persisted: after a restart the damage is found again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,15 +15,15 @@ use crate::segment::format::BatchHeader;
 
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
-    /// Chunks whose bytes are not what their checksum says, or cannot be read.
+    /// Chunks that are unreadable or fail their checksum.
     data: BTreeSet<usize>,
-    /// Chunks of which nothing says what their checksum is.
+    /// Chunks whose checksum is lost.
     unknown: BTreeSet<usize>,
-    /// Entries of the side file that are to be written again from what is known.
+    /// Entries to rewrite in the checksum file.
     entries: BTreeSet<usize>,
-    /// The header of the side file is to be written again.
+    /// The checksum file's header must be rewritten.
     header: bool,
-    /// The side file is not what it should be, and was not read yet.
+    /// The checksum file is missing or short, and has not been read yet.
     suspect: bool,
     /// Earlier chunks are discarded, so their damage does not matter.
     first: usize,
@@ -36,7 +35,7 @@ impl Marks {
         self.data.is_empty() && self.unknown.is_empty() && !self.has_lost_entries() && !self.suspect
     }
 
-    /// Chunks that readers do not get.
+    /// The number of marked chunks.
     pub(crate) fn chunks(&self) -> usize {
         self.data.union(&self.unknown).count()
     }
@@ -48,8 +47,7 @@ impl Marks {
         data.into_iter().chain(unknown).min().copied()
     }
 
-    /// The first chunks whose bytes are damaged, from `chunk` on: at most `most` that follow one another, of all of which
-    /// the checksum is known, or of none.
+    /// The first run of at most `most` damaged chunks from `chunk` on, with checksums all known or all lost.
     pub(crate) fn damaged_run(&self, chunk: usize, most: usize, is_known: bool) -> Option<Range<usize>> {
         let is_one = |chunk: &usize| self.data.contains(chunk) && self.knows_checksum(*chunk) == is_known;
         let first = *self.data.range(chunk..).find(|chunk| is_one(chunk))?;
@@ -57,7 +55,6 @@ impl Marks {
         Some(first..first + more)
     }
 
-    /// Whether the bytes of one of these chunks are damaged.
     pub(crate) fn has_damaged_bytes(&self, chunks: Range<usize>) -> bool {
         self.data.range(chunks).next().is_some()
     }
@@ -74,7 +71,7 @@ impl Marks {
         self.unknown.retain(|chunk| *chunk >= first);
     }
 
-    /// The bytes of a chunk are what they should be.
+    /// Clears a chunk's damage mark.
     pub(crate) fn is_sound(&mut self, chunk: usize) {
         if self.data.remove(&chunk) && self.data.is_empty() {
             self.rescued = Rescued::default();
@@ -91,7 +88,7 @@ impl Marks {
         !self.unknown.contains(&chunk)
     }
 
-    /// The first chunk of which nothing says what its checksum is.
+    /// The first chunk whose checksum is lost.
     pub(crate) fn first_unknown(&self) -> Option<usize> {
         self.unknown.first().copied()
     }
@@ -101,7 +98,7 @@ impl Marks {
         self.unknown.remove(&chunk);
     }
 
-    /// The side file has to be looked at.
+    /// Requests a read of the checksum file.
     pub(crate) fn suspect(&mut self) {
         self.suspect = true;
     }
@@ -110,7 +107,7 @@ impl Marks {
         self.suspect
     }
 
-    /// The side file was looked at.
+    /// Records that the checksum file was read.
     pub(super) fn looked_at(&mut self) {
         self.suspect = false;
     }
@@ -135,17 +132,17 @@ impl Marks {
         self.entries.iter().copied()
     }
 
-    /// Entries of this range are in the side file again, and the header, if it begins with the first.
+    /// Clears the marks of rewritten entries, and of the header if the range starts at 0.
     pub(crate) fn restored(&mut self, entries: Range<usize>) {
         self.header &= entries.start > 0;
         self.entries.retain(|entry| !entries.contains(entry));
     }
 }
 
-/// What was rescued of one segment.
+/// Intact batches from a segment's irreparable chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Rescued {
     pub(crate) batches: BTreeMap<Offset, (BatchHeader, Bytes)>,
-    /// By chunk: the bytes of all copies that the last rescue had. Only more bytes can rescue more.
+    /// By chunk: the total size of the copies in the last attempt. A retry needs more.
     pub(crate) attempts: BTreeMap<usize, usize>,
 }

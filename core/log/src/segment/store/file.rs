@@ -1,8 +1,7 @@
 //! One segment: its length in memory and on disk, its checksums, its index.
 //!
-//! Invariant: `disk_bytes` counts bytes whose sync completed (or which a side file proved at start-up), and `crcs` with
-//! `disk_rest_crc` cover all of them. While the write-ahead log is replayed, `disk_bytes` may lie ahead of `bytes`: then
-//! appended bytes are compared with what is proven and not written again.
+//! Invariant: `disk_bytes` counts synced bytes, and `crcs` and `disk_rest_crc` cover all of them. During WAL replay it
+//! may exceed `bytes`: appended batches are then compared with the checksums instead of written.
 
 use std::ops::Range;
 
@@ -14,50 +13,49 @@ use kauri_base::{
 
 use super::damage_marks::Marks;
 use crate::segment::format::{
-    BatchHeader, CHUNK, ChunkEntry, Closing, ContentCrc, Damage, DamageKind, Discarded, Entry, Index, Position, Proof,
-    Salvaged, SegmentImage, Stretch, checksums, chunks_in,
+    BatchHeader, CHUNK, ChunkEntry, Closing, ContentCrc, Damage, DamageKind, Discarded, Entry, Index, IndexEntry,
+    Position, Proof, Salvaged, SegmentImage, checksums, chunks_in,
 };
 
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) group: GroupId,
     pub(crate) base: Offset,
-    /// Where its file begins in the bytes of the partition.
+    /// The partition position of the file's first byte.
     pub(crate) start: Position,
-    /// Bytes appended, in this life of the process.
+    /// Bytes restored or appended so far.
     pub(crate) bytes: u64,
-    /// The offset behind the last appended batch.
+    /// The offset after the last appended batch.
     pub(crate) next_offset: Offset,
     pub(crate) index: Index,
     /// Largest timestamp and the base offset of the first batch that has it.
     pub(crate) max_timestamp: Option<(i64, Offset)>,
     /// Largest timestamp of the first batch.
     pub(crate) first_timestamp: Option<i64>,
-    /// Nothing is appended any more.
+    /// The segment is no longer active.
     pub(crate) rolled: bool,
-    /// Checksums and index are here. If not, the segment is closed and they are only in its side file.
+    /// Checksums and index are loaded. Otherwise the segment is closed and only its checksum file has them.
     pub(crate) known: bool,
-    /// CRCs of full chunks: all that were appended in full, and all that are proven.
+    /// CRCs of all full chunks, whether appended or already on disk.
     crcs: Vec<u32>,
-    /// CRC of the appended bytes behind the last full chunk.
+    /// CRC of the appended bytes after the last full chunk.
     rest_crc: u32,
     pub(crate) disk_bytes: u64,
-    /// CRC of the bytes on disk behind the last full chunk there.
+    /// CRC of the partial chunk on disk.
     disk_rest_crc: u32,
-    /// Entries of the side file that are synced.
+    /// The number of full chunks with a synced entry in the checksum file.
     pub(crate) proven_chunks: usize,
-    /// The side file's last entry, once that is synced.
+    /// The entry that closes the checksum file, once it is synced.
     pub(crate) proven_closing: Option<Closing>,
     /// Both files exist and their directory was synced since.
     pub(crate) created: bool,
-    /// What of it is damaged.
     pub(crate) marks: Marks,
     pub(crate) discarded: Discarded,
-    /// CRC of all its bytes, when it is closed and the last walk over it found them whole.
+    /// The CRC of a closed segment that a scrub found intact.
     pub(crate) digest: Option<u32>,
-    /// Plans for reads of it that were not given back.
+    /// The number of reads in flight.
     pub(crate) reads: usize,
-    /// Sweeps for evictable indexes since its batches were read last.
+    /// Eviction sweeps since the last read.
     pub(crate) idle_sweeps: u32,
 }
 
@@ -89,7 +87,7 @@ impl Segment {
         }
     }
 
-    /// A segment whose bytes, as far as proven, are on disk and will be appended again.
+    /// A segment on disk whose batches WAL replay will append again.
     pub(crate) fn proven(group: GroupId, base: Offset, start: Position, proof: Proof) -> Self {
         let mut segment = Self::new(group, base, start);
         segment.discard(proof.discarded);
@@ -104,7 +102,7 @@ impl Segment {
         }
     }
 
-    /// A segment as an image describes it; `proof` is what its side file holds today, which may prove more.
+    /// Restores a segment from its image and its checksum file (`proof`), which may be ahead of the image.
     pub(crate) fn restored(
         group: GroupId,
         image: &SegmentImage,
@@ -126,7 +124,7 @@ impl Segment {
         if proven < bytes {
             let known = segment.crcs.len() - proven_chunks;
             segment.crcs.extend(own[known..].iter().map(|entry| entry.crc));
-            assert_eq!(segment.crcs.len(), full, "an image and a side file cover what was synced");
+            assert_eq!(segment.crcs.len(), full, "an image and a checksum file cover what was synced");
             segment.disk_bytes = bytes;
             segment.disk_rest_crc = rest_crc;
         }
@@ -134,7 +132,7 @@ impl Segment {
         Self { bytes, next_offset, index, max_timestamp, first_timestamp, rest_crc, ..segment }
     }
 
-    /// A closed segment of an image whose side file is read when somebody needs it.
+    /// Restores a closed segment. Its checksum file is loaded on demand.
     pub(crate) fn settled(group: GroupId, image: &SegmentImage, start: Position, next_offset: Offset) -> Self {
         let bytes = u64::from(image.bytes);
         let rest = u32::try_from(bytes % CHUNK).expect("less than a chunk");
@@ -153,12 +151,12 @@ impl Segment {
         }
     }
 
-    /// Length of the side file of a segment that is closed.
+    /// The length of a closed segment's checksum file.
     pub(crate) fn side_file_bytes(&self) -> u64 {
         checksums::entry_offset(chunks_in(self.disk_bytes) + 1)
     }
 
-    /// Takes in the side file of a segment that was settled; what of it is lost is marked.
+    /// Loads checksums and index from the checksum file, and marks lost entries.
     pub(crate) fn learn(&mut self, found: &Salvaged) {
         self.marks.looked_at();
         if self.known {
@@ -188,11 +186,11 @@ impl Segment {
         self.crcs.capacity() * size_of::<u32>() + self.index.bytes()
     }
 
-    /// These entries of the side file are not there.
+    /// Marks entries of the checksum file as lost.
     pub(crate) fn lose(&mut self, entries: &[usize], has_header: bool) {
         for entry in entries {
             self.marks.lose_entry(*entry);
-            // A closing entry may be for nothing, and then says nothing.
+            // A closing entry may cover zero bytes, and then no checksum is lost.
             if (*entry as u64) * CHUNK < self.disk_bytes {
                 self.marks.forget_checksum(*entry);
             }
@@ -202,8 +200,8 @@ impl Segment {
         }
     }
 
-    /// What was recorded of a chunk is known again.
-    pub(crate) fn find_again(&mut self, chunk: usize, entry: ChunkEntry) {
+    /// Installs the rebuilt entry of a chunk.
+    pub(crate) fn restore_entry(&mut self, chunk: usize, entry: ChunkEntry) {
         if self.marks.knows_checksum(chunk) {
             return;
         }
@@ -232,18 +230,17 @@ impl Segment {
         [self.log_file(), self.checksum_file()]
     }
 
-    /// Behind the last appended byte.
+    /// The position after the last appended byte.
     pub(crate) fn end(&self) -> Position {
         self.start + self.bytes
     }
 
-    /// Behind the last byte on disk.
+    /// The position after the last synced byte.
     pub(crate) fn disk_end(&self) -> Position {
         self.start + self.disk_bytes
     }
 
-    /// Whether the next batch, of `bytes`, up to `last_offset` and with this largest timestamp, begins a new segment.
-    /// Without a timestamp, age is no reason.
+    /// Whether the segment must roll before this batch. Without a `timestamp`, age is ignored.
     pub(crate) fn ends_before(
         &self,
         bytes: u64,
@@ -252,10 +249,10 @@ impl Segment {
         limits: &LogSettings,
     ) -> bool {
         if self.proven_closing.is_some() {
-            // Rolled in an earlier life, whatever the limit is today. A batch that would pass the end is damage.
+            // Closed before the restart, so the current limits do not apply. A batch that crosses the end is damage.
             return self.bytes >= self.disk_bytes;
         }
-        // What is proven stays in this file, even if the limit is lower today.
+        // Bytes on disk stay in this segment, even if the limit has been lowered.
         let is_late = || {
             self.first_timestamp
                 .zip(timestamp)
@@ -268,8 +265,8 @@ impl Segment {
                 || is_late())
     }
 
-    /// Adds a batch's bytes to the checksums, comparing with the proven ones; `content` is told each chunk they fill.
-    /// The first `present` bytes of the batch were here before the batch was known, because a write ended within it.
+    /// Indexes and checksums a batch, compares it with existing checksums, and adds full chunks to `content`. Its first
+    /// `present` bytes were already restored, because the image's last write ended within the batch.
     pub(crate) fn append(
         &mut self,
         slices: [&[u8]; 2],
@@ -327,7 +324,7 @@ impl Segment {
         Ok(())
     }
 
-    /// The appended bytes behind the last full chunk.
+    /// The partial chunk at the end of the appended bytes.
     pub(crate) fn rest(&self) -> Closing {
         assert!(self.known, "a segment that is settled is behind everything that asks for its end");
         Closing { bytes: u32::try_from(self.bytes % CHUNK).expect("less than a chunk"), crc: self.rest_crc }
@@ -337,47 +334,45 @@ impl Segment {
         chunks_in(self.bytes)
     }
 
-    /// The CRC of a full chunk.
     pub(crate) fn chunk_crc(&self, chunk: usize) -> u32 {
         self.crcs[chunk]
     }
 
-    /// Takes over a checksum that nothing vouches for.
+    /// Accepts an unverified checksum, for a planted bug.
     pub(crate) fn believe(&mut self, chunk: usize, crc: u32) {
         if let Some(known) = self.crcs.get_mut(chunk) {
             *known = crc;
         }
     }
 
-    /// CRC of the bytes on disk behind the last full chunk there.
     pub(super) fn disk_rest_crc(&self) -> u32 {
         self.disk_rest_crc
     }
 
-    /// Entries of the side file, as far as their batches were appended in this life of the process.
+    /// The number of synced entries whose batches have been restored or appended.
     pub(crate) fn recorded_entries(&self) -> usize {
         let closed = self.proven_closing.is_some() && self.bytes == self.disk_bytes;
         self.proven_chunks.min(self.full_chunks()) + usize::from(closed)
     }
 
-    /// One of them.
+    /// The expected contents of an entry of the checksum file.
     pub(crate) fn side_entry(&self, number: usize) -> ChunkEntry {
         if number < self.proven_chunks { self.entry(number) } else { self.rest_entry(self.bytes, self.rest_crc) }
     }
 
-    /// What is recorded of a full chunk.
+    /// The entry of a full chunk.
     fn entry(&self, chunk: usize) -> ChunkEntry {
         ChunkEntry { bytes: SEGMENT_CHUNK_BYTES as u32, crc: self.crcs[chunk], stretch: self.index.of_chunk(chunk) }
     }
 
-    /// What is recorded of the bytes behind the last full chunk before `length`.
+    /// The entry of the partial chunk that ends at `length`.
     fn rest_entry(&self, length: u64, crc: u32) -> ChunkEntry {
         let bytes = u32::try_from(length % CHUNK).expect("less than a chunk");
         let begun = self.index.of_chunk(chunks_in(length)).filter(|stretch| u64::from(stretch.place) < length);
         ChunkEntry { bytes, crc, stretch: begun }
     }
 
-    /// The first `length` bytes, all of which are on disk: all bytes, or the end of what is on disk.
+    /// The image of the first `length` bytes, which must be synced.
     pub(crate) fn image(&self, length: u64) -> SegmentImage {
         assert!(length > 0 && length <= self.disk_bytes && length <= self.bytes, "an image names what is on disk");
         let full = chunks_in(length);
@@ -400,15 +395,15 @@ impl Segment {
         }
     }
 
-    /// The bytes up to `disk_bytes` of the file are synced; `rest_crc` covers those behind the last full chunk.
+    /// The bytes up to `disk_bytes` of the file are synced; `rest_crc` covers those after the last full chunk.
     pub(crate) fn synced(&mut self, disk_bytes: u64, rest_crc: u32) {
         assert!(disk_bytes > self.disk_bytes && disk_bytes <= self.bytes, "a sync covers what was written");
         self.disk_bytes = disk_bytes;
         self.disk_rest_crc = rest_crc;
     }
 
-    /// Entries that the side file does not hold yet, from number [`Segment::proven_chunks`] on: of full chunks on disk,
-    /// and the one that closes the segment if that is due. None at all if they are fewer than `worth` and close nothing.
+    /// The entries to append to the checksum file, including the closing one if it is due. Empty if there are fewer
+    /// than `worth` and the segment stays open.
     pub(crate) fn unproven(&self, worth: usize) -> (Vec<ChunkEntry>, Option<Closing>) {
         let full = chunks_in(self.disk_bytes);
         let closes = self.rolled && self.disk_bytes == self.bytes;
@@ -422,19 +417,19 @@ impl Segment {
         (entries, closes.then(|| self.rest()))
     }
 
-    /// Bytes of the file that the synced side file proves.
+    /// The bytes covered by synced entries of the checksum file.
     pub(crate) fn proven_bytes(&self) -> u64 {
         self.proven_chunks as u64 * CHUNK + self.proven_closing.map_or(0, |closing| u64::from(closing.bytes))
     }
 
-    /// Where the chunk begins that is damaged next, at or behind `from`; `u64::MAX` if none is known to be.
+    /// The file position of the next marked chunk from `from` on, or `u64::MAX`.
     pub(crate) fn sound_until(&self, from: u64) -> u64 {
         self.marks.next_marked(chunks_in(from)).map_or(u64::MAX, |chunk| chunk as u64 * CHUNK)
     }
 
-    /// The CRCs that verify a read from `from` (on a chunk boundary) to `to` (on one, or the end of what is on disk).
+    /// The CRCs for a read of `from..to`. Both are chunk boundaries, or `to` is the end of the file.
     pub(crate) fn checksums(&self, from: u64, to: u64) -> Vec<u32> {
-        assert!(self.known, "the side file is read first");
+        assert!(self.known, "the checksum file is read first");
         assert!(from.is_multiple_of(CHUNK) && from < to && to <= self.disk_bytes, "a read covers what is on disk");
         assert!(self.sound_until(from) >= to, "damaged chunks are not read");
         let mut crcs = self.crcs[chunks_in(from)..chunks_in(to)].to_vec();
@@ -445,7 +440,7 @@ impl Segment {
         crcs
     }
 
-    /// Chunks on disk, the unfinished one included.
+    /// The number of chunks on disk, including a partial one.
     pub(crate) fn disk_chunks(&self) -> usize {
         chunks_in(self.disk_bytes + CHUNK - 1)
     }
@@ -455,9 +450,9 @@ impl Segment {
         (self.disk_bytes - chunk as u64 * CHUNK).min(CHUNK)
     }
 
-    /// The checksum of what is on disk of a chunk; `None` if it is lost.
+    /// The checksum of the chunk's bytes on disk, or `None` if it is lost.
     pub(crate) fn checksum_of(&self, chunk: usize) -> Option<u32> {
-        assert!(self.known, "the side file is read first");
+        assert!(self.known, "the checksum file is read first");
         self.marks.knows_checksum(chunk).then(|| self.stored_checksum(chunk))
     }
 
@@ -476,7 +471,7 @@ impl Segment {
         self.base.plus(self.discarded.offset_delta)
     }
 
-    /// Chunks that are finished: full ones, and the last of a segment that is closed.
+    /// The number of chunks that cannot grow.
     pub(crate) fn finished_chunks(&self) -> usize {
         let on_disk = if self.proven_closing.is_some() { self.disk_chunks() } else { chunks_in(self.disk_bytes) };
         if planted!(ScrubSkipsLastChunk) {
@@ -485,7 +480,7 @@ impl Segment {
         on_disk
     }
 
-    /// Marks entries of the side file that are not what is known.
+    /// Marks the entries of the checksum file that differ from memory. Returns the first.
     pub(crate) fn compare_side_file(&mut self, found: &Salvaged, entries: usize) -> Option<usize> {
         let is_other = |number: &usize| {
             let known = self.side_entry(*number);
@@ -502,9 +497,9 @@ impl Segment {
         lost.first().copied().or((!has_header).then_some(0))
     }
 
-    /// The indexed batch boundaries before and behind the chunks.
+    /// The indexed batch boundaries before and after the chunks.
     pub(crate) fn span(&self, chunks: &Range<usize>) -> (Entry, Entry) {
-        let entry = |stretch: Stretch| stretch.entry(self.base);
+        let entry = |stretch: IndexEntry| stretch.entry(self.base);
         (
             self.index.before_chunk(chunks.start).map_or(Entry { offset: self.base, place: 0 }, entry),
             self.index.stretch_from(chunks.end).map_or(Entry { offset: self.next_offset, place: self.bytes }, entry),
@@ -512,18 +507,18 @@ impl Segment {
     }
 }
 
-/// What is fixed while a log is open.
+/// The identity and segment limits of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogSettings {
     pub group: GroupId,
-    /// What it compacts is its own: another replica of the group may have left something in the same place.
+    /// Distinguishes this replica's compacted files from those of an earlier replica in the same directory.
     pub replica: ReplicaId,
     /// The offset of the first batch that will be appended.
     pub start: Offset,
     /// A segment rolls before a batch would take it past this size.
     pub segment_bytes: u64,
-    /// A segment rolls before a batch whose timestamp is so much later than that of its first one, in milliseconds.
+    /// A segment rolls before a batch that is more than this many milliseconds newer than its first one.
     pub segment_ms: i64,
-    /// Entries are written to a side file when so many wait, or when they close it.
+    /// The number of pending entries that triggers a write to the checksum file.
     pub prove_chunks: usize,
 }

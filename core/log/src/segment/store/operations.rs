@@ -1,4 +1,4 @@
-//! The disk operations one part of a partition waits for.
+//! Tracks the disk operations that one component of a log has in flight.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -41,7 +41,7 @@ impl Operations {
         effects.disk.push(DiskOperation { id, action });
     }
 
-    /// The operation with this id, which is over; `None` if it is not one of these.
+    /// Removes a completed operation. `None` if it belongs to another component.
     pub(crate) fn take(&mut self, id: OperationId) -> Option<Operation> {
         let place = self.0.iter().position(|operation| operation.id == id)?;
         Some(self.0.swap_remove(place))
@@ -65,7 +65,7 @@ impl Operation {
         Exit::DiskFailed { operation: self.verb, file, error }
     }
 
-    /// For operations whose failure ends the process.
+    /// Makes any error fatal.
     pub(crate) fn check(&self, result: Result<DiskOutput, DiskError>) -> Result<DiskOutput, Exit> {
         result.map_err(|error| self.failed(error))
     }

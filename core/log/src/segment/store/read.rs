@@ -1,8 +1,7 @@
-//! Reads of what is no longer in memory.
+//! Plans disk reads of batches and extracts the batches from their results.
 //!
-//! Invariant: a read of batches covers whole chunks of one segment (or ends with what is on disk), so that the recorded CRCs
-//! verify every byte of it before one is looked at. Its size is bounded by [`FETCH_BYTES_MAX`] or by the one batch it
-//! is for. Nothing here touches the partition: a plan carries all it needs, and the log may change meanwhile.
+//! Invariant: a read covers whole chunks of one file, so every byte is verified before use. Its size is bounded by
+//! [`FETCH_BYTES_MAX`] or by one batch. A plan is self-contained, so the log may change during the read.
 
 use std::ops::Range;
 
@@ -17,14 +16,13 @@ use kauri_protocol::records::HEADER_BYTES;
 use super::{
     file::Segment,
     operations::read_bytes,
-    selection::{Allowance, Batches, Selection},
+    selection::{Batches, ReadLimits, Selection},
 };
 use crate::segment::format::{
     BatchHeader, CHUNK, Damage, DamageKind, Discarded, ReadError, Salvaged, checksums, chunks_in,
 };
 
-/// A read to be carried out, and how to make batches of what it returns. Every plan must be given back to the log that
-/// made it, with the outcome or without one: its files are not removed before.
+/// A disk read for the caller to execute. It pins its file, so it must be returned to its log, even if cancelled.
 #[derive(Debug)]
 #[must_use]
 pub struct ReadPlan {
@@ -38,39 +36,37 @@ pub struct ReadPlan {
     pub(crate) goal: Goal,
 }
 
-/// What a read returns.
 #[derive(Debug)]
 enum Content {
     Batches {
         checksums: Vec<u32>,
         discarded: Discarded,
-        /// Place of a batch in the file, at or before the one that is looked for.
+        /// The file position of a batch at or before the wanted one.
         scan_from: u64,
     },
-    /// The side file of the segment, without which its batches cannot be read.
+    /// The segment's checksum file, which must be loaded before its batches are read.
     SideFile,
 }
 
-/// What a read looks for.
+/// The target of a search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Goal {
-    /// Batches from the one that holds the offset on.
-    Batches(Allowance),
-    /// The first batch from there on with a timestamp of at least this that ends before `upper` begins.
+    /// The batches from the start offset on.
+    Batches(ReadLimits),
+    /// The first batch below `upper` with at least this timestamp.
     Timestamp { timestamp: i64, upper: Offset },
 }
 
-/// What was found in the bytes of a read.
+/// The result of scanning a completed read.
 pub(crate) enum Scan {
     Found(Batches),
-    /// What the side file says.
-    Learnt(Salvaged),
-    /// No batch in these bytes; `next` is the offset behind them.
+    /// The contents of a checksum file.
+    Checksums(Salvaged),
+    /// No match. The search continues at offset `next`.
     Passed {
         next: Offset,
     },
-    /// The batch at `place` of the file, which begins with offset `next` or holds it, is not wholly in these bytes: so
-    /// many are needed from its place on (a header's worth if its length is not known).
+    /// The batch with offset `next` is cut off. Read `needed` bytes at file position `place`.
     Short {
         place: u64,
         needed: usize,
@@ -79,7 +75,7 @@ pub(crate) enum Scan {
 }
 
 impl ReadPlan {
-    /// A read of `segment` from the batch at `place` on; at least `needed` bytes of it. `None` if these are damaged.
+    /// Plans a read of at least `needed` bytes from the batch at `place`. `None` if they are damaged.
     pub(crate) fn new(segment: &Segment, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<Self> {
         if segment.discarded.place > 0 && from < segment.first_offset() {
             return None;
@@ -127,51 +123,48 @@ impl ReadPlan {
         Self { file, group, base: from, offset: span.start, length, content, from, goal }
     }
 
-    /// A read of the side file of a segment of which nothing is known yet.
+    /// Loads a segment's checksum file, after which the search continues.
     pub(super) fn of_side_file(segment: &Segment, from: Offset, goal: Goal) -> Self {
         Self {
             file: segment.checksum_file(),
             group: segment.group,
             base: segment.base,
             offset: 0,
-            length: usize::try_from(segment.side_file_bytes()).expect("a side file has a largest length"),
+            length: usize::try_from(segment.side_file_bytes()).expect("a checksum file has a largest length"),
             content: Content::SideFile,
             from,
             goal,
         }
     }
 
-    /// A read of the side file of a segment, for what it says and nothing else.
+    /// Loads a segment's checksum file without searching.
     pub(crate) fn to_learn(segment: &Segment) -> Self {
-        Self::of_side_file(segment, segment.base, Goal::Batches(Allowance::one_batch(segment.base)))
+        Self::of_side_file(segment, segment.base, Goal::Batches(ReadLimits::one_batch(segment.base)))
     }
 
-    /// The operation to carry out.
     pub fn action(&self) -> DiskAction {
         DiskAction::Read { file: self.file, offset: self.offset, length: self.length }
     }
 
-    /// Bytes the read returns, all of which its batches keep alive.
+    /// The size of the read. The returned batches keep all of it alive.
     pub fn bytes(&self) -> usize {
         self.length
     }
 
-    /// Chunks of the segment that are read.
     pub(crate) fn chunks(&self) -> Range<usize> {
         chunks_in(self.offset)..chunks_in(self.offset + self.length as u64 + CHUNK - 1)
     }
 
-    /// Whether it is a read of a side file.
     pub(super) fn is_of_side_file(&self) -> bool {
         matches!(self.content, Content::SideFile)
     }
 
     pub(crate) fn scan(&self, result: Result<DiskOutput, DiskError>) -> Result<Scan, ReadError> {
         if self.is_of_side_file() {
-            // What cannot be read, or is not there, is as lost as what is damaged.
+            // An unreadable or missing file counts as damaged.
             let bytes = result.map(read_bytes).unwrap_or_default();
             let salvaged = checksums::salvage(self.group, self.base, &bytes);
-            return Ok(Scan::Learnt(salvaged.map_err(|kind| Damage::whole(self.file, kind))?));
+            return Ok(Scan::Checksums(salvaged.map_err(|kind| Damage::whole(self.file, kind))?));
         }
         let bytes = match result.map(read_bytes) {
             Ok(bytes) => bytes,
@@ -207,7 +200,7 @@ impl ReadPlan {
         Err(Damage::chunks(self.file, first..first + 1 + more, DamageKind::ChunkChecksum))
     }
 
-    fn scan_batches(&self, bytes: &Bytes, mut at: usize, allowance: Allowance) -> Result<Scan, Damage> {
+    fn scan_batches(&self, bytes: &Bytes, mut at: usize, allowance: ReadLimits) -> Result<Scan, Damage> {
         let mut selection = Selection::new(allowance);
         let mut taken_from = None;
         loop {
@@ -251,7 +244,7 @@ impl ReadPlan {
                 if header.bytes > bytes.len() - at {
                     return Ok(self.short(at, header.bytes, next));
                 }
-                let mut selection = Selection::new(Allowance::one_batch(upper));
+                let mut selection = Selection::new(ReadLimits::one_batch(upper));
                 assert!(selection.wants(&header), "one batch below the upper bound is always wanted");
                 selection.take(bytes.slice(at..at + header.bytes));
                 selection.hold(bytes.len());
@@ -277,7 +270,7 @@ impl ReadPlan {
         Damage { file: self.file, offset: self.offset + at as u64, bytes: HEADER_BYTES as u64, kind }
     }
 
-    /// For a batch that was looked for at a place and is not there.
+    /// The error for a missing batch at a file position.
     pub(crate) fn no_batch(&self, place: u64) -> Damage {
         Damage { file: self.file, offset: place, bytes: HEADER_BYTES as u64, kind: DamageKind::NoBatch }
     }
@@ -287,7 +280,7 @@ impl ReadPlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Read {
     pub from: Offset,
-    /// High watermark or last stable offset: no batch that ends behind it is returned.
+    /// High watermark or last stable offset: no batch that ends after it is returned.
     pub upper: Offset,
     pub max_bytes: usize,
     /// The first batch is returned even if it is larger than `max_bytes`.
@@ -297,14 +290,14 @@ pub struct Read {
 #[derive(Debug)]
 #[must_use]
 pub enum ReadResult {
-    /// The first batch holds the offset that was asked for.
+    /// The first batch holds the requested offset.
     Ready(Batches),
-    /// Carry out the plan, then call [`PartitionLog::complete_read`].
+    /// Carry out the plan, then call `PartitionLog::complete_read`.
     NeedsDisk(ReadPlan),
     /// There is nothing (yet) below the upper bound.
     Empty,
     /// Below the log start offset, or above the next offset.
     OutOfRange,
-    /// On disk, and known to be damaged: to be tried again when it is repaired.
+    /// The batches are damaged on disk. Retry after the repair.
     Damaged,
 }

@@ -7,7 +7,7 @@ use kauri_base::ids::Offset;
 use super::{
     read::{Goal, ReadPlan, ReadResult, Scan},
     segments::Segments,
-    selection::{Allowance, Selection},
+    selection::{ReadLimits, Selection},
     tail::Tail,
 };
 use crate::segment::format::ReadError;
@@ -25,7 +25,7 @@ impl Reader<'_> {
         }
     }
 
-    fn look_for_batches(&mut self, from: Offset, allowance: Allowance) -> ReadResult {
+    fn look_for_batches(&mut self, from: Offset, allowance: ReadLimits) -> ReadResult {
         if from >= allowance.upper {
             return ReadResult::Empty;
         }
@@ -45,14 +45,14 @@ impl Reader<'_> {
     }
 
     fn plan_side_file(&mut self, segment: usize, from: Offset, goal: Goal) -> ReadResult {
-        self.segments.lend(segment);
+        self.segments.pin(segment);
         ReadResult::NeedsDisk(ReadPlan::of_side_file(&self.segments[segment], from, goal))
     }
 
     fn plan(&mut self, segment: usize, place: u64, needed: usize, from: Offset, goal: Goal) -> ReadResult {
         match ReadPlan::new(&self.segments[segment], place, needed, from, goal) {
             Some(plan) => {
-                self.segments.lend(segment);
+                self.segments.pin(segment);
                 self.segments[segment].idle_sweeps = 0;
                 ReadResult::NeedsDisk(plan)
             }
@@ -71,13 +71,13 @@ impl Reader<'_> {
             later.filter(|(_, segment)| segment.max_timestamp.is_some_and(|(most, _)| most >= timestamp));
         let candidate = candidates.find_map(|(number, segment)| {
             let entry = segment.known.then(|| segment.index.timestamp(segment.base, from, timestamp));
-            // Of a segment that is not known it takes a read to say.
+            // Without its index in memory, a segment is always a candidate.
             let is_certain = segment.marks.first_unknown().is_none();
             (!is_certain || entry.is_none_or(|entry| entry.is_some())).then(|| (number, entry.flatten(), is_certain))
         });
         let Some((number, entry, is_certain)) = candidate else { return ReadResult::Empty };
         if !is_certain {
-            // The timestamps of some of its batches are lost.
+            // Some of the segment's index entries are lost.
             return ReadResult::Damaged;
         }
         let Some(entry) = entry else { return self.plan_side_file(number, from, goal) };
@@ -89,7 +89,7 @@ impl Reader<'_> {
             return self.plan(number, entry.place, 0, from, goal);
         }
         let Some(offset) = self.tail.find_timestamp(from, upper, timestamp) else { return ReadResult::Empty };
-        let mut selection = Selection::new(Allowance::one_batch(upper));
+        let mut selection = Selection::new(ReadLimits::one_batch(upper));
         self.tail.select(offset, &mut selection);
         ReadResult::Ready(selection.finish())
     }
@@ -98,7 +98,7 @@ impl Reader<'_> {
     pub(crate) fn resume(&mut self, plan: &ReadPlan, scanned: Scan) -> Result<ReadResult, ReadError> {
         match scanned {
             Scan::Found(batches) => Ok(ReadResult::Ready(batches)),
-            Scan::Learnt(found) => {
+            Scan::Checksums(found) => {
                 let segment = self.segments.segment_of(plan.base);
                 self.segments[segment].learn(&found);
                 Ok(self.look_for(plan.from, plan.goal))

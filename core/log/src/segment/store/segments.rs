@@ -19,7 +19,7 @@ pub(crate) struct Segments {
     /// CRC of all bytes up to the last full chunk of the last segment.
     content_crc: ContentCrc,
     /// The content CRC at the end of the last image.
-    imaged: Imaged,
+    imaged: CrcCursor,
 }
 
 impl std::ops::Deref for Segments {
@@ -36,16 +36,16 @@ impl std::ops::DerefMut for Segments {
     }
 }
 
-/// The checksum of everything up to a place between two chunks of a segment.
+/// The content CRC up to a chunk boundary.
 #[derive(Clone, Copy, Debug, Default)]
-struct Imaged {
+struct CrcCursor {
     segment: usize,
     chunks: usize,
     crc: ContentCrc,
 }
 
-impl Imaged {
-    /// Goes on to a chunk of the last of `segments`.
+impl CrcCursor {
+    /// Extends the CRC to cover `chunks` chunks of the last segment.
     fn advance(&mut self, segments: &[Segment], chunks: usize) {
         let last = segments.len() - 1;
         while self.segment < last {
@@ -65,10 +65,10 @@ impl Imaged {
 impl Segments {
     pub(crate) fn new(image: &LogImage, mut segments: Vec<Segment>) -> Self {
         if let Some((_, before)) = segments.split_last_mut() {
-            // Some may have to be closed yet.
+            // Some of them may still need their closing entry.
             before.iter_mut().for_each(|segment| segment.rolled = true);
         }
-        let imaged = Imaged {
+        let imaged = CrcCursor {
             segment: segments.len().saturating_sub(1),
             chunks: segments.last().map_or(0, |last| chunks_in(last.bytes)),
             crc: image.content_crc,
@@ -112,10 +112,10 @@ impl Segments {
 
     pub(crate) fn remove_front(&mut self, count: usize) -> Vec<Segment> {
         if self.imaged.segment < count {
-            // What the next image says of the rest begins behind them.
+            // Fold the removed segments into the CRC that the next image continues.
             let last = &self.list[count - 1];
             self.imaged.advance(&self.list[..count], chunks_in(last.bytes));
-            self.imaged = Imaged { segment: count, chunks: 0, crc: self.imaged.crc.with_rest(last.rest()) };
+            self.imaged = CrcCursor { segment: count, chunks: 0, crc: self.imaged.crc.with_rest(last.rest()) };
         }
         self.imaged.segment -= count;
         let gone: Vec<Segment> = self.list.drain(..count).collect();
@@ -160,8 +160,8 @@ impl Segments {
         })
     }
 
-    /// Ends a read that [`Segments::lend`] counted.
-    pub(crate) fn given_back(&mut self, file: FileName) {
+    /// Ends a read that [`Segments::pin`] counted.
+    pub(crate) fn unpin(&mut self, file: FileName) {
         let FileName::Segment { group, base, .. } = file else { unreachable!("a read of a segment") };
         let number = self.segment_of(base);
         let segment = &mut self.list[number];
@@ -179,13 +179,13 @@ impl Segments {
         self.last().map_or(self.begin.position, Segment::end)
     }
 
-    /// The segment that holds an offset between the log's first and its next one.
+    /// The index of the segment that holds an offset.
     pub(crate) fn segment_of(&self, offset: Offset) -> usize {
         self.partition_point(|segment| segment.base <= offset).saturating_sub(1)
     }
 
-    /// A plan is made for a read of this segment, which stays until it is given back.
-    pub(crate) fn lend(&mut self, segment: usize) {
+    /// Pins a segment until its read ends.
+    pub(crate) fn pin(&mut self, segment: usize) {
         self.list[segment].reads += 1;
     }
 

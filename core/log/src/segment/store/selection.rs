@@ -8,45 +8,44 @@ use kauri_base::ids::Offset;
 
 use crate::segment::format::BatchHeader;
 
-/// Batches, in order, as slices that are shared and not copied: concatenated they are what a client gets. A slice may
-/// hold many batches or a part of one.
+/// Consecutive batches as shared slices. A slice may hold many batches or part of one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batches {
     pub slices: Vec<Bytes>,
     /// Sum of the slices' lengths. Zero means that the first batch is larger than the read allowed, or that it ends
-    /// behind the upper bound.
+    /// after the upper bound.
     pub bytes: usize,
-    /// What the slices keep alive: the whole of each allocation that one of them is a part of.
+    /// The total size of the allocations that the slices keep alive.
     pub held_bytes: usize,
-    /// The offset behind the last batch, where the next read begins; `None` without a batch.
+    /// The offset after the last batch, where the next read begins; `None` without a batch.
     pub next_offset: Option<Offset>,
 }
 
-/// What a read may return.
+/// The limits of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Allowance {
+pub(crate) struct ReadLimits {
     pub(crate) upper: Offset,
     pub(crate) max_bytes: usize,
     pub(crate) at_least_one: bool,
 }
 
-impl Allowance {
+impl ReadLimits {
     /// Exactly the first batch, whatever its size.
     pub(super) fn one_batch(upper: Offset) -> Self {
         Self { upper, max_bytes: 0, at_least_one: true }
     }
 }
 
-/// Decides batch by batch, and collects the slices of those it wants.
+/// Collects batches until a limit is reached.
 #[derive(Debug)]
 pub(crate) struct Selection {
-    allowance: Allowance,
+    allowance: ReadLimits,
     wanted_bytes: usize,
     batches: Batches,
 }
 
 impl Selection {
-    pub(crate) fn new(allowance: Allowance) -> Self {
+    pub(crate) fn new(allowance: ReadLimits) -> Self {
         Self { allowance, wanted_bytes: 0, batches: Batches::default() }
     }
 
@@ -68,7 +67,7 @@ impl Selection {
         self.batches.slices.push(slice);
     }
 
-    /// An allocation of this size has slices among those that were taken. To be called once for each.
+    /// Charges an allocation that the taken slices keep alive. Call once per allocation.
     pub(crate) fn hold(&mut self, allocation_bytes: usize) {
         self.batches.held_bytes += allocation_bytes;
     }

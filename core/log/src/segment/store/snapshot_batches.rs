@@ -1,8 +1,7 @@
-//! Batches that are here before the state machine applied them.
+//! Batches that a state transfer appends before the state machine applies them.
 //!
-//! Invariant: the bytes of a partition are the same on all replicas, so a state transfer may append them early; what
-//! the state machine leads to later is compared with them, chunk by chunk, and not written again. Every batch of a
-//! transfer is checked before the first one is appended.
+//! A partition's bytes are equal on all replicas, so apply later compares its batches with these instead of writing
+//! them. Invariant: all batches of an append are validated before the first is stored.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -20,7 +19,7 @@ use crate::segment::format::{
     AppliedBatch, AppliedImage, BatchHeader, Begin, CHUNK, Damage, DamageKind, Position, chunks_in,
 };
 
-/// Bytes of a transfer that are not appended.
+/// Why transferred batches were rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AheadError {
     #[error("byte {at} of the transferred bytes begins no batch: {error}")]
@@ -35,10 +34,10 @@ pub enum AheadError {
     Damaged(#[from] Damage),
 }
 
-/// How far the state machine is, while it is behind the log.
+/// The position of a state machine that is behind its log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Behind {
-    /// Before the first batch that is here.
+pub(crate) enum ApplyCursor {
+    /// Below the first stored batch.
     Before {
         next_offset: Offset,
         position: Position,
@@ -46,26 +45,24 @@ pub(crate) enum Behind {
     Within(Within),
 }
 
-/// A place between two batches that are here.
+/// A batch boundary within the segments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Within {
     pub(crate) segment: usize,
-    /// Bytes of that segment.
+    /// The file position in that segment.
     bytes: u64,
-    /// CRC of them behind the last full chunk, if it is known.
+    /// CRC from the start of the chunk to this position, if known.
     rest_crc: Option<u32>,
     next_offset: Offset,
 }
 
-impl Behind {
-    /// A state machine that is at the end of a log.
+impl ApplyCursor {
     pub(crate) fn at_end(segments: &[Segment], next_offset: Offset) -> Self {
         let Some(last) = segments.last() else { return Self::at_begin(next_offset) };
         let rest_crc = Some(last.rest().crc);
         Self::Within(Within { segment: segments.len() - 1, bytes: last.bytes, rest_crc, next_offset })
     }
 
-    /// Where the first segment begins.
     pub(super) fn at_begin(next_offset: Offset) -> Self {
         Self::Within(Within { segment: 0, bytes: 0, rest_crc: Some(0), next_offset })
     }
@@ -77,7 +74,7 @@ impl Behind {
         }
         let segment = segments.partition_point(|segment| segment.start.0 <= position).saturating_sub(1);
         let bytes = position - segments.get(segment).map_or(begin.position, |segment| segment.start).0;
-        // At the end of one segment and at the beginning of the next one at once, if there is one.
+        // At the start of a segment the partial chunk is empty, so its CRC is known.
         let rest_crc = if bytes == 0 { Some(0) } else { rest_crc };
         Self::Within(Within { segment, bytes, rest_crc, next_offset })
     }
@@ -102,16 +99,16 @@ impl Behind {
 }
 
 impl Within {
-    /// The first segments were let go; the state machine was behind them.
+    /// Renumbers the position after the first `count` segments were removed.
     pub(crate) fn segments_gone(&mut self, count: usize) {
         *self = match self.segment.checked_sub(count) {
             Some(segment) => Self { segment, ..*self },
-            // At the end of the last of them.
+            // The position was the end of the last removed segment.
             None => Self { segment: 0, bytes: 0, rest_crc: Some(0), ..*self },
         };
     }
 
-    /// Compares a batch with what is here; returns whether the state machine is still behind.
+    /// Compares an applied batch with the stored checksums. Returns whether the state machine is still behind.
     pub(crate) fn compare(&mut self, segments: &Segments, batch: &AppliedBatch) -> Result<bool, Damage> {
         let slices = [&batch.header[..], &batch.body[..]];
         let (next_offset, end) = (batch.base_offset.plus(batch.records), segments.next_offset());
@@ -183,13 +180,13 @@ pub(crate) fn check_ahead(segments: &Segments, bytes: &Bytes) -> Result<Vec<(Bat
     Ok(found)
 }
 
-/// The state machine comes to a batch before everything that is here.
+/// Skips an applied batch below the first segment. Returns the state machine's new position.
 pub(crate) fn pass_over(
     segments: &Segments,
     settings: &LogSettings,
     position: Position,
     batch: &AppliedBatch,
-) -> Result<Option<Behind>, Damage> {
+) -> Result<Option<ApplyCursor>, Damage> {
     let next_offset = batch.base_offset.plus(batch.records);
     let position = position + (batch.header.len() + batch.body.len()) as u64;
     let (offset, begins) = (segments.begin().offset, segments.begin().position);
@@ -198,8 +195,8 @@ pub(crate) fn pass_over(
         return Err(Damage::whole(file, DamageKind::SegmentOrder { expected: next_offset.0 }));
     }
     Ok(if next_offset < offset {
-        Some(Behind::Before { next_offset, position })
+        Some(ApplyCursor::Before { next_offset, position })
     } else {
-        (next_offset < segments.next_offset()).then(|| Behind::at_begin(next_offset))
+        (next_offset < segments.next_offset()).then(|| ApplyCursor::at_begin(next_offset))
     })
 }

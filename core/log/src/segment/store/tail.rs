@@ -1,9 +1,8 @@
 //! The batches of a partition that are in memory: write buffer and fetch source in one.
 //!
-//! Invariant: the pieces hold the partition's last batches without a gap, and nothing leaves before it was synced. A
-//! batch of less than [`BATCH_SHARED_BYTES_MIN`] was copied once, into a chunk that many share; a larger one is held
-//! as the slices it came in. `bytes` charges every allocation that a slice here keeps alive, whole, but not what
-//! responses and writes in flight keep alive after it left.
+//! Invariant: the tail holds the log's last batches without a gap, and drops only synced ones. Batches below
+//! [`BATCH_SHARED_BYTES_MIN`] are copied once into shared buffers; larger ones keep their original slices. `bytes`
+//! counts the full size of every allocation that the tail keeps alive.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -45,9 +44,9 @@ enum Storage {
 /// Whole batches, back to back in one allocation, all of one segment.
 #[derive(Debug)]
 struct Chunk {
-    /// What was read or written so far, in runs of whole batches.
+    /// Frozen runs of whole batches, which reads and writes share.
     runs: Vec<Run>,
-    /// Batches nobody looked at yet, and the free rest of the allocation.
+    /// The batches since the last freeze, and the spare capacity.
     open: BytesMut,
     open_start: Position,
     open_offset: Offset,
@@ -58,7 +57,7 @@ struct Chunk {
 struct Run {
     start: Position,
     base_offset: Offset,
-    /// When the first of its batches came in.
+    /// When the run's first batch was appended.
     since: Monotonic,
     bytes: Bytes,
 }
@@ -101,7 +100,7 @@ impl Tail {
         self.pieces.front().map(|piece| piece.base_offset)
     }
 
-    /// When the first byte at or behind `position` came in, or an earlier one that was read or written with it.
+    /// The append time of the run or batch that holds `position`.
     pub(crate) fn since(&self, position: Position) -> Option<Monotonic> {
         self.pieces.get(self.piece_behind(position)).map(|piece| match &piece.storage {
             Storage::Chunk(chunk) => chunk.since(position),
@@ -116,7 +115,7 @@ impl Tail {
         if arrival.bytes() < BATCH_SHARED_BYTES_MIN { self.copy(&arrival) } else { self.share(arrival) }
     }
 
-    /// The next batch begins a new segment, and with it a new chunk. That is small, because the segment may stay small.
+    /// Starts a small buffer for the next segment, which may stay small.
     pub(crate) fn begin_segment(&mut self) {
         self.seal();
         self.chunk_bytes = TAIL_CHUNK_BYTES_MIN;
@@ -195,14 +194,13 @@ impl Tail {
         slices
     }
 
-    /// Where the batch begins that holds the byte at `position`, and its base offset; `None` if it is not in memory.
+    /// The position and base offset of the batch that holds `position`, if it is in memory.
     pub(crate) fn batch_at(&self, position: Position) -> Option<(Position, Offset)> {
         let piece = self.pieces.get(self.piece_behind(position)).filter(|piece| piece.start <= position)?;
         Some(piece.batch_at(position))
     }
 
-    /// The first batch in memory that ends behind `from`, ends before `until` begins, and has a timestamp of at least
-    /// `timestamp`.
+    /// The base offset of the first batch in `from..until` with at least this timestamp.
     pub(crate) fn find_timestamp(&self, from: Offset, until: Offset, timestamp: i64) -> Option<Offset> {
         let first = self.pieces.partition_point(|piece| piece.base_offset <= from).saturating_sub(1);
         self.pieces
@@ -243,7 +241,7 @@ impl Tail {
         }
     }
 
-    /// The first piece that ends behind `position`.
+    /// The first piece that ends after `position`.
     fn piece_behind(&self, position: Position) -> usize {
         self.pieces.partition_point(|piece| piece.end <= position)
     }
@@ -257,7 +255,7 @@ impl Piece {
         }
     }
 
-    /// Makes everything in the piece shareable; returns what that adds to the charge.
+    /// Makes all bytes shareable. Returns the additional memory charge.
     fn freeze(&mut self) -> usize {
         match &mut self.storage {
             Storage::Chunk(chunk) => {
@@ -337,7 +335,6 @@ impl Piece {
     }
 }
 
-/// Why no header in memory can be unreadable.
 const CHECKED: &str = "headers were checked when they were appended";
 
 fn shared_header(header: &[u8]) -> BatchHeader {
@@ -371,7 +368,7 @@ impl Chunk {
         self.runs.get(behind).map_or(self.open_since, |run| run.since)
     }
 
-    /// Makes a run of what was appended since the last one; returns what the bookkeeping adds to the charge.
+    /// Turns the open batches into a run. Returns the additional memory charge.
     fn freeze(&mut self) -> usize {
         if self.open.is_empty() {
             return 0;

@@ -1,8 +1,7 @@
-//! Files of segments that a log let go.
+//! Removes the files of trimmed segments.
 //!
-//! Invariant: a file is removed only when the write-ahead log says durably that the partition's log begins behind it. So
-//! no start looks for it, whichever checkpoint it begins with, and room is made without one. A crash may leave files:
-//! the next start hands them over again.
+//! Invariant: a file is removed only after the WAL's trim record is durable. Then recovery from any checkpoint ignores
+//! it, and freeing space needs no new checkpoint. Recovery finds the files that a crash leaves.
 
 use kauri_base::{
     ids::{Offset, OperationId},
@@ -13,47 +12,47 @@ use super::operations::Operations;
 
 #[derive(Debug, Default)]
 pub(crate) struct Trimming {
-    /// A start may look for them still.
+    /// Files that wait for a durable trim record.
     named: Vec<FileName>,
-    /// All of those are before a place that is being recorded.
-    is_told: bool,
-    /// Nothing names them.
+    /// A trim record has been requested for all `named` files.
+    is_reported: bool,
+    /// Files that can be removed now.
     useless: Vec<FileName>,
-    /// Nothing is written before these are gone: a new file may have the name of one of them.
+    /// Flushes wait for the removals, because a new file may reuse a name.
     holds_writes: bool,
     operations: Operations,
 }
 
 impl Trimming {
-    /// Files that checkpoints may name.
+    /// Adds files that a checkpoint may list.
     pub(crate) fn add(&mut self, files: impl IntoIterator<Item = FileName>) {
         let before = self.named.len();
         self.named.extend(files);
-        self.is_told &= self.named.len() == before;
+        self.is_reported &= self.named.len() == before;
         if planted!(SegmentsRemovedEarly) {
             self.useless.append(&mut self.named);
         }
     }
 
-    /// Files that no checkpoint names, and whose names may be wanted again.
+    /// Adds files that no checkpoint lists, and whose names may be reused.
     pub(crate) fn add_useless(&mut self, files: impl IntoIterator<Item = FileName>) {
         self.useless.extend(files);
         self.holds_writes |= !self.useless.is_empty();
     }
 
-    /// Whether it has to be recorded where the log begins, so that files can go. Says so once.
+    /// Returns true once when a trim record is needed.
     pub(crate) fn wants_record(&mut self) -> bool {
         let waits = self.waits_for_record();
-        self.is_told = true;
+        self.is_reported = true;
         waits
     }
 
-    /// Whether nobody was told yet that files wait.
+    /// Whether a trim record is needed and not yet requested.
     pub(crate) fn waits_for_record(&self) -> bool {
-        !self.is_told && !self.named.is_empty()
+        !self.is_reported && !self.named.is_empty()
     }
 
-    /// It is durable that the log begins at this offset or behind it.
+    /// Releases the files below a durable trim record.
     pub(crate) fn recorded(&mut self, begin: Offset) {
         let is_before = |file: &mut FileName| matches!(file, FileName::Segment { base, .. } if *base < begin);
         self.useless.extend(self.named.extract_if(.., is_before));
@@ -77,7 +76,7 @@ impl Trimming {
         self.operations.holds(id)
     }
 
-    /// An operation that is [owned](Self::owns) is over.
+    /// Completes an [owned](Self::owns) operation.
     pub(crate) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         self.operations.take(id).expect("the caller asked whose it is").check(result)?;
         self.holds_writes &= self.in_flight() || !self.useless.is_empty();

@@ -1,14 +1,12 @@
-//! Brings a partition's bytes from memory to its segments.
+//! Flushes a log's tail to its segments.
 //!
-//! Two pipelines, each a fixed sequence with one step in flight. Data: write, then sync (for a new segment of both its
-//! files and their directories), then the bytes count as synced. Checksums: once enough are pending, the entries of
-//! synced chunks are written to the side file, then synced. Invariant: an entry is written only after its chunk was
-//! synced, and an entry of a segment only after every entry of the segments before it was synced.
+//! Two pipelines each run one step at a time. Data is written, then synced, along with the directories for a new
+//! segment. Checksum entries are batched, written, then synced. Invariant: an entry is written only after its chunk,
+//! and all entries of earlier segments, are synced.
 //!
-//! A process that was killed may have left a write in the page cache that began in the block in which a file ends; see
-//! [`edge`](super::last_block). So the first write of a process begins with that block, too, in whichever file it is.
+//! The first flush after a restart also rewrites the last partial block; see [`edge`].
 //!
-//! It decides the order of operations, not when to begin: that is the budget the caller gives.
+//! The caller starts a flush by passing a budget.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -27,18 +25,17 @@ use crate::segment::format::{CHUNK, Closing, Position, checksums, edge};
 #[derive(Debug)]
 pub(crate) struct Writeback {
     group: GroupId,
-    /// Behind the last byte that is on disk or on its way there; may lie ahead of the appended bytes while what is
-    /// proven is appended again.
+    /// The position after the last synced byte. During replay it may be ahead of the appended bytes.
     synced: Position,
-    /// What stands in the block in which the file ends there; empty if nothing does, or if it is not known.
+    /// The partial block that ends at `synced`. Empty if there is none or it is unknown.
     edge: Bytes,
-    /// The same when the write under way is synced.
+    /// The value of `edge` after the write in flight.
     next_edge: Bytes,
-    /// It was not written since this process started, so nobody knows whether it would survive a power loss.
+    /// This process has not rewritten `edge`, so a killed one may have left that block dirty.
     is_edge_in_doubt: bool,
     data: Data,
     data_operations: Operations,
-    /// Entries that are worth a write.
+    /// The number of pending entries that triggers a write to the checksum file.
     pub(crate) prove_chunks: usize,
     proof: Proof,
     proof_operations: Operations,
@@ -48,7 +45,6 @@ pub(crate) struct Writeback {
     disk_full: bool,
 }
 
-/// What makes the bytes of a segment durable.
 fn sync_of(segment: &Segment) -> DiskAction {
     if planted!(CheckpointAheadOfSync) {
         return DiskAction::List { directory: Directory::Root };
@@ -67,15 +63,15 @@ enum Data {
     Syncing(Job),
 }
 
-/// Bytes of one segment on their way to the disk.
+/// One flush of one segment.
 #[derive(Clone, Copy, Debug)]
 struct Job {
     segment: usize,
     target: Position,
-    /// CRC of the bytes before `target` behind the last full chunk.
+    /// CRC of the partial chunk that ends at `target`.
     rest_crc: u32,
     new_file: bool,
-    /// The segment before it is written to as well: its edge was in doubt.
+    /// The flush also rewrites the previous segment's last block.
     with_edge_before: bool,
 }
 
@@ -94,7 +90,7 @@ struct Entries {
 }
 
 impl Writeback {
-    /// `synced` is where the files end, and `edge` what stands in the block there.
+    /// `synced` is the end of the files, and `edge` their partial last block.
     pub(crate) fn new(settings: &LogSettings, synced: Position, edge: Bytes, directories_synced: bool) -> Self {
         Self {
             group: settings.group,
@@ -124,7 +120,7 @@ impl Writeback {
         self.disk_full
     }
 
-    /// A segment that is proven up to here was opened.
+    /// Advances the synced position over bytes that need no flush.
     pub(crate) fn adopt(&mut self, disk_end: Position) {
         assert!(disk_end >= self.synced, "segments follow one another");
         self.synced = disk_end;
@@ -148,7 +144,7 @@ impl Writeback {
         }
     }
 
-    /// The first segments were let go, of which nothing is written any more.
+    /// Renumbers the work in flight after the first `count` segments were removed.
     pub(crate) fn segments_gone(&mut self, count: usize) {
         let renumber = |segment: &mut usize| {
             *segment = segment.checked_sub(count).expect("a segment stays while it is written");
@@ -163,7 +159,7 @@ impl Writeback {
         }
     }
 
-    /// Whether nothing is under way, and nothing follows what was.
+    /// Whether both pipelines are idle.
     pub(crate) fn is_idle(&self) -> bool {
         matches!((&self.data, &self.proof), (Data::Idle, Proof::Idle))
     }
@@ -180,8 +176,7 @@ impl Writeback {
         }
     }
 
-    /// Starts a write of about `budget` bytes if none is under way, and whatever follows earlier ones; returns the
-    /// bytes of the write.
+    /// Advances both pipelines, and starts a flush of about `budget` bytes if none is in flight. Returns its size.
     pub(crate) fn poll(
         &mut self,
         segments: &[Segment],
@@ -264,7 +259,7 @@ impl Writeback {
         let number = segments.partition_point(|segment| segment.proven_closing.is_some());
         let Some(segment) = segments.get(number) else { return };
         if self.is_edge_in_doubt && segment.rolled && segment.disk_end() == self.synced {
-            // What is closed is taken to be durable to its last byte.
+            // A closed segment must be fully durable, so wait until its last block is rewritten.
             return;
         }
         let (entries, closing) = segment.unproven(self.prove_chunks);
@@ -289,7 +284,7 @@ impl Writeback {
         self.proof = Proof::Syncing(entries);
     }
 
-    /// Returns false if the operation is not one of these. [`Writeback::poll`] must follow.
+    /// Returns false if the operation belongs to another component. Call [`Writeback::poll`] afterwards.
     pub(crate) fn handle(
         &mut self,
         segments: &mut [Segment],
@@ -322,7 +317,7 @@ impl Writeback {
         Ok(true)
     }
 
-    /// For a log that is removed: its operations are waited for, and lead to no further ones.
+    /// Completes an operation of a removed log, without starting another.
     pub(crate) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
         let operation = self.data_operations.take(id).or_else(|| self.proof_operations.take(id));
         let Some(operation) = operation else { return Ok(false) };
@@ -338,7 +333,7 @@ impl Writeback {
     fn data_step_done(&mut self, segments: &mut [Segment]) {
         match self.data {
             Data::Idle => unreachable!("an operation was in flight"),
-            // The same bytes are written again later; what of them reached the file does no harm.
+            // A partial write is harmless, because the retry writes the same bytes.
             Data::Writing { full: true, .. } => {
                 self.disk_full = true;
                 self.data = Data::Idle;
@@ -367,8 +362,7 @@ impl Writeback {
     }
 }
 
-/// Up to the end of the segment if the budget allows, else up to the last chunk boundary within the budget: these are
-/// the places where the CRC of the unfinished chunk is known.
+/// Plans a flush to the segment's end, or to a chunk boundary near the budget. Only there is the CRC known.
 fn job(number: usize, segment: &Segment, from: Position, budget: usize) -> Job {
     let budget = budget.min(SEGMENT_WRITE_BYTES_MAX) as u64;
     let rest = segment.end() - from;

@@ -1,4 +1,4 @@
-//! A state transfer brings batches before the state machine comes to them.
+//! Batches that a state transfer appends ahead of the state machine.
 
 use kauri_protocol::records::{BatchError, BatchHeader};
 use proptest::prelude::*;
@@ -28,7 +28,7 @@ pub(super) fn transferred() -> Vec<AppliedBatch> {
 }
 
 #[test]
-fn what_a_transfer_brought_is_compared_and_not_written_again() {
+fn transferred_batches_are_compared_and_not_rewritten() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches[..3]);
@@ -71,7 +71,7 @@ fn transfer_and_state_machine_take_turns() {
     check_whole(&mut world, &batches);
 }
 
-/// What a transfer of `bytes` behind the first three batches says.
+/// The error for a transfer that was corrupted by `change`.
 fn refused(change: impl FnOnce(&mut Vec<u8>)) -> AheadError {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
@@ -86,7 +86,7 @@ fn refused(change: impl FnOnce(&mut Vec<u8>)) -> AheadError {
 }
 
 #[test]
-fn nothing_of_a_transfer_that_is_not_sound_is_appended() {
+fn an_invalid_transfer_appends_nothing() {
     let first = 70 * KIB;
     assert_eq!(refused(|bytes| bytes.truncate(first + 90)), AheadError::Incomplete { at: first });
     assert_eq!(refused(|bytes| bytes.truncate(first + 5)), AheadError::Incomplete { at: first });
@@ -102,7 +102,7 @@ fn nothing_of_a_transfer_that_is_not_sound_is_appended() {
 }
 
 #[test]
-fn a_state_machine_that_leads_elsewhere_than_a_transfer_is_damage() {
+fn apply_that_differs_from_a_transfer_is_damage() {
     let batches = transferred();
     for different in [3, 5, 60, batches.len() - 1] {
         let mut world = World::new(SEGMENT_BYTES, 1);
@@ -119,7 +119,7 @@ fn a_state_machine_that_leads_elsewhere_than_a_transfer_is_damage() {
 }
 
 #[test]
-fn a_state_machine_that_is_replaced_has_nothing_left_to_compare() {
+fn a_snapshot_at_the_log_end_stops_the_comparison() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.log.append_ahead(Monotonic(0), &concatenated(&batches[..50]).into()).expect("they are sound");
@@ -132,10 +132,9 @@ fn a_state_machine_that_is_replaced_has_nothing_left_to_compare() {
     check_whole(&mut world, &batches);
 }
 
-/// Wherever the state stands that replaces the state machine, what follows is compared and nothing is written again, also
-/// after a restart.
+/// At any snapshot position, later batches are compared and not rewritten, also after a restart.
 #[test]
-fn a_log_may_be_ahead_of_the_state_that_replaces_its_state_machine() {
+fn a_log_may_be_ahead_of_an_installed_snapshot() {
     let batches = transferred();
     for count in sample(0..batches.len(), 7) {
         let position = concatenated(&batches[..count]).len() as u64;
@@ -160,7 +159,7 @@ fn a_log_may_be_ahead_of_the_state_that_replaces_its_state_machine() {
 }
 
 #[test]
-fn a_state_that_the_log_cannot_go_on_from_is_refused() {
+fn a_snapshot_outside_the_log_is_refused() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.log.append_ahead(Monotonic(0), &concatenated(&batches[..9]).into()).expect("they are sound");
@@ -173,9 +172,9 @@ fn a_state_that_the_log_cannot_go_on_from_is_refused() {
     check_whole(&mut world, &batches);
 }
 
-/// The checksum of the chunk in which the state stands is the only one that is not compared.
+/// Only the chunk that contains the snapshot's position is not compared.
 #[test]
-fn what_follows_such_a_state_is_compared() {
+fn batches_after_a_snapshot_are_compared() {
     let batches = transferred();
     let position = concatenated(&batches[..3]).len() as u64;
     for different in [5, 60, batches.len() - 1] {
@@ -192,7 +191,7 @@ fn what_follows_such_a_state_is_compared() {
 }
 
 #[test]
-fn other_replicas_read_everything_that_is_there() {
+fn other_replicas_can_read_all_stored_batches() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches[..40]);
@@ -223,9 +222,9 @@ fn other_replicas_read_everything_that_is_there() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(40)))]
 
-    /// The image remembers where the state machine is, wherever that is: in a closed segment, in the files, in memory.
+    /// The applied position may be in a closed segment, an open one, or the tail.
     #[test]
-    fn an_image_remembers_how_far_the_state_machine_is(
+    fn an_image_keeps_the_applied_position(
         applied in 0..89usize,
         compared in 0..89usize,
         written in any::<bool>(),

@@ -1,4 +1,4 @@
-//! A single replica: nobody helps, whatever a power loss destroys beside what was not synced.
+//! A single replica must recover from every power loss without help from a peer.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use super::{
     *,
 };
 
-/// Kills, and power losses of each kind; most often those that destroy whole blocks, with what was synced there before.
+/// All kinds of crash, with more weight on kills and on destroyed blocks.
 const CRASHES: [Crash; 8] = [
     Crash::Process,
     Crash::Process,
@@ -22,7 +22,7 @@ const CRASHES: [Crash; 8] = [
 ];
 
 impl World {
-    /// Has readers meet whatever is damaged, repairs it alone, and reads `batches`: all that there is to read.
+    /// Finds damage by reading, repairs it locally, and checks that the log equals `batches`.
     fn check_alone(&mut self, batches: &[AppliedBatch]) {
         self.flush();
         self.log.release(0);
@@ -39,7 +39,7 @@ impl World {
         assert!(self.read_all().expect("no damage") == concatenated(batches));
     }
 
-    /// Goes on until something was written to a side file, and not synced.
+    /// Runs until a checksum file has an unsynced write.
     fn write_an_entry(&mut self) {
         let is_entry = |action: &DiskAction| {
             matches!(action, DiskAction::Write { file: FileName::Segment { kind: SegmentFile::Checksums, .. }, .. })
@@ -52,7 +52,7 @@ impl World {
 }
 
 #[test]
-fn an_image_that_is_taken_during_the_replay_knows_the_last_block() {
+fn an_image_taken_during_replay_holds_the_last_block() {
     for seed in sample(0..20, 7) {
         let batches = sound(batches_of(&[700; 600], seed));
         let mut world = World::new(1 << 30, seed);
@@ -63,7 +63,7 @@ fn an_image_that_is_taken_during_the_replay_knows_the_last_block() {
         let replayed = 150 + seed as usize;
         world.append_all(&batches[..replayed]);
         let image = image(&mut world.log);
-        // A power loss takes the entries behind the image, so that the file is cut there, and another one hits the first write.
+        // One power loss destroys the entries after the image, so the file is truncated. A second tears the next write.
         world.append_all(&batches[replayed..500]);
         world.poll(usize::MAX);
         world.write_an_entry();
@@ -80,7 +80,7 @@ fn an_image_that_is_taken_during_the_replay_knows_the_last_block() {
 }
 
 #[test]
-fn segments_that_were_about_to_be_closed_are_after_a_restart() {
+fn rolled_segments_are_closed_after_a_restart() {
     let batches = sound(batches_of(&[50 * KIB; 60], 1));
     let segment_bytes = 300 * KIB as u64;
     let mut world = World::new(segment_bytes, 1);
@@ -101,7 +101,7 @@ fn segments_that_were_about_to_be_closed_are_after_a_restart() {
     assert!(before.iter().all(|segment| segment.proven_closing.is_some()));
 }
 
-/// A write ended within a large batch, its entries are synced, and a power loss takes the last of them with the next one.
+/// A write ends within a large batch. A torn write of the next entry then destroys the last synced one.
 fn lost_entry_of_a_batch_in_two_writes() -> (World, Vec<AppliedBatch>) {
     let mut sizes = vec![3_000; 40];
     sizes.push(200 * KIB);
@@ -120,14 +120,14 @@ fn lost_entry_of_a_batch_in_two_writes() -> (World, Vec<AppliedBatch>) {
 }
 
 #[test]
-fn the_entry_of_a_batch_in_two_writes_is_found_out_again() {
+fn the_entry_of_a_partly_written_batch_is_rebuilt() {
     let (mut world, batches) = lost_entry_of_a_batch_in_two_writes();
     append_rest(&mut world, &batches);
     world.check_alone(&batches);
 }
 
 #[test]
-fn an_entry_that_cannot_be_found_out_yet_is_later() {
+fn a_rebuild_that_is_too_early_succeeds_later() {
     let (mut world, batches) = lost_entry_of_a_batch_in_two_writes();
     let mut looks = 0;
     while let Look::Rebuild(plan) = world.log.look_again(0) {
@@ -145,9 +145,9 @@ fn an_entry_that_cannot_be_found_out_yet_is_later() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(60)))]
 
-    /// Several lives, each with its own segment size, crash and end, and from one of the newest images of those before.
+    /// Several restarts from recent images, each with its own segment size, crash and length.
     #[test]
-    fn many_lives_alone_lose_nothing(
+    fn many_restarts_of_a_single_replica_lose_nothing(
         seed in any::<u64>(),
         lives in prop::collection::vec((0..CRASHES.len(), 0..60usize, 1..12u64, 1..100usize, 1..4usize), 1..6),
         unproven in prop::sample::select(vec![1usize, 3, 64]),
@@ -174,7 +174,7 @@ proptest! {
     }
 }
 
-/// What the write-ahead log leads to.
+/// A command that WAL replay repeats.
 #[derive(Clone, Copy, Debug)]
 enum Command {
     Append(usize),
@@ -188,20 +188,19 @@ struct Checkpoint {
     begins: usize,
 }
 
-/// A partition of one replica with everything that happens to one: checkpoints, deletions, full disks, batches that come ahead
-/// of the state machine, repairs that are not finished, kills and power losses.
-struct Life {
+/// A single replica under checkpoints, deletions, full disks, transfers, partial repairs, kills and power losses.
+struct Scenario {
     world: World,
     batches: Vec<AppliedBatch>,
     commands: Vec<Command>,
     checkpoints: Vec<Checkpoint>,
-    /// Where the log was recorded to begin, and how many of these records are durable.
+    /// The trim records, of which the first `durable` are synced.
     begins: Vec<(Offset, u64)>,
     durable: usize,
     random: Stream,
 }
 
-impl Life {
+impl Scenario {
     fn new(seed: u64) -> Self {
         let mut sizes = vec![100, 40 * KIB, CHUNK_BYTES - 40 * KIB - 100, 70 * KIB, 200];
         sizes.extend([9_000; 60]);
@@ -239,7 +238,7 @@ impl Life {
         self.world.poll(0);
     }
 
-    /// A checkpoint that has applied so many commands.
+    /// Takes a checkpoint after `commands` commands.
     fn checkpoint(&mut self, commands: usize) {
         let image = image(&mut self.world.log);
         self.begins.extend(self.world.log.trim());
@@ -361,9 +360,9 @@ impl Life {
 }
 
 #[test]
-fn whatever_happens_to_a_single_replica_loses_nothing() {
+fn a_single_replica_survives_random_faults() {
     for seed in sample(0..200, 23) {
         println!("seed {seed}");
-        Life::new(seed).live();
+        Scenario::new(seed).live();
     }
 }

@@ -1,4 +1,4 @@
-//! What is left of a log that is compacted: what follows from its records and the command, whatever happens on the way.
+//! The result of compaction depends only on the records and the command, despite faults.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use super::{restoring::image, *};
 
 const SEGMENT_BYTES: u64 = 3_000;
 
-/// Offset, key, and number of the value; none if the key is deleted.
+/// Offset, key and value. A tombstone has no value.
 type Seen = (i64, Vec<u8>, Option<u64>);
 
-/// A partition and the plain list of what was written to it.
+/// A partition, and a model of its records.
 struct Node {
     world: World,
     batches: Vec<AppliedBatch>,
@@ -20,7 +20,7 @@ struct Node {
     decided: Compaction,
     starts: u64,
     settings: PassSettings,
-    /// What all passes have read and written.
+    /// Bytes read and written by all passes.
     disk_bytes: usize,
 }
 
@@ -75,7 +75,7 @@ impl Node {
         }
     }
 
-    /// As far as a leader would.
+    /// Chooses the compaction target as a leader would.
     fn decide(&mut self, forget: bool) -> Option<Compaction> {
         let dirt = Dirt { ratio: 0.0, settled_before: None, due_before: 0, stable: Offset(i64::MAX) };
         let until = self.world.log.compaction_due(dirt)?;
@@ -112,7 +112,7 @@ impl Node {
         self.world.disk.files().filter(|file| matches!(file, FileName::Compacted { .. })).collect()
     }
 
-    /// Goes on with a pass for so many steps; returns whether it is over.
+    /// Runs a pass for at most `steps` steps. Returns whether it ended.
     fn pass(&mut self, steps: usize) -> bool {
         for _ in 0..steps {
             match self.world.log.advance_pass() {
@@ -132,7 +132,7 @@ impl Node {
         false
     }
 
-    /// Lets go of what is compacted, as if the write-ahead log were always in time.
+    /// Removes compacted segments, as if the trim record were durable at once.
     fn trim(&mut self) {
         if let Some((begin, _)) = self.world.log.trim() {
             self.world.log.begin_recorded(begin);
@@ -141,7 +141,7 @@ impl Node {
         while self.world.step().expect("the disk works") {}
     }
 
-    /// The process starts again from an image; the write-ahead log leads to everything that came later.
+    /// Restarts from an image and replays the later batches.
     fn restart(&mut self, image: &LogImage, from: usize, crash: Crash) {
         self.starts += 1;
         let mut disk = self.world.disk.clone();
@@ -176,7 +176,7 @@ impl Node {
         seen
     }
 
-    /// What a compaction leaves.
+    /// The records that should remain.
     fn expected(&self, done: Compaction) -> Vec<Seen> {
         let mut newest = BTreeMap::new();
         let compacted = self.records.iter().filter(|(offset, ..)| *offset < done.until.0);
@@ -234,7 +234,7 @@ fn a_crash_at_any_moment_loses_nothing() {
             let crash = CRASHES[node.world.rng.below(CRASHES.len() as u64) as usize];
             node.restart(&checkpoint.0, checkpoint.1, crash);
             assert_eq!(node.world.log.lacks_before(), None, "seed {seed}");
-            // The pass is over, or it never was.
+            // The pass took effect fully or not at all.
             if node.world.log.compacted_until() == target.until {
                 done = target;
             }
@@ -246,9 +246,9 @@ fn a_crash_at_any_moment_loses_nothing() {
     }
 }
 
-/// The process ends when the page cache has all of a new file, and then the power fails.
+/// The process is killed with a whole new file in the page cache, and then the power fails.
 #[test]
-fn a_file_counts_after_a_start_only_when_it_is_durable() {
+fn startup_syncs_a_compacted_file_before_using_it() {
     let mut counted = 0;
     for steps in 0..60 {
         let mut node = Node::new(2 * steps);
@@ -271,7 +271,7 @@ fn a_file_counts_after_a_start_only_when_it_is_durable() {
 }
 
 #[test]
-fn nothing_may_be_left() {
+fn compaction_may_remove_every_record() {
     let mut node = Node::new(1);
     node.world = World::new(500, 1);
     node.batches = (0..40).map(|offset| applied_batch(Offset(offset), &[(0, None)], Compression::None)).collect();
@@ -285,7 +285,7 @@ fn nothing_may_be_left() {
     assert_eq!(node.world.log.begins().0, until);
     assert_eq!(node.read(), node.expected(target));
 
-    // And nothing of what was to be compacted, because it was deleted meanwhile.
+    // Retention deletes the whole range during a pass.
     node.begin_pass(Compaction { until: Offset(39), tombstones: Offset(0) });
     node.world.log.advance_log_start(Offset(40));
     assert!(node.pass(usize::MAX));
@@ -304,7 +304,7 @@ fn records_are_found_by_their_time_among_gaps() {
     let left = node.read();
     let end = node.world.log.next_offset();
     for timestamp in 0..end.0 + 3 {
-        // All records of a batch have the offset of its first one and a millisecond more as their time.
+        // Each record's timestamp is its batch's base offset plus one.
         let result = node.world.log.find_timestamp(Offset(0), end, timestamp);
         let found = node.world.finish(result).unwrap().and_then(|batches| batches.next_offset);
         let wanted = node.batches.iter().find(|batch| {
@@ -320,7 +320,7 @@ fn records_are_found_by_their_time_among_gaps() {
 }
 
 #[test]
-fn another_replica_gets_a_copy_and_notices_what_is_not_one() {
+fn another_replica_accepts_only_an_exact_copy() {
     let mut node = Node::new(8);
     node.write(300, 200);
     let target = node.decide(false).unwrap();
@@ -372,7 +372,7 @@ fn another_replica_gets_a_copy_and_notices_what_is_not_one() {
 
 /// A damaged index or trailer makes the whole file useless at the next start, and for a replica that copies it.
 #[test]
-fn damage_anywhere_in_a_file_is_noticed_by_a_walk_and_never_copied() {
+fn damage_anywhere_in_a_file_is_found_by_scrubbing_and_never_copied() {
     let compacted = || {
         let mut node = Node::new(8);
         node.write(300, 200);

@@ -1,4 +1,4 @@
-//! Crashes: whatever was lost, the log is the same after the write-ahead log led to its batches again.
+//! After any crash, WAL replay restores the same log.
 
 use proptest::prelude::*;
 
@@ -49,7 +49,7 @@ pub(super) fn run_until(
     }
 }
 
-/// Reads everything. A torn write may have taken what was synced in its block before; then the next write puts it right.
+/// Reads the whole log. If a torn write damaged the last block, a flush must restore it.
 pub(super) fn read_healed(world: &mut World) -> Vec<u8> {
     if world.read_all().is_err() {
         assert!(world.log.unwritten().heals, "this does not wait");
@@ -59,7 +59,7 @@ pub(super) fn read_healed(world: &mut World) -> Vec<u8> {
     world.read_all().expect("no damage")
 }
 
-/// What every life of the process ends with: all batches are there, in memory and on disk.
+/// Checks that the log holds exactly `batches`, before and after a flush.
 pub(super) fn check_whole(world: &mut World, batches: &[AppliedBatch]) {
     let reference = concatenated(batches);
     assert_eq!(read_healed(world), reference, "before it is written");
@@ -93,7 +93,7 @@ fn a_crash_at_any_operation_loses_nothing() {
     }
 }
 
-/// What a killed process leaves in the page cache looks durable to the next one, and is not.
+/// A killed process leaves unsynced writes that look durable to the next one.
 #[test]
 fn a_kill_followed_by_a_power_loss_loses_nothing() {
     let batches = workload();
@@ -115,7 +115,7 @@ fn a_kill_followed_by_a_power_loss_loses_nothing() {
 }
 
 #[test]
-fn entries_behind_a_torn_one_never_prove_anything() {
+fn entries_after_a_torn_one_are_ignored() {
     let batches = batches_of(&[60 * KIB; 40], 1);
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches);
@@ -126,7 +126,7 @@ fn entries_behind_a_torn_one_never_prove_anything() {
     let mut world = World::start(world.disk, 1 << 30, 2).expect("a torn write is not damage");
     assert_eq!(world.disk.content(checksum_file(0)).len(), lost);
     assert_eq!(world.disk.content(log_file(0)).len(), 20 * CHUNK_BYTES);
-    // The next life proves the chunk of the lost entry and no other one.
+    // The next process rewrites only the chunk of the lost entry.
     world.append_all(&batches);
     world.poll(CHUNK_BYTES);
     while world.step().expect("the disk works") {}
@@ -137,7 +137,7 @@ fn entries_behind_a_torn_one_never_prove_anything() {
 }
 
 #[test]
-fn what_is_proven_is_not_written_again() {
+fn checksummed_bytes_are_not_rewritten() {
     let batches = workload();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches);
@@ -186,7 +186,7 @@ fn a_log_that_is_ahead_of_its_write_ahead_log_can_be_read_before_it_catches_up()
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(60)))]
 
-    /// Several lives in a row, each with its own segment size, crash and end.
+    /// Several restarts, each with its own segment size, crash and length.
     #[test]
     fn many_crashes_lose_nothing(
         seed in any::<u64>(),

@@ -1,10 +1,10 @@
-//! Whatever contradicts a proof is reported with its place, and nothing is changed because of it.
+//! A checksum mismatch is reported with its location and changes no file.
 
 use super::*;
 
 const SEGMENT_BYTES: u64 = 300 * KIB as u64;
 
-/// Nine batches of 50 KiB in two segments, all proven but the rest of the second.
+/// Nine batches of 50 KiB in two segments. Only the last partial chunk has no checksum entry.
 fn written() -> (World, Vec<AppliedBatch>) {
     let batches = batches_of(&[50 * KIB; 9], 1);
     let mut world = World::new(SEGMENT_BYTES, 1);
@@ -21,7 +21,7 @@ fn second_base(batches: &[AppliedBatch]) -> i64 {
 }
 
 #[test]
-fn a_sound_disk_starts() {
+fn an_intact_disk_starts() {
     let (world, batches) = written();
     let mut world = World::start(world.disk, SEGMENT_BYTES, 1).expect("no damage");
     world.append_all(&batches);
@@ -29,7 +29,7 @@ fn a_sound_disk_starts() {
 }
 
 #[test]
-fn a_changed_byte_is_noticed_by_whoever_reads_its_chunk() {
+fn a_read_detects_a_changed_byte_in_its_chunk() {
     let (mut world, batches) = written();
     world.log.release(0);
     let at = CHUNK_BYTES + 77;
@@ -77,7 +77,7 @@ fn a_read_that_ends_early_or_fails_is_reported() {
 }
 
 #[test]
-fn a_write_ahead_log_that_leads_elsewhere_is_damage() {
+fn replay_that_differs_from_a_segment_is_damage() {
     let (world, mut batches) = written();
     let mut world = World::start(world.disk, SEGMENT_BYTES, 1).expect("no damage");
     let mut body = batches[2].body.to_vec();
@@ -95,7 +95,7 @@ fn a_closed_segment_ends_where_it_was_closed() {
     let longer = batch(world.log.next_offset(), 1, 60 * KIB, 1, &mut rng(1));
     let damage = world.log.append(Monotonic(0), longer).expect_err("it was shorter");
     assert_eq!(damage.file, log_file(0));
-    // A sixth batch of the same length, other bytes: the rest behind the last full chunk differs.
+    // A sixth batch with the same length but different bytes in the partial chunk.
     let (world, batches) = written();
     let mut world = World::start(world.disk, SEGMENT_BYTES, 1).expect("no damage");
     world.append_all(&batches[..5]);
@@ -107,9 +107,9 @@ fn a_closed_segment_ends_where_it_was_closed() {
     assert_eq!(damage, Damage::chunk(log_file(0), 4, DamageKind::ChunkRegenerated));
 }
 
-/// They may be what another life of the log left.
+/// Such segments may be leftovers from before a restart.
 #[test]
-fn segments_that_do_not_go_on_where_the_log_ends_are_written_again() {
+fn segments_after_a_gap_are_rewritten() {
     let (mut world, batches) = written();
     for file in [log_file(0), checksum_file(0)] {
         world.disk.delete(file);
@@ -122,7 +122,7 @@ fn segments_that_do_not_go_on_where_the_log_ends_are_written_again() {
 }
 
 #[test]
-fn a_side_file_of_another_version_is_not_touched() {
+fn a_checksum_file_of_another_version_is_not_touched() {
     let (mut world, _) = written();
     world.disk.corrupt(checksum_file(0), |bytes| {
         bytes[4] = 9;

@@ -5,7 +5,7 @@ use super::{ahead::sealed, repair::part, restoring::image, *};
 const SEGMENT_BYTES: u64 = 1 << 30;
 
 impl World {
-    /// Everything from the first batch on that is here, deleted or not, as another replica gets it.
+    /// All batches that another replica can fetch, including deleted ones.
     fn read_kept(&mut self) -> Vec<u8> {
         let (mut from, _) = self.log.served_from();
         let mut all = Vec::new();
@@ -44,7 +44,7 @@ impl World {
         other
     }
 
-    /// Repairs everything with the bytes of a replica whose log begins there.
+    /// Repairs all damage from a replica whose log starts at `begin`.
     fn repair_from(&mut self, reference: &[u8], begin: (Offset, u64)) {
         for _ in 0..100 {
             self.poll(0);
@@ -56,7 +56,7 @@ impl World {
                     self.log.complete_rebuild(plan, result);
                     continue;
                 }
-                Look::Learn(_) => panic!("the start has read the side file"),
+                Look::Learn(_) => panic!("the start has read the checksum file"),
                 Look::Nothing => break,
             };
             let result = self.disk.read(plan.action());
@@ -74,7 +74,7 @@ impl World {
 }
 
 #[test]
-fn what_is_behind_deleted_records_can_be_read_again() {
+fn records_after_a_discarded_prefix_are_readable() {
     for seed in sample(0..200, 17) {
         let mut random = rng(seed);
         let sizes: Vec<usize> =
@@ -86,7 +86,7 @@ fn what_is_behind_deleted_records_can_be_read_again() {
         world.flush();
         world.log.release(0);
         let content = world.log.content();
-        // All records before `start` are deleted, and another replica let go of those before `begin`.
+        // All records before `start` are deleted, and another replica has removed those before `begin`.
         let start = 1 + random.below(written.len() as u64 - 1) as usize;
         let begin = 1 + random.below(start as u64) as usize;
         let position = |batch: usize| concatenated(&batches[..batch]).len();
@@ -133,7 +133,7 @@ fn what_is_behind_deleted_records_can_be_read_again() {
 }
 
 #[test]
-fn what_may_be_read_is_never_discarded() {
+fn live_records_are_never_discarded() {
     let batches = batches_of(&[700; 200], 1);
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches);
@@ -154,7 +154,7 @@ fn what_may_be_read_is_never_discarded() {
     }
     assert!(world.log.skip_deleted(&mut want, Some((batches[50].base_offset, 50 * 700))));
     assert_eq!(want.skipped, 50 * 700);
-    // Who sends something else than what is here needs another one to confirm it.
+    // A copy that differs from the local one needs a second copy to confirm it.
     let mut bytes = part(&concatenated(&batches), &want);
     bytes[40_000] ^= 1;
     assert_eq!(world.log.mend(&want, &bytes.into(), false), Mended::NeedsWitness);

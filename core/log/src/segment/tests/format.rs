@@ -1,10 +1,10 @@
-//! The side file, byte for byte.
+//! The checksum file, byte for byte.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::segment::format::{
-    Index, Stretch,
+    Index, IndexEntry,
     checksums::{ChunkEntry, Proof, decode, encode_entries, encode_header},
 };
 
@@ -24,8 +24,9 @@ fn file(entries: &[ChunkEntry]) -> Vec<u8> {
 
 #[test]
 fn the_bytes_of_version_two() {
-    let begins =
-        |offset_delta, place, max_timestamp| Some(Stretch { offset_delta, place, max_timestamp, has_control: false });
+    let begins = |offset_delta, place, max_timestamp| {
+        Some(IndexEntry { offset_delta, place, max_timestamp, has_control: false })
+    };
     let bytes = file(&[
         ChunkEntry { stretch: begins(0, 0, 1_700_000_000_000), ..entry(CHUNK_BYTES, 0x0102_0304) },
         entry(CHUNK_BYTES, 0xffee_ddcc),
@@ -42,7 +43,7 @@ fn the_bytes_of_version_two() {
 }
 
 #[test]
-fn another_version_is_not_guessed_at() {
+fn an_unknown_version_is_rejected() {
     let mut header = encode_header(GROUP, BASE, Default::default()).to_vec();
     header[4] = 3;
     let check = crc32c::crc32c(&header[..28]).to_le_bytes();
@@ -58,7 +59,7 @@ fn nothing_follows_the_closing_entry() {
 }
 
 #[test]
-fn a_file_that_was_never_synced_proves_nothing() {
+fn an_unsynced_file_has_no_entries() {
     for bytes in [
         Vec::new(),
         vec![0; 10],
@@ -73,7 +74,7 @@ fn a_file_that_was_never_synced_proves_nothing() {
 proptest! {
     /// Writes of several entries each; the last one is torn in any way.
     #[test]
-    fn a_torn_last_write_is_cut_and_never_believed(
+    fn a_torn_last_write_yields_no_wrong_entry(
         writes in prop::collection::vec(prop::collection::vec(any::<u32>(), 1..40), 1..6),
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..20),
         length in any::<prop::sample::Index>(),
@@ -98,14 +99,14 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_looked_at_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), sound_header in any::<bool>()) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), sound_header in any::<bool>()) {
         let file = if sound_header { [&encode_header(GROUP, BASE, Default::default())[..], &bytes[..]].concat() } else { bytes };
         prop_assert_eq!(decode(GROUP, BASE, &file).map(|proof| proof.entries()), Ok(0));
     }
 }
 
 #[test]
-fn the_side_file_marks_chunks_with_control_batches() {
+fn the_checksum_file_marks_chunks_with_control_batches() {
     let mut index = Index::default();
     for (place, is_control) in [(0, false), (100, true), (200, false), (70_000, false)] {
         index.append(BASE, BASE, place, 0, is_control);

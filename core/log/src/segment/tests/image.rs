@@ -1,4 +1,4 @@
-//! The encoded image, byte for byte, and what contradicts one.
+//! The encoding of log images, and files that contradict an image.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ pub(super) fn encoded(image: &LogImage) -> Vec<u8> {
     out.concat()
 }
 
-/// Nine batches of 50 KiB in two segments, of which the last two are in memory; the image of that.
+/// Nine batches of 50 KiB in two segments, the last two unflushed, and their image.
 fn written() -> (World, Vec<AppliedBatch>, LogImage) {
     let batches = batches_of(&[50 * KIB; 9], 1);
     let mut world = World::new(SEGMENT_BYTES, 1);
@@ -48,7 +48,7 @@ fn the_bytes_of_version_two() {
     assert_eq!(rest[edge..], concatenated(&[batches[3].clone(), small]));
     let hex: String = head.iter().map(|byte| format!("{byte:02x}")).collect();
     let golden = concat!(
-        // Version, flags, segments; where the log begins and the tail; checksums; overlap; lengths of edge and tail.
+        // Version, flags, segments; log start offset and tail offset; checksums; overlap; lengths of edge and tail.
         "0200010002000000",
         "0000000000000000",
         "0900000000000000",
@@ -57,15 +57,15 @@ fn the_bytes_of_version_two() {
         "00000000",
         "400c0000",
         "7e9c000000000000",
-        // Where the first segment begins, in offsets and bytes, and where the checksum does.
+        // The first segment's offset and position, and the start of the content CRC.
         "0000000000000000",
         "0000000000000000",
         "0000000000000000",
-        // How far the state machine is.
+        // The applied position.
         "0600000000000000",
         "8038010000000000",
         "4d000000",
-        // A closed segment: nothing of it is not in its side file.
+        // A closed segment, with all entries in its checksum file.
         "0000000000000000",
         "80380100",
         "03000000",
@@ -74,7 +74,7 @@ fn the_bytes_of_version_two() {
         "0068e5cf8b010000",
         "01000000",
         "00000000",
-        // One of 40,000 bytes with the entry of its unfinished chunk.
+        // A segment of 40,000 bytes, with the entry of its partial chunk.
         "0600000000000000",
         "409c0000",
         "02000000",
@@ -93,7 +93,7 @@ fn the_bytes_of_version_two() {
 }
 
 #[test]
-fn an_image_of_another_version_is_not_guessed_at() {
+fn an_image_of_an_unknown_version_is_rejected() {
     let (_, _, image) = written();
     let mut bytes = encoded(&image);
     bytes[0] = 3;
@@ -112,7 +112,7 @@ fn an_image_that_was_cut_or_extended_is_refused() {
 }
 
 #[test]
-fn a_segment_that_an_image_must_know_and_does_not_is_damage() {
+fn a_segment_missing_from_the_image_is_damage() {
     let (mut world, _, image) = written();
     let header = checksums::encode_header(GROUP, Offset(3), Default::default());
     let entry = checksums::ChunkEntry { bytes: 100, crc: 5, stretch: None };
@@ -130,8 +130,8 @@ fn a_segment_that_an_image_must_know_and_does_not_is_damage() {
 }
 
 #[test]
-fn a_side_file_that_contradicts_an_image_is_damage() {
-    // The image was taken before the side file was written, of a log that went elsewhere.
+fn a_checksum_file_that_contradicts_an_image_is_damage() {
+    // The image is of a different log, and holds its own checksum entries.
     let batches = batches_of(&[50 * KIB; 9], 1);
     let others = batches_of(&[50 * KIB; 9], 2);
     let lazy = |batches: &[AppliedBatch]| {
@@ -150,7 +150,7 @@ fn a_side_file_that_contradicts_an_image_is_damage() {
 }
 
 #[test]
-fn a_closed_segment_whose_side_file_ends_otherwise_is_damage() {
+fn a_different_closing_entry_is_damage() {
     let log = |seed| {
         let batches = batches_of(&[50 * KIB; 7], seed);
         let mut world = World::new(SEGMENT_BYTES, 1);
@@ -174,7 +174,7 @@ fn a_closed_segment_whose_side_file_ends_otherwise_is_damage() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_looked_at_without_a_panic(
+    fn arbitrary_bytes_never_panic(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         head_only in any::<bool>(),
         length in any::<prop::sample::Index>(),

@@ -1,4 +1,4 @@
-//! What is copied, what is shared, and what is charged for it.
+//! Copying, sharing and memory accounting of the tail.
 
 use kauri_base::limits::{BATCH_SHARED_BYTES_MIN, SEGMENT_CHUNK_BYTES, TAIL_CHUNK_BYTES_MIN};
 
@@ -24,7 +24,7 @@ fn a_large_batch_is_never_copied() {
 }
 
 #[test]
-fn a_small_batch_is_copied_once_whoever_looks_at_it() {
+fn a_small_batch_is_copied_only_once() {
     let batches = batches_of(&[100; 30], 1);
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches);
@@ -36,7 +36,7 @@ fn a_small_batch_is_copied_once_whoever_looks_at_it() {
     world.log.poll(usize::MAX, &mut world.effects, &mut world.ids);
     let DiskAction::Write { slices, .. } = &world.effects.disk[0].action else { panic!("the data is written first") };
     assert_eq!(slices[0].as_ptr(), first.slices[0].as_ptr());
-    // The chunk goes on behind what was read and written.
+    // Appends continue in the same buffer after a read or write.
     let more = batch(world.log.next_offset(), 1, 100, 1, &mut rng(2));
     world.append(&more);
     let read = world.read_from(more.base_offset);
@@ -45,7 +45,7 @@ fn a_small_batch_is_copied_once_whoever_looks_at_it() {
 }
 
 #[test]
-fn a_slow_reader_keeps_its_slices_after_the_log_let_go() {
+fn a_slow_reader_keeps_its_slices_after_a_release() {
     let batches = batches_of(&[100, 40 * KIB, 100], 1);
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches);
@@ -80,7 +80,7 @@ fn the_whole_allocation_behind_a_slice_is_charged() {
     batch.allocation_bytes = 1 << 20;
     world.append(&batch);
     assert_eq!(world.log.memory_bytes(), 1 << 20);
-    // A small one is copied, so its frame is not kept.
+    // A small batch is copied, so its frame is not kept.
     let mut small = self::batch(world.log.next_offset(), 1, 100, 1, &mut rng(1));
     small.allocation_bytes = 1 << 20;
     world.append(&small);
@@ -88,7 +88,7 @@ fn the_whole_allocation_behind_a_slice_is_charged() {
 }
 
 #[test]
-fn what_is_not_on_disk_stays_in_memory() {
+fn unsynced_batches_stay_in_memory() {
     let batches = batches_of(&[10 * KIB; 20], 1);
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches);
@@ -100,7 +100,7 @@ fn what_is_not_on_disk_stays_in_memory() {
 }
 
 #[test]
-fn replay_of_what_is_proven_takes_no_memory() {
+fn replay_of_durable_batches_takes_no_memory() {
     let sizes: Vec<usize> = [40 * KIB, 700, 20 * KIB, 90 * KIB].into_iter().cycle().take(400).collect();
     let batches = batches_of(&sizes, 1);
     let mut world = World::new(4 << 20, 1);

@@ -1,4 +1,4 @@
-//! A partition's log on a simulated disk, against the plain list of its batches.
+//! Tests a partition's log on a simulated disk against a plain list of batches.
 
 mod ahead;
 mod alone;
@@ -91,7 +91,7 @@ fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rn
     }
 }
 
-/// Batches of these sizes, one behind the other, with one to five records each.
+/// Consecutive batches of these sizes, with one to five records each.
 fn batches_of(sizes: &[usize], seed: u64) -> Vec<AppliedBatch> {
     let mut rng = rng(seed);
     let mut next = Offset(0);
@@ -131,14 +131,14 @@ impl World {
         Self::start(Disk::default(), segment_bytes, seed).expect("an empty disk has no damage")
     }
 
-    /// A start of the process on this disk.
+    /// Recovers the log without an image.
     fn start(mut disk: Disk, segment_bytes: u64, seed: u64) -> Result<Self, Exit> {
         let log = recover(&mut disk, segment_bytes, seed)?;
         let (ids, effects) = Default::default();
         Ok(Self { disk, rng: rng(seed), ids, effects, log })
     }
 
-    /// A start of the process on this disk, from an image.
+    /// Recovers the log from an image.
     fn restore(mut disk: Disk, segment_bytes: u64, image: LogImage, seed: u64) -> Result<Self, Exit> {
         let log = restore(&mut disk, segment_bytes, image, seed)?;
         let (ids, effects) = Default::default();
@@ -170,7 +170,7 @@ impl World {
         Ok(true)
     }
 
-    /// Writes everything, and waits for it and its proof.
+    /// Writes and syncs all batches and their checksums.
     fn flush(&mut self) {
         loop {
             self.poll(usize::MAX);

@@ -1,4 +1,4 @@
-//! Reads return what was appended, wherever it is at the moment.
+//! Reads return the appended batches, from memory or disk.
 
 use kauri_base::limits::{BATCH_BYTES_MAX, FETCH_BYTES_MAX};
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use super::*;
 
 const SEGMENT_BYTES: u64 = 300 * KIB as u64;
 
-/// The batches a read may return, all of them.
+/// The longest valid result of a read.
 fn expected<'a>(batches: &'a [AppliedBatch], read: &Read) -> &'a [AppliedBatch] {
     let end_of = |batch: &AppliedBatch| batch.base_offset.plus(batch.records);
     let first = batches.partition_point(|batch| end_of(batch) <= read.from);
@@ -22,7 +22,7 @@ fn expected<'a>(batches: &'a [AppliedBatch], read: &Read) -> &'a [AppliedBatch] 
     &batches[first..first + count]
 }
 
-/// Reads, and checks the result: all of it from memory; from disk any number of batches, but one at least.
+/// A read from memory must return all expected batches, and a read from disk at least one.
 fn check_read(world: &mut World, batches: &[AppliedBatch], read: Read) {
     let expected = expected(batches, &read);
     let result = world.log.read(read);
@@ -143,7 +143,7 @@ fn a_log_may_change_while_it_is_read() {
     assert_eq!(bytes_of(&found), concatenated(&batches[..9]));
 }
 
-/// What a search by timestamp must find.
+/// The expected result of a search by timestamp.
 fn first_at_or_after(batches: &[AppliedBatch], from: Offset, upper: Offset, timestamp: i64) -> Option<&AppliedBatch> {
     let end_of = |batch: &AppliedBatch| batch.base_offset.plus(batch.records);
     batches.iter().find(|batch| end_of(batch) > from && end_of(batch) <= upper && batch.max_timestamp >= timestamp)

@@ -1,4 +1,4 @@
-//! What is damaged is marked, found out or fetched, and written again; nothing else of the log is affected.
+//! Damage is marked, rebuilt or fetched, and rewritten, without affecting the rest of the log.
 
 use super::{crash::check_whole, restoring::image, *};
 
@@ -15,7 +15,7 @@ pub(super) fn sound(batches: Vec<AppliedBatch>) -> Vec<AppliedBatch> {
     batches.into_iter().map(with_checksum).collect()
 }
 
-/// Three segments on disk, the first two of them closed, and an image that names all but the last batch.
+/// Three segments on disk, the first two of them closed, and an image that covers all but the last batch.
 fn written() -> (World, Vec<AppliedBatch>, LogImage) {
     let mut sizes = vec![50 * KIB; 6];
     sizes.extend([3_000; 60]);
@@ -39,7 +39,7 @@ fn contents(world: &World) -> Vec<(FileName, Vec<u8>)> {
 }
 
 impl World {
-    /// Repairs everything, asking `other` for a part of the bytes of the partition; how many bytes that were.
+    /// Repairs all damage with bytes from `other`. Returns the number of bytes fetched.
     pub(super) fn repair(&mut self, mut other: impl FnMut(&Want) -> Vec<u8>) -> usize {
         let mut fetched = 0;
         for _ in 0..1_000 {
@@ -102,7 +102,7 @@ pub(super) fn part(reference: &[u8], want: &Want) -> Vec<u8> {
     reference[at..at + want.bytes].to_vec()
 }
 
-/// Damages the disk, restores the log from its image and repairs it; how many bytes had to be fetched.
+/// Damages the disk, restores the log from its image and repairs it. Returns the number of bytes fetched.
 #[track_caller]
 fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
     let (mut world, batches, image) = written();
@@ -111,7 +111,7 @@ fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
     let bases: Vec<i64> = image.segments.iter().map(|segment| segment.base.0).collect();
     damage(&mut world.disk, bases.try_into().unwrap());
     let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("it starts all the same");
-    // Whoever reads gets the right bytes, or is told to come again.
+    // A read returns the right bytes or reports damage.
     for batch in &batches[..batches.len() - 1] {
         if !world.is_damaged_at(batch.base_offset) {
             let read = world.read_from(batch.base_offset);
@@ -126,7 +126,7 @@ fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
         let FileName::Segment { base, kind, .. } = *file else { panic!("a segment's file") };
         match kind {
             SegmentFile::Log => assert!(before == after, "{} is as it was", file.path()),
-            // Entries say in addition which of them were written together.
+            // Compare decoded entries, because the encoding also records which were written together.
             SegmentFile::Checksums => assert_eq!(
                 checksums::decode(GROUP, base, after),
                 checksums::decode(GROUP, base, before),
@@ -139,7 +139,7 @@ fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
 }
 
 #[test]
-fn chunks_are_fetched_and_nothing_else() {
+fn only_damaged_chunks_are_fetched() {
     let chunk = CHUNK_BYTES;
     let fetched = repair_after(|disk, [first, second, third]| {
         disk.corrupt(log_file(first), |bytes| bytes[chunk + 5] ^= 1);
@@ -163,9 +163,9 @@ fn files_that_are_short_or_gone_are_written_again() {
     assert!(everything >= 300 * KIB);
 }
 
-/// Batches prove themselves, so nobody has to be asked.
+/// Batches have their own CRCs, so no peer is needed.
 #[test]
-fn lost_checksums_are_found_out_from_the_batches() {
+fn lost_checksums_are_rebuilt_from_the_batches() {
     let damage: [fn(&mut Vec<u8>); 7] = [
         |bytes| bytes[3] ^= 1,
         |bytes| bytes[32 + 8] ^= 1,
@@ -185,7 +185,7 @@ fn lost_checksums_are_found_out_from_the_batches() {
 
 /// A power loss may destroy a whole sector of which only the end was being written.
 #[test]
-fn the_last_sector_of_a_side_file_may_be_lost() {
+fn the_last_sector_of_a_checksum_file_may_be_lost() {
     for base in 0..3 {
         let fetched = repair_after(|disk, bases| {
             disk.corrupt(checksum_file(bases[base]), |bytes| {
@@ -198,7 +198,7 @@ fn the_last_sector_of_a_side_file_may_be_lost() {
 }
 
 #[test]
-fn what_nobody_here_knows_is_taken_from_two_copies_that_agree() {
+fn a_chunk_without_a_checksum_needs_two_equal_copies() {
     let both = |world: &mut World| {
         world.disk.corrupt(log_file(0), |bytes| bytes[CHUNK_BYTES + 900] ^= 1);
         world.disk.corrupt(checksum_file(0), |bytes| bytes[32 + 32 + 8] ^= 1);
@@ -212,7 +212,7 @@ fn what_nobody_here_knows_is_taken_from_two_copies_that_agree() {
     world.repair(|want| {
         asked += 1;
         let mut bytes = part(&reference, want);
-        // The first one that is asked is wrong.
+        // The first peer sends wrong bytes.
         bytes[77] ^= u8::from(asked == 1);
         bytes
     });
@@ -221,7 +221,7 @@ fn what_nobody_here_knows_is_taken_from_two_copies_that_agree() {
 }
 
 #[test]
-fn bytes_that_were_not_lost_are_not_installed() {
+fn a_wrong_copy_is_not_installed() {
     let (mut world, batches, image) = written();
     let reference = concatenated(&batches);
     world.disk.corrupt(log_file(0), |bytes| bytes[9] ^= 1);
@@ -239,7 +239,7 @@ fn bytes_that_were_not_lost_are_not_installed() {
 }
 
 #[test]
-fn a_read_that_went_wrong_once_costs_a_second_look() {
+fn a_transient_read_error_needs_only_a_reread() {
     let (mut world, batches, _) = written();
     let read = world.read_from(Offset(0));
     let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("it is on disk") };
@@ -250,9 +250,9 @@ fn a_read_that_went_wrong_once_costs_a_second_look() {
     assert_eq!(world.read_all().expect("no damage"), concatenated(&batches));
 }
 
-/// What only side files know of is written again, because the write-ahead log leads to it.
+/// WAL replay reproduces all data that no image covers.
 #[test]
-fn without_an_image_whatever_is_damaged_is_written_again() {
+fn without_an_image_damaged_data_is_rewritten() {
     let damage: [fn(&mut Disk, i64, i64); 7] = [
         |disk, first, _| disk.delete(log_file(first)),
         |disk, first, _| disk.corrupt(log_file(first), |bytes| bytes.truncate(1_000)),
@@ -275,9 +275,8 @@ fn without_an_image_whatever_is_damaged_is_written_again() {
     }
 }
 
-/// What others are given is verified, wherever it lies.
 #[test]
-fn other_replicas_get_what_is_sound() {
+fn other_replicas_get_only_verified_bytes() {
     let (mut world, batches, _) = written();
     let more = sound(vec![batch(world.log.next_offset(), 1, 5_000, 1, &mut rng(3))]);
     world.append_all(&more);

@@ -1,4 +1,4 @@
-//! A log that is restored from an image is the log that the image was taken of.
+//! A log restored from an image equals the original.
 
 use proptest::prelude::*;
 
@@ -31,7 +31,7 @@ fn mixed_sizes() -> Vec<usize> {
     sizes
 }
 
-/// What a log knows of its segments, however it came to know it.
+/// The metadata of each segment, for comparison.
 fn knowledge(log: &PartitionLog) -> Vec<String> {
     let of = |segment: &Segment| {
         let chunks = 0..chunks_in(segment.bytes);
@@ -43,14 +43,14 @@ fn knowledge(log: &PartitionLog) -> Vec<String> {
     log.segments().iter().map(of).collect()
 }
 
-/// A log that got the same batches and was never closed.
+/// A log that got the same batches and was never restarted.
 fn original(batches: &[AppliedBatch]) -> PartitionLog {
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(batches);
     world.log
 }
 
-/// Everything a user of the log can see of it.
+/// Compares all observable state with a log that was never restarted.
 fn check_same(world: &mut World, batches: &[AppliedBatch]) {
     let end = world.log.next_offset();
     assert_eq!(read_healed(world), concatenated(batches));
@@ -89,9 +89,9 @@ fn an_image_of_any_moment_restores_the_log() {
     }
 }
 
-/// All replicas write the same at the same time, so nobody else may have what one power loss takes.
+/// All replicas write the same block at the same time, so one power loss may destroy every copy.
 #[test]
-fn what_a_torn_write_takes_with_it_is_written_again() {
+fn a_block_destroyed_by_a_torn_write_is_rewritten() {
     let mut damaged = 0;
     for seed in 0..40 {
         let batches = batches_of(&[700; 60], seed);
@@ -107,7 +107,7 @@ fn what_a_torn_write_takes_with_it_is_written_again() {
         }
         world.append_all(&batches[imaged + 1..50]);
         world.poll(usize::MAX);
-        // The write, and not its sync.
+        // Complete the write but not its sync.
         world.step().expect("the disk works");
         world.disk.crash(Crash::Blocks, &mut rng(seed));
 
@@ -124,10 +124,10 @@ fn what_a_torn_write_takes_with_it_is_written_again() {
     assert!(damaged > 20, "{damaged} crashes took what was synced before");
 }
 
-/// What a killed process was writing stays in the page cache, with the block that it began in. If the next one writes to
-/// another segment, nobody writes that block again, and a power loss may take it.
+/// A killed process leaves a dirty last block in the page cache. A power loss can destroy it even after the next
+/// process has moved on to another segment.
 #[test]
-fn the_end_of_a_segment_that_does_not_grow_any_more_survives_an_unfinished_write() {
+fn the_last_block_of_a_rolled_segment_survives_an_unsynced_write() {
     for seed in sample(0..40, 7) {
         let batches = batches_of(&[700; 60], seed);
         let mut world = World::new(1 << 30, seed);
@@ -138,10 +138,10 @@ fn the_end_of_a_segment_that_does_not_grow_any_more_survives_an_unfinished_write
         world.append_all(&batches[synced..synced + 5]);
         world.poll(usize::MAX);
         world.step().expect("the disk works");
-        // With or without its sync.
+        // The sync may or may not complete.
         world.disk.crash(Crash::Process, &mut rng(seed));
 
-        // Segments are smaller today, so the next batch begins one.
+        // With a smaller limit, the next batch starts a new segment.
         let mut next = World::restore(world.disk, 1_000, first.clone(), seed).expect("no damage");
         append_rest(&mut next, &batches[..synced + 7]);
         for _ in 0..seed {
@@ -157,14 +157,14 @@ fn the_end_of_a_segment_that_does_not_grow_any_more_survives_an_unfinished_write
     }
 }
 
-/// Runs with an image after every few operations, each kept.
+/// Like `run_until`, and takes an image every few operations.
 fn run_with_images(world: &mut World, batches: &[AppliedBatch], operations: usize) -> (Vec<LogImage>, bool) {
     let mut images = Vec::new();
     let crashed = run_until(world, batches, operations, |world| images.push(world.log.image()));
     (images, crashed)
 }
 
-/// Appends what an image's log lacks.
+/// Replays the batches after the image.
 pub(super) fn append_rest(world: &mut World, batches: &[AppliedBatch]) {
     let next = world.log.applied_offset();
     let rest = batches.iter().filter(|batch| batch.base_offset >= next);
@@ -175,7 +175,7 @@ pub(super) fn append_rest(world: &mut World, batches: &[AppliedBatch]) {
 fn every_generation_of_images_restores_after_a_crash_at_any_operation() {
     let batches = workload();
     for (number, crash) in CRASHES.into_iter().enumerate() {
-        // Every operation is the last one before one of the crashes.
+        // Each crash point is tested with some of the crash kinds.
         for operations in sample((number % 2..).step_by(2), 11) {
             let mut world = World::new(SEGMENT_BYTES, operations as u64);
             let (images, crashed) = run_with_images(&mut world, &batches, operations);
@@ -221,7 +221,7 @@ fn a_crash_during_the_restoration_loses_nothing() {
     }
 }
 
-/// Restores, but for at most so many operations; whether that was enough.
+/// Runs recovery for at most `steps` operations. Returns whether it finished.
 fn restore_until(disk: &mut Disk, image: LogImage, steps: usize) -> bool {
     let (mut ids, mut effects) = (OperationIds::default(), Effects::default());
     let mut rng = rng(steps as u64);
@@ -236,7 +236,7 @@ fn restore_until(disk: &mut Disk, image: LogImage, steps: usize) -> bool {
 }
 
 #[test]
-fn a_restoration_reads_one_side_file_however_many_segments_there_are() {
+fn a_restoration_reads_only_one_checksum_file() {
     let batches = batches_of(&[50 * KIB; 300], 1);
     let mut world = World::new(60 * KIB as u64, 1);
     world.append_all(&batches);
@@ -272,7 +272,7 @@ fn a_restoration_reads_one_side_file_however_many_segments_there_are() {
 }
 
 #[test]
-fn two_readers_of_a_segment_that_is_not_known_do_not_disturb_each_other() {
+fn two_readers_may_load_the_same_checksum_file() {
     let batches = batches_of(&[50 * KIB; 9], 1);
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches);
@@ -293,7 +293,7 @@ fn two_readers_of_a_segment_that_is_not_known_do_not_disturb_each_other() {
 }
 
 #[test]
-fn what_side_files_prove_behind_an_image_is_not_written_again() {
+fn checksummed_bytes_after_an_image_are_not_rewritten() {
     let batches = workload();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches[..5]);
@@ -309,7 +309,7 @@ fn what_side_files_prove_behind_an_image_is_not_written_again() {
 }
 
 #[test]
-fn entries_that_only_an_image_holds_prove_as_much_as_a_side_file() {
+fn checksums_in_an_image_count_like_a_checksum_file() {
     let batches = workload();
     let lazy = LogSettings { prove_chunks: 1_000, ..settings(1 << 30) };
     let mut world = World::new(1 << 30, 1);
@@ -346,15 +346,15 @@ fn a_file_that_was_removed_once_and_comes_back_is_removed_again() {
     check_whole(&mut restored, &batches);
 }
 
-/// Several lives, each restored from one of the newest images of those before, each with its own segment size, crash and
-/// end: (crash, operations, segment size, how much is appended, which image).
+/// Restarts several times from recent images. Each run is (crash, operations, segment size, percent appended, image
+/// age).
 fn live_many_times(seed: u64, lives: &[(usize, usize, u64, usize, usize)], unproven: usize) {
     let batches = workload();
     let mut disk = Disk::default();
     let mut random = rng(seed);
     let mut images = vec![LogImage::empty(Offset(0))];
     for &(crash, operations, segment, percent, generation) in lives {
-        // An image that is newer than the one that is restored is gone for good.
+        // Restoring an image invalidates all newer ones.
         images.truncate(images.len().saturating_sub(generation - 1).max(1));
         let image = images.last().expect("there is one").clone();
         let segment_bytes = segment * 60 * KIB as u64;
@@ -373,7 +373,7 @@ fn live_many_times(seed: u64, lives: &[(usize, usize, u64, usize, usize)], unpro
 }
 
 #[test]
-fn lives_that_lost_something_once() {
+fn a_kill_then_a_torn_write_with_smaller_segments_loses_nothing() {
     live_many_times(8_342_770_014_381_043_567, &[(0, 8, 3, 7, 1), (4, 0, 1, 1, 1)], 1);
 }
 
@@ -381,7 +381,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(40)))]
 
     #[test]
-    fn many_lives_with_images_lose_nothing(
+    fn many_restarts_from_images_lose_nothing(
         seed in any::<u64>(),
         lives in prop::collection::vec((0..5usize, 0..60usize, 1..12u64, 1..100usize, 1..4usize), 1..6),
         unproven in prop::sample::select(vec![1usize, 3, 64]),

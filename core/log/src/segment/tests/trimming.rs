@@ -1,10 +1,10 @@
-//! A log lets go of what lies before its start, and of nothing else.
+//! Trimming removes only data below the log start offset.
 
 use super::{ahead::transferred, restoring::image, *};
 
 const SEGMENT_BYTES: u64 = 100 * KIB as u64;
 
-/// What a state machine did, in its order.
+/// A command that WAL replay repeats.
 #[derive(Clone, Copy, Debug)]
 enum Command {
     Append(usize),
@@ -24,9 +24,9 @@ struct Node {
     batches: Vec<AppliedBatch>,
     commands: Vec<Command>,
     kept: Vec<Checkpoint>,
-    /// Where the log began, as the write-ahead log says.
+    /// The WAL's trim records.
     begins: Vec<(Offset, u64)>,
-    /// So many of those records are durable.
+    /// The number of synced trim records.
     durable: usize,
     starts: u64,
 }
@@ -60,12 +60,12 @@ impl Node {
         self.apply(command);
     }
 
-    /// Lets go what can go, and appends where the log begins.
+    /// Trims the log and appends the trim record.
     fn trim(&mut self) {
         self.begins.extend(self.world.log.trim());
     }
 
-    /// What was appended is durable.
+    /// Makes the trim records durable.
     fn sync(&mut self) {
         for (begin, _) in &self.begins[self.durable..] {
             self.world.log.begin_recorded(*begin);
@@ -76,7 +76,7 @@ impl Node {
 
     fn checkpoint(&mut self) {
         let image = image(&mut self.world.log);
-        // It counts when a record that comes later is durable.
+        // A checkpoint is committed by a later WAL record, which syncs the trim records too.
         self.trim();
         self.sync();
         self.kept.push(Checkpoint { image, commands: self.commands.len(), begins: self.begins.len() });
@@ -95,7 +95,7 @@ impl Node {
         let mut random = rng(self.starts);
         let mut disk = self.world.disk.clone();
         disk.crash(crash, &mut random);
-        // Records that are not durable may be there all the same.
+        // Unsynced records may survive.
         self.begins.truncate(self.durable + random.below((self.begins.len() - self.durable) as u64 + 1) as usize);
         self.durable = self.begins.len();
         let mut image = image.clone();
@@ -104,12 +104,12 @@ impl Node {
         let later: Vec<Command> = self.commands[*commands..].into();
         later.into_iter().for_each(|command| self.apply(command));
         if crash == Crash::Torn {
-            // A write that was torn may have taken the end of what was synced with it; the same write puts that right.
+            // A torn write may have damaged the last block. Repeating the write restores it.
             self.world.flush();
         }
     }
 
-    /// Every batch from the start of the log on is there.
+    /// Checks all batches from the log start offset on.
     fn check(&mut self) {
         let start = self.world.log.log_start();
         let end = self.world.log.next_offset();
@@ -124,7 +124,7 @@ impl Node {
 }
 
 #[test]
-fn what_is_left_is_whole_however_often_a_node_starts_again() {
+fn retained_batches_survive_many_restarts() {
     for seed in sample(0..100, 17) {
         let mut node = Node::new(seed);
         let mut random = rng(seed + 1_000);
@@ -166,9 +166,9 @@ fn what_is_left_is_whole_however_often_a_node_starts_again() {
     }
 }
 
-/// A checkpoint may be old: what was written since and is still there is not written again.
+/// Segments newer than the checkpoint are not rewritten.
 #[test]
-fn a_start_keeps_the_segments_behind_those_that_went() {
+fn a_restart_keeps_the_segments_after_trimmed_ones() {
     let mut node = Node::new(1);
     (0..10).for_each(|batch| node.command(Command::Append(batch)));
     node.checkpoint();
@@ -182,7 +182,7 @@ fn a_start_keeps_the_segments_behind_those_that_went() {
     node.restart(Crash::Nothing, false);
     node.check();
     assert!(node.world.log.unwritten_bytes() < CHUNK_BYTES as u64, "nothing proves the end of the last segment");
-    // The crash forgot that files were removed.
+    // The crash undid the unsynced removals.
     node.trim();
     node.sync();
     node.world.flush();
@@ -208,9 +208,9 @@ fn a_segment_stays_while_it_is_read() {
     assert_eq!(node.world.log.begins().0, node.world.log.next_offset());
 }
 
-/// A checkpoint may name them, and none is needed for them to go: a full disk has no room for one.
+/// Removal must not need a new checkpoint, because a full disk has no room for one.
 #[test]
-fn files_stay_until_it_is_durable_that_the_log_begins_behind_them() {
+fn files_stay_until_the_trim_record_is_durable() {
     let mut node = Node::new(1);
     (0..30).for_each(|batch| node.command(Command::Append(batch)));
     node.world.flush();
@@ -227,9 +227,9 @@ fn files_stay_until_it_is_durable_that_the_log_begins_behind_them() {
     node.check();
 }
 
-/// Others let go of what a replica misses: it goes on where they begin, wherever its own state machine is.
+/// Peers have deleted the batches that a replica lacks, so its log restarts at their first batch.
 #[test]
-fn a_log_that_misses_what_is_gone_begins_anew() {
+fn a_log_restarts_after_batches_that_peers_deleted() {
     let batches = transferred();
     let bytes_before = |batch: usize| concatenated(&batches[..batch]).len() as u64;
     for (had, begin, crashes) in [(0, 40, true), (7, 20, false), (7, 70, true), (30, 31, true)] {
@@ -263,7 +263,7 @@ fn a_log_that_misses_what_is_gone_begins_anew() {
         let first = world.read_from(Offset(0));
         assert!(matches!(world.log.read(first), ReadResult::Damaged), "it is not here, and others may have it");
         world.log.append_ahead(Monotonic(0), &concatenated(&batches[part..]).into()).expect("they are sound");
-        // A state that was transferred stands at the end, or the state machine comes there by itself.
+        // Either a snapshot or apply takes the state machine to the log's end.
         if crashes {
             assert!(!world.log.applied_to(batches[begin - 1].base_offset, bytes_before(begin - 1)), "before it all");
             assert!(world.log.applied_to(world.log.next_offset(), world.log.bytes()));
@@ -294,14 +294,14 @@ fn retention_takes_whole_segments_from_the_front() {
     assert_eq!(keep(None, Some(all - segments[0].1)), segments[1].0);
     assert_eq!(keep(None, Some(all - segments[0].1 + 1)), Offset(0), "less would be left than is to be kept");
     assert_eq!(keep(None, Some(0)), log.next_offset());
-    // What is gone for readers counts no more.
+    // Bytes below the log start offset do not count.
     let (second, rest) = (segments[1].0, all - segments[0].1);
     node.world.log.advance_log_start(second);
     assert_eq!(node.world.log.start_to_keep(Retention { before: None, bytes: Some(rest) }, Offset(0)), second);
 }
 
 #[test]
-fn timestamps_do_not_begin_segments_faster_than_the_disk_takes_them() {
+fn rolling_by_age_is_limited_by_unsynced_segments() {
     let mut world = World::new(1 << 30, 1);
     world.log.limit_segments(1 << 30, 1_000);
     world.log.allow_extra_unsynced_segments(200);
@@ -317,7 +317,7 @@ fn timestamps_do_not_begin_segments_faster_than_the_disk_takes_them() {
 }
 
 #[test]
-fn beyond_its_small_segments_a_log_ends_one_for_its_age_only_when_its_bytes_pay_for_it() {
+fn rolling_by_age_is_limited_by_small_segments() {
     let (mut world, mut random) = (World::new(1 << 30, 1), rng(1));
     world.log.limit_segments(1 << 30, 1_000);
     world.log.allow_extra_small_segments(4);
@@ -344,7 +344,7 @@ fn a_segment_ends_when_its_first_record_is_old() {
     let image = image(&mut world.log);
     let bases = |log: &PartitionLog| log.segments().iter().map(|segment| segment.base.0).collect::<Vec<_>>();
     assert_eq!(bases(&world.log), [0, 4, 6]);
-    // Also after a start.
+    // The same holds after a restart.
     let mut world = World::restore(world.disk, 1 << 30, image, 1).expect("no damage");
     world.log.limit_segments(1 << 30, 1_000);
     for (offset, timestamp) in [(7, 8_002), (8, 8_003)] {

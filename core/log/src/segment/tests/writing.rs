@@ -51,7 +51,7 @@ fn replicas_with_other_segment_sizes_have_equal_contents() {
 }
 
 #[test]
-fn an_entry_of_the_side_file_is_the_last_thing_to_be_written() {
+fn checksum_entries_are_written_last() {
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches_of(&[90 * KIB], 1));
     world.flush();
@@ -86,7 +86,7 @@ fn nothing_is_written_without_a_budget_and_no_more_than_it_allows() {
 }
 
 #[test]
-fn a_slow_partition_is_dirty_since_its_last_flush_and_not_since_its_memory_is_old() {
+fn a_flush_resets_the_dirty_time() {
     let mut world = World::new(1 << 30, 1);
     let batches = batches_of(&[100; 3], 1);
     world.log.append(Monotonic(1_000), batches[0].clone()).expect("no damage");
