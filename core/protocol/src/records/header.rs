@@ -20,7 +20,6 @@ const COMPRESSION_MASK: i16 = 0x07;
 const LOG_APPEND_TIME_BIT: i16 = 0x08;
 const TRANSACTIONAL_BIT: i16 = 0x10;
 const CONTROL_BIT: i16 = 0x20;
-const DELETE_HORIZON_BIT: i16 = 0x40;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimestampType {
@@ -53,12 +52,6 @@ impl Attributes {
     #[must_use]
     pub const fn is_control(self) -> bool {
         self.0 & CONTROL_BIT != 0
-    }
-
-    /// Whether the base timestamp is the time at which tombstones may go (KIP-534).
-    #[must_use]
-    pub const fn has_delete_horizon(self) -> bool {
-        self.0 & DELETE_HORIZON_BIT != 0
     }
 
     #[must_use]

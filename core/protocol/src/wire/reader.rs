@@ -65,14 +65,6 @@ impl Reader {
         self.position
     }
 
-    /// The rest of the frame, as a slice of it; the reader is left at its end.
-    #[must_use]
-    pub fn take_remaining(&mut self) -> Bytes {
-        let rest = self.frame.slice(self.position..self.end);
-        self.position = self.end;
-        rest
-    }
-
     /// Succeeds if every byte has been read.
     pub fn finish(&self) -> Result<(), DecodeError> {
         match self.remaining() {
