@@ -69,11 +69,13 @@ pub enum CreditReport {
     Returned { bytes: usize },
 }
 
-/// The size of a file system, and what this process may still write to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskSpace {
-    pub total_bytes: u64,
-    pub free_bytes: u64,
+crate::record! {
+    /// The size of a file system, and what this process may still write to it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct DiskSpace {
+        pub total_bytes: u64,
+        pub free_bytes: u64,
+    }
 }
 
 /// How soon [`crate::shard::Shard::poll`] has to follow an input.

@@ -30,21 +30,6 @@ pub struct Response<R> {
     pub reply: R,
 }
 
-pub trait RequestBody: Copy {
-    fn encode(self, out: &mut Vec<u8>);
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError>;
-}
-
-impl<T: Codec + Copy> RequestBody for T {
-    fn encode(self, out: &mut Vec<u8>) {
-        Codec::encode(&self, out);
-    }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        from.read()
-    }
-}
-
 pub trait ResponseBody: Sized {
     /// Writes the fields, and returns the payload that follows them.
     fn encode(self, out: &mut Vec<u8>) -> Vec<Bytes>;
@@ -52,7 +37,7 @@ pub trait ResponseBody: Sized {
     fn decode(from: &mut Decoder<'_>, bytes: &Bytes) -> Result<Self, CodecError>;
 }
 
-impl<A: RequestBody> Request<A> {
+impl<A: Codec> Request<A> {
     pub fn encode(&self) -> Bytes {
         let mut out = encode_head((self.group, self.from, self.to, self.number));
         self.ask.encode(&mut out);

@@ -6,13 +6,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
 use slog::info;
 
 use super::{Controller, Host};
 use crate::{
     cluster::Cluster,
-    codec::{CodecError, Decoder, Encode},
+    codec::Codec,
     config::{BalanceMode, NodeConfig},
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId},
     io::DiskSpace,
@@ -50,14 +49,16 @@ pub(super) struct Balancing {
     plans: u64,
 }
 
-/// What a node reports.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Load {
-    disk: Option<DiskSpace>,
-    /// Files of removed replicas are left.
-    is_deleting: bool,
-    /// The bytes of each replica of a partition, in the order of the groups.
-    replicas: Vec<(GroupId, u64)>,
+record! {
+    /// What a node reports.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    struct Load {
+        disk: Option<DiskSpace>,
+        /// Files of removed replicas are left.
+        is_deleting: bool,
+        /// The bytes of each replica of a partition, in the order of the groups.
+        replicas: Vec<(GroupId, u64)>,
+    }
 }
 
 /// What the controller knows about balance, for operators.
@@ -98,33 +99,6 @@ pub(crate) struct MoveStatus {
     pub(crate) bytes: u64,
     pub(crate) bytes_left: u64,
     pub(crate) obstacle: Option<Obstacle>,
-}
-
-impl Load {
-    fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        out.put_option(self.disk, |disk, out| {
-            [disk.total_bytes, disk.free_bytes].into_iter().for_each(|n| out.put_u64(n));
-        });
-        out.put_bool(self.is_deleting);
-        out.put_count(self.replicas.len());
-        for (group, bytes) in &self.replicas {
-            out.put_u64(group.0);
-            out.put_u64(*bytes);
-        }
-        out.into()
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a load report", VERSION)?;
-        let disk = from.option(|from| Ok(DiskSpace { total_bytes: from.u64()?, free_bytes: from.u64()? }))?;
-        let is_deleting = from.bool()?;
-        // The sizes of all partitions are added up.
-        let replicas = from.list(16, |from| Ok((GroupId(from.u64()?), from.u64()?.min(1 << 44))))?;
-        from.finish()?;
-        Ok(Self { disk, is_deleting, replicas })
-    }
 }
 
 impl Balancing {
@@ -208,7 +182,7 @@ impl Controller {
         if controller.0 == host.config.node {
             self.balancing.loads.insert(controller.0, load.clone());
         } else if self.balancing.sent.as_ref().is_none_or(|(_, sent)| !has_report || *sent != load)
-            && host.network.try_send(now, controller.0, PeerMessage::Load, load.encode()).is_err()
+            && host.network.try_send(now, controller.0, PeerMessage::Load, load.to_versioned(VERSION).into()).is_err()
         {
             return;
         }
@@ -216,7 +190,11 @@ impl Controller {
     }
 
     pub(crate) fn on_load(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &[u8]) -> Decoded {
-        let load = Load::decode(bytes)?;
+        let mut load = Load::from_versioned(bytes, "a load report", VERSION)?;
+        // The sizes of all partitions are added up.
+        for (_, size) in &mut load.replicas {
+            *size = (*size).min(1 << 44);
+        }
         // A node that joins reports before it is a member. Reports of other guests are forgotten.
         self.balancing.loads.retain(|node, _| host.cluster.image().node(*node).is_some() || host.network.is_up(*node));
         self.balancing.loads.insert(from, load);

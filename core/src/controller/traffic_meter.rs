@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Controller, Host};
 use crate::{
     cluster::Cluster,
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError},
     config::NodeConfig,
     ids::{GroupId, NodeId},
     metadata::{Node, balancer::Traffic},
@@ -27,12 +27,14 @@ const COUNTS_MAX: usize = 4096;
 /// Bytes per second. The balancer adds the rates of all partitions up.
 const RATE_MAX: u64 = 1 << 36;
 
-/// See [`Rates`](crate::metadata::balancer::Rates).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Flow {
-    Produced = 0,
-    Fetched = 1,
-    FetchedInRack = 2,
+record! {
+    /// See [`Rates`](crate::metadata::balancer::Rates).
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub(super) enum Flow {
+        Produced = 0,
+        Fetched = 1,
+        FetchedInRack = 2,
+    }
 }
 
 type Count = ((GroupId, Flow), u64);
@@ -167,26 +169,11 @@ impl Controller {
 }
 
 fn encode(counts: &[Count]) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_count(counts.len());
-    for ((group, flow), bytes) in counts {
-        out.put_u64(group.0);
-        out.put_u8(*flow as u8);
-        out.put_u64(*bytes);
-    }
-    out.into()
+    counts.to_vec().to_versioned(VERSION).into()
 }
 
 fn decode(bytes: &[u8]) -> Result<Vec<Count>, CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a traffic report", VERSION)?;
-    let counts = from.list(17, |from| {
-        let group = GroupId(from.u64()?);
-        let flow = [Flow::Produced, Flow::Fetched, Flow::FetchedInRack].get(usize::from(from.u8()?)).copied();
-        Ok(((group, flow.ok_or(CodecError::Value("the flow of a traffic report"))?), from.u64()?))
-    })?;
-    from.finish()?;
-    Ok(counts)
+    Codec::from_versioned(bytes, "a traffic report", VERSION)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Host, Leadership, able_successor};
 use crate::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError},
     ids::{GroupId, ReplicaId},
     network::{Decoded, PeerMessage},
     time::Now,
@@ -47,17 +47,11 @@ impl Leadership {
 }
 
 fn encode(group: GroupId) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_u64(group.0);
-    out.into()
+    group.to_versioned(VERSION).into()
 }
 
 fn decode(bytes: &[u8]) -> Result<GroupId, CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a preferred-leader request", VERSION)?;
-    let group = GroupId(from.u64()?);
-    from.finish()?;
-    Ok(group)
+    Codec::from_versioned(bytes, "a preferred-leader request", VERSION)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use slog::{info, warn};
 
 use super::{Replicas, in_sync::is_quorum, replica::Replica};
 use crate::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError},
     ids::{GroupId, NodeId, ReplicaId},
     network::{Decoded, Network, PeerMessage},
     time::{Monotonic, Now},
@@ -124,17 +124,11 @@ impl Replicas {
 }
 
 fn encode(is_full: bool) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_bool(is_full);
-    out.into()
+    is_full.to_versioned(VERSION).into()
 }
 
 fn decode(bytes: &[u8]) -> Result<bool, CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a message about a full disk", VERSION)?;
-    let is_full = from.bool()?;
-    from.finish()?;
-    Ok(is_full)
+    Codec::from_versioned(bytes, "a message about a full disk", VERSION)
 }
 
 #[cfg(test)]

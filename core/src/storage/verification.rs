@@ -17,7 +17,6 @@ use slog::warn;
 
 use super::{Host, Storage, StorageEvent, reads::Purpose};
 use crate::{
-    codec::{CodecError, Decoder, Encode},
     ids::{AssignmentNumber, GroupId, NodeId, Offset, ReplicaId},
     io::{DiskError, DiskOutput},
     log::segment::{PartitionLog, ScrubCursor, ScrubPlan},
@@ -39,19 +38,11 @@ const REST_MAX: Duration = Duration::from_millis(100);
 /// Its `number` is the assignment that the move follows.
 type Message = rpc::Request<Kind>;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Verify,
-    Intact,
-}
-
-impl rpc::RequestBody for Kind {
-    fn encode(self, out: &mut Vec<u8>) {
-        out.put_bool(self == Self::Intact);
-    }
-
-    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        Ok(if from.bool()? { Self::Intact } else { Self::Verify })
+record! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    enum Kind {
+        Verify = 0,
+        Intact = 1,
     }
 }
 

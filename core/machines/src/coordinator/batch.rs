@@ -7,9 +7,6 @@ use kauri_replication::command::{Entry, WaiterToken};
 /// The kind in the header of these entries.
 pub const ENTRY_KIND: u8 = 1;
 
-/// A command of a coordinator. Its bytes are on every replica's disk.
-pub use kauri_base::codec::Codec as Command;
-
 #[derive(Debug, Default)]
 pub struct Batch {
     commands: usize,

@@ -5,7 +5,7 @@
 //! a node whose disk was replaced does not take the place of the replica it lost.
 
 use kauri_base::{
-    codec::{Codec, CodecError, Decoder},
+    codec::{Codec, CodecError},
     ids::{DirectoryId, GroupId, MachineKind, NodeId, PartitionIndex, ReplicaId, Term, TopicId},
 };
 
@@ -72,19 +72,6 @@ impl GroupCreation {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         Self::from_versioned(bytes, "a creation record", VERSION)
-    }
-}
-
-impl GroupMember {
-    /// Of one member, encoded.
-    pub const BYTES: usize = Self::BYTES_MIN;
-
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        Codec::encode(self, out);
-    }
-
-    pub fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        from.read()
     }
 }
 

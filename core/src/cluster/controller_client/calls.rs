@@ -16,7 +16,7 @@ use bytes::Bytes;
 use kauri_protocol::error::ErrorCode;
 
 use crate::{
-    codec::{self, CodecError, Decoder, Encode},
+    codec::{self, Codec, CodecError, Decoder, Encode},
     ids::{BootNumber, DirectoryId, ImageVersion, NodeId, UserId, Waiter},
     limits::CALLS_MAX,
     metadata::{MetadataCommand, MetadataOutcome, MetadataResponse, Refusal},
@@ -328,22 +328,13 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
 const VERSION: u8 = 1;
 
 fn encode_forward(call: u64, command: &MetadataCommand) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_u64(call);
-    out.put_u8(command.kind());
-    out.put_counted(&command.encode());
-    Bytes::from(out)
+    (call, (command.kind(), command.encode())).to_versioned(VERSION).into()
 }
 
 /// A forwarded command: the sender's number of the call, and the command.
 pub(crate) fn decode_forward(bytes: &[u8]) -> Result<(u64, MetadataCommand), CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a forwarded command", VERSION)?;
-    let call = from.u64()?;
-    let kind = from.u8()?;
-    let command = MetadataCommand::decode(kind, from.counted()?)?;
-    from.finish()?;
-    Ok((call, command))
+    let (call, (kind, fields)): (u64, (u8, Bytes)) = Codec::from_versioned(bytes, "a forwarded command", VERSION)?;
+    Ok((call, MetadataCommand::decode(kind, &fields)?))
 }
 
 /// What became of a forwarded command at the node it was forwarded to.

@@ -13,7 +13,7 @@ use super::{
     addresses::{AddressBook, Addresses},
 };
 use crate::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError},
     config::NodeConfig,
     ids::{DirectoryId, ImageVersion, NodeId},
     log::identity::IdentityKeeper,
@@ -29,41 +29,25 @@ use crate::{
 const VERSION: u8 = 1;
 
 fn encode_members(version: ImageVersion, members: &[GroupMember], addresses: &Addresses) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_u64(version.0);
-    out.put_count(members.len());
-    for member in members {
-        member.encode(&mut out);
-        out.put_text(addresses.get(&member.node).map_or("", String::as_str));
-    }
-    out.into()
+    let address = |node| addresses.get(&node).cloned().unwrap_or_default();
+    let members: Vec<_> = members.iter().map(|member| (*member, address(member.node))).collect();
+    (version, members).to_versioned(VERSION).into()
 }
 
 fn decode_members(bytes: &[u8]) -> Result<(ImageVersion, Vec<GroupMember>, Addresses), CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("the members of the metadata group", VERSION)?;
-    let version = ImageVersion(from.u64()?);
-    let members =
-        from.list(GroupMember::BYTES + 2, |from| Ok((GroupMember::decode(from)?, from.text()?.to_owned())))?;
-    from.finish()?;
+    let (version, members): (_, Vec<(GroupMember, String)>) =
+        Codec::from_versioned(bytes, "the members of the metadata group", VERSION)?;
     let known = members.iter().filter(|(_, address)| !address.is_empty());
     let addresses = known.map(|(member, address)| (member.node, address.clone())).collect();
     Ok((version, members.into_iter().map(|(member, _)| member).collect(), addresses))
 }
 
 pub(in crate::cluster) fn encode_replaced(directory: DirectoryId, is_removed: bool) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_uuid(directory.0);
-    out.put_bool(is_removed);
-    out.into()
+    (directory, is_removed).to_versioned(VERSION).into()
 }
 
 pub(in crate::cluster) fn decode_replaced(bytes: &[u8]) -> Result<(DirectoryId, bool), CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a message about a directory", VERSION)?;
-    let (directory, is_removed) = (DirectoryId(from.uuid()?), from.bool()?);
-    from.finish()?;
-    Ok((directory, is_removed))
+    Codec::from_versioned(bytes, "a message about a directory", VERSION)
 }
 
 /// See the module head.

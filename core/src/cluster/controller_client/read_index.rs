@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::calls::first_number;
 use crate::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError},
     ids::{BootNumber, DirectoryId, ImageVersion, LogIndex, NodeId, ReplicaId, RequestId, Term},
     time::Monotonic,
 };
@@ -160,35 +160,32 @@ impl MetadataReadIndex {
     }
 }
 
+record! {
+    /// An image version and a [`Quorum`] in a response. The leader is the sender.
+    struct Confirmation {
+        version: ImageVersion,
+        term: Term,
+        committed: LogIndex,
+        members: Vec<(ReplicaId, LogIndex)>,
+    }
+}
+
 pub(crate) fn encode_request(number: u64) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_u64(number);
-    out.into()
+    number.to_versioned(VERSION).into()
 }
 
 pub(crate) fn decode_request(bytes: &[u8]) -> Result<u64, CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a metadata read index request", VERSION)?;
-    let number = from.u64()?;
-    from.finish()?;
-    Ok(number)
+    Codec::from_versioned(bytes, "a metadata read index request", VERSION)
 }
 
 pub(crate) fn encode_response(number: u64, confirmed: Option<&(ImageVersion, Quorum)>) -> Bytes {
-    let mut out = vec![VERSION];
-    out.put_u64(number);
-    out.put_bool(confirmed.is_some());
-    if let Some((version, quorum)) = confirmed {
-        out.put_u64(version.0);
-        out.put_u64(quorum.term.0);
-        out.put_u64(quorum.committed.0);
-        out.put_count(quorum.members.len());
-        for (replica, matched) in &quorum.members {
-            out.put_u64(replica.0);
-            out.put_u64(matched.0);
-        }
-    }
-    out.into()
+    let confirmed = confirmed.cloned().map(|(version, Quorum { term, committed, members, .. })| Confirmation {
+        version,
+        term,
+        committed,
+        members,
+    });
+    (number, confirmed).to_versioned(VERSION).into()
 }
 
 /// The number of the question, and what is confirmed, by the leader that answers.
@@ -196,18 +193,11 @@ pub(in crate::cluster) fn decode_response(
     leader: NodeId,
     bytes: &[u8],
 ) -> Result<(u64, Option<(ImageVersion, Quorum)>), CodecError> {
-    let mut from = Decoder::new(bytes);
-    from.version("a metadata read index response", VERSION)?;
-    let number = from.u64()?;
-    let confirmed = if from.bool()? {
-        let version = ImageVersion(from.u64()?);
-        let (term, committed) = (Term(from.u64()?), LogIndex(from.u64()?));
-        let members = from.list(16, |from| Ok((ReplicaId(from.u64()?), LogIndex(from.u64()?))))?;
-        Some((version, Quorum { leader, term, committed, members }))
-    } else {
-        None
-    };
-    from.finish()?;
+    let (number, confirmed): (u64, Option<Confirmation>) =
+        Codec::from_versioned(bytes, "a metadata read index response", VERSION)?;
+    let confirmed = confirmed.map(|Confirmation { version, term, committed, members }| {
+        (version, Quorum { leader, term, committed, members })
+    });
     Ok((number, confirmed))
 }
 

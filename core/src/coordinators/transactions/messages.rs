@@ -3,11 +3,8 @@
 use kauri_protocol::ErrorCode;
 
 use crate::{
-    codec::{CodecError, Decoder, Encode},
-    coordinator::{
-        batch::Command,
-        transaction::{Reply, TransactionCommand},
-    },
+    codec::{Codec, CodecError, Decoder, Encode},
+    coordinator::transaction::{Reply, TransactionCommand},
     ids::GroupId,
     participant::Marker,
 };

@@ -3,29 +3,31 @@
 use bytes::Bytes;
 
 use crate::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError},
     ids::{GroupId, LeaderEpoch, LogIndex, ReplicaId},
     replicas::Replica,
 };
 
 const VERSION: u8 = 1;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Verdict {
-    pub(super) group: GroupId,
-    pub(super) leader: ReplicaId,
-    pub(super) outvoted: ReplicaId,
-    /// Of the leader's history.
-    pub(super) landmarks: Vec<Landmark>,
-}
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(super) struct Verdict {
+        pub(super) group: GroupId,
+        pub(super) leader: ReplicaId,
+        pub(super) outvoted: ReplicaId,
+        /// Of the leader's history.
+        pub(super) landmarks: Vec<Landmark>,
+    }
 
-/// A milestone of a history, with its position as an operator knows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Landmark {
-    index: LogIndex,
-    hash: u64,
-    /// The first offset of its term. In a group without records, the index.
-    position: u64,
+    /// A milestone of a history, with its position as an operator knows it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(super) struct Landmark {
+        index: LogIndex,
+        hash: u64,
+        /// The first offset of its term. In a group without records, the index.
+        position: u64,
+    }
 }
 
 /// The landmarks of what a replica has applied.
@@ -51,26 +53,10 @@ pub(super) fn fork(ours: &[Landmark], theirs: &[Landmark]) -> u64 {
 
 impl Verdict {
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        out.put_u64(self.group.0);
-        out.put_u64(self.leader.0);
-        out.put_u64(self.outvoted.0);
-        out.put_count(self.landmarks.len());
-        for landmark in &self.landmarks {
-            out.put_u64(landmark.index.0);
-            out.put_u64(landmark.hash);
-            out.put_u64(landmark.position);
-        }
-        out.into()
+        self.to_versioned(VERSION).into()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut from = Decoder::new(bytes);
-        from.version("a verdict on a history", VERSION)?;
-        let (group, leader, outvoted) = (GroupId(from.u64()?), ReplicaId(from.u64()?), ReplicaId(from.u64()?));
-        let landmarks = from
-            .list(24, |from| Ok(Landmark { index: LogIndex(from.u64()?), hash: from.u64()?, position: from.u64()? }))?;
-        from.finish()?;
-        Ok(Self { group, leader, outvoted, landmarks })
+        Self::from_versioned(bytes, "a verdict on a history", VERSION)
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError},
     ids::{ImageVersion, NodeId, RequestId},
 };
 
@@ -38,10 +38,8 @@ impl Barrier {
     }
 
     pub(super) fn receive(&mut self, from: NodeId, bytes: &[u8]) -> Result<(), CodecError> {
-        let mut decoder = Decoder::new(bytes);
-        decoder.version("an image version message", VERSION)?;
-        let (is_response, version) = (decoder.bool()?, ImageVersion(decoder.u64()?));
-        decoder.finish()?;
+        let (is_response, version): (bool, ImageVersion) =
+            Codec::from_versioned(bytes, "an image version message", VERSION)?;
         let known = if is_response { &mut self.reached } else { &mut self.wanted }.entry(from).or_default();
         *known = version.max(*known);
         Ok(())
@@ -77,7 +75,5 @@ impl Barrier {
 }
 
 fn encode(is_response: bool, version: ImageVersion) -> Bytes {
-    let mut out = vec![VERSION, is_response.into()];
-    out.put_u64(version.0);
-    out.into()
+    (is_response, version).to_versioned(VERSION).into()
 }
