@@ -553,7 +553,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::support::cases(300))]
 
     #[test]
     fn every_record_comes_once_and_in_order(steps in prop::collection::vec(step(), 1..60), seed: u64) {

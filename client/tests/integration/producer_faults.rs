@@ -171,7 +171,7 @@ fn check(world: &mut World, sent: &Sent) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::support::cases(400))]
 
     #[test]
     fn acknowledged_records_are_in_the_log_once_and_in_order(

@@ -572,7 +572,7 @@ mod tests {
 
     #[test]
     fn every_fault_is_over_when_the_chaos_is() {
-        for seed in 0..500 {
+        for seed in kauri_core::testing::sample(0..500, 7) {
             let plan = Plan::draw(seed);
             for TimedFault { at, fault } in &plan.faults {
                 assert!(*at + fault.lasting() <= plan.chaos, "seed {seed}: {fault} at {at}");

@@ -103,6 +103,8 @@ fn is_read_back(plan: &Plan) -> Result<(), TestCaseError> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(kauri_core::testing::cases(256)))]
+
     #[test]
     fn every_plan_that_can_be_drawn_is_within_all_limits(
         seed in any::<u64>(),

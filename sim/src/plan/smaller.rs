@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn whatever_is_taken_out_the_rest_makes_sense() {
-        for seed in 0..60 {
+        for seed in kauri_core::testing::sample(0..60, 7) {
             let plan = Plan::draw(seed);
             for node in 0..plan.nodes.len() {
                 plan.without_node(node).iter().for_each(makes_sense);

@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn every_drawn_plan_is_read_back_as_it_was_printed() {
-        for seed in 0..300 {
+        for seed in kauri_core::testing::sample(0..300, 7) {
             let plan = Plan::draw(seed);
             assert_eq!(plan.to_string().parse(), Ok(plan), "seed {seed}");
         }

@@ -18,6 +18,12 @@ use kauri_protocol::records::{BatchBuilder, BatchView, Compression, NO_PRODUCER}
 
 use self::world::World;
 
+/// A property test runs `full` cases if `TEST_EXHAUSTIVE` is set, as in CI, and otherwise a twentieth of them.
+pub fn cases(full: u32) -> proptest::test_runner::Config {
+    let cases = if std::env::var_os("TEST_EXHAUSTIVE").is_some() { full } else { full / 20 };
+    proptest::test_runner::Config { cases, failure_persistence: None, ..Default::default() }
+}
+
 /// What all state machines of the client have in common.
 pub trait Machine {
     fn handle(&mut self, now: Now, input: Input);

@@ -191,6 +191,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(kauri_core::testing::cases(256)))]
+
         #[test]
         fn pages_hold_what_a_plain_vector_holds(changes in proptest::collection::vec(change(), 1..12)) {
             let mut pages = Pages::default();
